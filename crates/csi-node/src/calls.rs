@@ -1,4 +1,8 @@
-//! The steps of each Node call. They combine the driver's [`Storage`](crate::Storage) with disks and mounts.
+//! Implements the Node RPCs, which combine the driver's [`Storage`](crate::Storage) with disks and
+//! mounts.
+//!
+//! The service keeps no state in memory. Each call reads the current mounts from the kernel and
+//! continues from there, so a call can be retried after a crash at any point.
 
 pub(crate) mod expand;
 pub(crate) mod publish;

@@ -1,4 +1,4 @@
-//! The ext4 or XFS on a disk: recognizing, formatting, checking, mounting and growing it.
+//! Recognizes, formats, checks, mounts and grows the ext4 or XFS filesystem on a disk.
 
 mod e2fsck;
 pub(crate) mod file_system;

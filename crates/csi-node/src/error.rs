@@ -1,4 +1,4 @@
-//! Which gRPC code a failure gets. The kubelet decides by it whether to clean up.
+//! Chooses the gRPC code of a failure. The kubelet uses the code to decide whether to clean up.
 
 use std::io;
 use std::path::Path;
@@ -38,8 +38,10 @@ impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
     }
 }
 
-/// The error of a call that leaves something mounted or attached. After most codes the kubelet
-/// believes that nothing is, and never cleans up.
+/// Changes the code of an error to UNAVAILABLE, for a call that leaves something mounted or
+/// attached. ALREADY_EXISTS and DEADLINE_EXCEEDED stay as they are.
+///
+/// After most other codes, the kubelet assumes that the call left nothing, and never cleans up.
 pub(crate) fn with_cleanup_code(error: Status) -> Status {
     match error.code() {
         Code::AlreadyExists | Code::DeadlineExceeded => error,
@@ -47,7 +49,10 @@ pub(crate) fn with_cleanup_code(error: Status) -> Status {
     }
 }
 
-/// The error of a call that has tried to undo its work.
+/// Returns the error to report for a call that failed and then tried to undo its work.
+///
+/// If the undo failed too, the result has both messages, and a code that makes the kubelet clean
+/// up.
 pub(crate) fn error_after_undo(error: Status, undo: Result<(), Status>) -> Status {
     match undo {
         Ok(()) => error,

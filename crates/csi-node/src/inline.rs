@@ -1,4 +1,8 @@
-//! Volumes without staging: each pod gets a new tmpfs, which the driver fills.
+//! Serves volumes without staging: each pod gets a new tmpfs, which the driver fills.
+//!
+//! The tmpfs is mounted and filled at a temporary path, and is bind-mounted at the pod's target
+//! only when it is complete. So a mount at the target is always complete, and is never filled
+//! again. A tmpfs at the temporary path is left from a crash, and the next call discards it.
 
 use std::collections::HashMap;
 use std::ffi::{CString, OsString};
@@ -27,15 +31,16 @@ use crate::mount::options::MountOptions;
 use crate::tool::DEFAULT_TIMEOUT;
 use crate::volume::is_reader_only;
 
-/// The kubelet puts this before what it says about the pod.
+/// The prefix of the keys under which the kubelet adds pod information to the volume context.
 const POD_INFO_PREFIX: &str = "csi.storage.k8s.io/";
 
+/// The magic number that `statfs` returns for tmpfs.
 const TMPFS_MAGIC: u32 = 0x0102_1994;
 
-/// How many full volumes fit into the default limit of a node.
+/// The default memory limit for all inline volumes of a node, as a multiple of one volume's limit.
 const FULL_VOLUMES_PER_NODE: u64 = 64;
 
-/// The memory that the kernel reckons for an empty file in a tmpfs.
+/// The bytes of memory that the kernel counts for an empty file in a tmpfs.
 const INODE_SIZE: u64 = 1024;
 
 /// A driver that generates the content of a volume for each pod, such as certificates or settings.
@@ -54,7 +59,9 @@ pub trait Inline: Send + Sync + 'static {
     async fn fill(&self, volume: &InlineVolume, dir: &Path) -> Result<(), Status>;
 }
 
-/// A volume that a pod is about to get. Use `InlineVolume::default()` in a unit test.
+/// The ID, attributes and secrets of a volume that [`Inline::fill`] is about to fill.
+///
+/// Use `InlineVolume::default()` in a unit test.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct InlineVolume {
@@ -69,11 +76,11 @@ pub struct InlineVolume {
     /// `pod.uid`, `serviceAccount.name` and `ephemeral`. A pod can forge any key that the kubelet
     /// does not set.
     pub pod: HashMap<String, String>,
-    /// The pod's `nodePublishSecretRef`.
+    /// The content of the Secret that the pod's `nodePublishSecretRef` names.
     pub secrets: HashMap<String, String>,
 }
 
-/// Attributes can have secrets too, and the pod's facts a token.
+/// Shows only the ID, because the attributes can have secrets and the pod information a token.
 impl fmt::Debug for InlineVolume {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("InlineVolume").field("id", &self.id).finish_non_exhaustive()
@@ -97,11 +104,15 @@ impl fmt::Debug for InlineVolume {
 /// ```
 pub struct InlineService {
     driver: Box<dyn Inline>,
+    /// The maximum number of bytes in one volume.
     size_limit: u64,
+    /// The maximum number of bytes in all volumes of the node, or `None` for the default.
     node_limit: Option<u64>,
-    /// The source of each tmpfs, by which the driver finds its volumes in the mount table.
+    /// The source name with which each tmpfs is mounted. The service finds its own volumes in the
+    /// mount table by this name.
     mount_source: OsString,
-    /// Held while a volume is counted and moves to its target.
+    /// The lock that lets only one new volume at a time check the node limit and move to its
+    /// target.
     node_limit_lock: Mutex<()>,
 }
 
@@ -143,6 +154,8 @@ impl InlineService {
         self
     }
 
+    /// Handles NodePublishVolume: fills and mounts a new tmpfs, unless the target is already
+    /// mounted.
     async fn publish(
         &self,
         caller: RpcCaller,
@@ -161,7 +174,9 @@ impl InlineService {
             .map_err(|error| error_after_undo(error, unpublish(target, DEFAULT_TIMEOUT)))
     }
 
-    /// The volume is filled next to the target, so that a mount at the target is always complete.
+    /// Lets the driver fill a new tmpfs at a temporary path, and then mounts the tmpfs at `target`.
+    ///
+    /// A mount at the target is therefore always complete.
     async fn fill_and_mount(
         &self,
         volume: &InlineVolume,
@@ -185,7 +200,9 @@ impl InlineService {
         mounted.and(detached).and_then(|()| remove_temporary_mount(target, DEFAULT_TIMEOUT))
     }
 
-    /// The new volume is mounted and filled, so it counts too.
+    /// Fails if the driver's inline volumes on this node use more memory than the node limit.
+    ///
+    /// The new volume `id` is already mounted and filled, so it counts too.
     fn check_node_limit(&self, id: &str) -> Result<(), Status> {
         let limit =
             self.node_limit.unwrap_or(self.size_limit.saturating_mul(FULL_VOLUMES_PER_NODE));
@@ -209,6 +226,7 @@ impl InlineService {
         )))
     }
 
+    /// Mounts an empty tmpfs at `path`, with the size limit of one volume.
     fn mount_tmpfs(&self, path: &Path) -> Result<(), Status> {
         // Empty files take memory too.
         let (size, files) = (self.size_limit, (self.size_limit / 4096).max(1024));
@@ -257,7 +275,8 @@ impl Node for InlineService {
     }
 }
 
-/// The bytes that a tmpfs holds. None if it is hidden or was just unmounted.
+/// Returns the bytes of memory that a tmpfs uses, or `None` if the tmpfs is hidden under another
+/// mount or was just unmounted.
 fn tmpfs_used_bytes(mount: &Mount) -> Option<u64> {
     let root = open(&mount.point, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty()).ok()?;
     let usage = (fstat(&root).ok()?.st_dev == mount.device).then(|| fstatvfs(&root).ok())??;
@@ -265,6 +284,8 @@ fn tmpfs_used_bytes(mount: &Mount) -> Option<u64> {
     Some(blocks * usage.f_frsize + files * INODE_SIZE)
 }
 
+/// Builds the [`InlineVolume`] of a request, and splits its context into pod information and
+/// attributes.
 fn parse_volume(request: &NodePublishVolumeRequest) -> InlineVolume {
     let (id, secrets) = (request.volume_id.clone(), request.secrets.clone());
     let mut volume = InlineVolume { id, secrets, ..InlineVolume::default() };
@@ -279,7 +300,8 @@ fn parse_volume(request: &NodePublishVolumeRequest) -> InlineVolume {
     volume
 }
 
-/// The flags of the pod's mount. Refuses what a tmpfs cannot be.
+/// Returns the flags for the pod's mount. Fails for a raw block volume, and for a mount option that
+/// is not a flag.
 fn requested_mount_flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
     let capability = request.volume_capability.clone().unwrap_or_default();
     let Some(AccessType::Mount(wanted)) = capability.access_type else {
@@ -297,7 +319,8 @@ fn requested_mount_flags(request: &NodePublishVolumeRequest) -> Result<MountFlag
     Ok(options.flags().apply(MountFlags::NODEV | MountFlags::NOSUID))
 }
 
-/// Fails unless the target has a volume as the pod wants it, also for the kubelet.
+/// Checks that `target` has a tmpfs that is read-only or writable as `flags` request, and that the
+/// kubelet sees the mount.
 fn verify_target(
     id: &str,
     target: &Path,

@@ -1,4 +1,5 @@
-//! Mounts of any type: their options, creating and removing them, and whether the kubelet sees them.
+//! Creates and removes mounts of any type, parses their options, and checks that the kubelet sees
+//! them.
 
 pub(crate) mod bind;
 pub(crate) mod caller;

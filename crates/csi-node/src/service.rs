@@ -1,4 +1,4 @@
-//! The Node service: one step for each call.
+//! Defines [`NodeService`], which passes each Node RPC to its implementation in `calls`.
 
 use std::time::Duration;
 
@@ -129,7 +129,10 @@ use crate::volume::NodeVolume;
 ///   `attach` needs a secret, set both the stage secret and the publish secret in the StorageClass.
 pub struct NodeService {
     storage: Box<dyn Storage>,
+    /// The time that a mount or a tool may hang before its call fails.
     timeout: Duration,
+    /// The filesystem type that the Controller service has declared for volumes without `fsType`.
+    /// An empty string means ext4.
     default_fs_type: String,
 }
 
@@ -188,6 +191,7 @@ impl NodeService {
         self.publish_for(RpcCaller::Unknown, request).await
     }
 
+    /// Publishes a volume, and checks that `caller` sees the new mount.
     async fn publish_for(
         &self,
         caller: RpcCaller,

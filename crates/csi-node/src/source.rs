@@ -1,4 +1,4 @@
-//! Where a volume is: on a disk, in a directory, or behind `mount -t`.
+//! Describes where a volume is on the node: on a disk, in a directory, or on a network share.
 
 use std::fmt;
 use std::fs::File;
@@ -11,15 +11,19 @@ use crate::error::At;
 use crate::kernel::device::{BlockDevice, wait_until};
 use crate::kernel::serial;
 
-/// Where a volume is on this node. Convert a [`Disk`] to a `Source` with `into()`.
+/// The location of a volume on this node: a disk, a directory or a network share.
+///
+/// Convert a [`Disk`] to a `Source` with `into()`.
 pub struct Source {
     pub(crate) kind: SourceKind<Disk>,
+    /// The mount options that the driver adds before the options of the volume.
     pub(crate) options: Vec<String>,
+    /// A text from the driver that is appended to the error if staging fails.
     pub(crate) advice: Option<String>,
 }
 
 impl Source {
-    /// An existing directory, which pods get through a bind mount.
+    /// Creates a source for an existing directory, which pods get through a bind mount.
     ///
     /// The directory must not be a mount point on the host, because the kubelet would never unstage
     /// it. It has no size limit, and its stats describe the whole filesystem.
@@ -30,7 +34,8 @@ impl Source {
         Self::new(SourceKind::Directory(path.into()))
     }
 
-    /// A filesystem that `mount -t FS_TYPE FROM` mounts, such as `nfs` and `server:/export`.
+    /// Creates a source for a filesystem that `mount -t FS_TYPE FROM` mounts, such as `nfs` and
+    /// `server:/export`.
     ///
     /// Each volume needs its own export or subdirectory, because the kubelet does not unstage a
     /// filesystem that the host has mounted twice. All mount options are passed on.
@@ -49,7 +54,8 @@ impl Source {
         self
     }
 
-    /// Adds a text to the error if the volume cannot be staged, such as what to do about full storage.
+    /// Adds a text to the error that is returned if the volume cannot be staged. The text can say,
+    /// for example, what to do about full storage.
     #[must_use]
     pub fn advice(mut self, advice: impl Into<String>) -> Self {
         self.advice = Some(advice.into());
@@ -91,7 +97,7 @@ impl From<Disk> for Source {
     }
 }
 
-/// Mount options and addresses can have passwords.
+/// Leaves out the mount options and the address of a share, because they can contain passwords.
 impl fmt::Debug for Source {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
@@ -104,14 +110,18 @@ impl fmt::Debug for Source {
     }
 }
 
-/// A block device with ext4 or XFS, or for a raw block volume.
+/// A block device that holds an ext4 or XFS filesystem, or that pods use as a raw block volume.
 #[derive(Debug)]
 pub struct Disk {
     address: DeviceAddress,
+    /// The serial number or WWID that the device must have. Without it, the disk is never
+    /// formatted.
     pub(crate) serial: Option<String>,
+    /// Whether the driver has declared that no other node can reach the disk.
     pub(crate) is_local: bool,
 }
 
+/// The way in which the driver names a block device: by its path, or as an open file.
 #[derive(Debug)]
 enum DeviceAddress {
     Path(PathBuf),
@@ -119,8 +129,8 @@ enum DeviceAddress {
 }
 
 impl Disk {
-    /// The device at `path`, which may be a symbolic link. Staging waits a few seconds for the
-    /// device to appear.
+    /// Creates a disk from the path of its device, which may be a symbolic link. Staging waits a
+    /// few seconds for the device to appear.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { address: DeviceAddress::Path(path.into()), serial: None, is_local: false }
     }
@@ -145,18 +155,18 @@ impl Disk {
         self
     }
 
-    /// Returns the argument of [`at`](Self::at), or `None` for a disk that was created from an open
-    /// file.
+    /// Returns the path of the device, or `None` for a disk that was created from an open file.
     pub fn path(&self) -> Option<&Path> {
         if let DeviceAddress::Path(path) = &self.address { Some(path) } else { None }
     }
 
-    /// Returns the argument of [`serial`](Self::serial).
+    /// Returns the serial number or WWID that was set with [`serial`](Self::serial).
     pub fn serial_number(&self) -> Option<&str> {
         self.serial.as_deref()
     }
 
-    /// Waits for the disk, and fails if it is another one.
+    /// Waits for the device to appear, and opens it. Fails if the device stays missing or has the
+    /// wrong serial number.
     pub(crate) fn open(self, timeout: Duration) -> Result<BlockDevice, Status> {
         let device = match self.address {
             DeviceAddress::Open(file) => BlockDevice::new(file)?,
@@ -176,7 +186,8 @@ impl Disk {
         Ok(device)
     }
 
-    /// None if the disk is gone, or its path leads to something else.
+    /// Opens the device without waiting. Returns `None` if the device is missing, has the wrong
+    /// serial number, or is a regular file.
     pub(crate) fn open_if_present(self) -> Result<Option<BlockDevice>, Status> {
         let device = match self.address {
             DeviceAddress::Open(file) => Some(BlockDevice::new(file)?),
@@ -197,15 +208,20 @@ impl From<File> for Disk {
     }
 }
 
-/// The kinds of sources, with a disk as the driver names it or after it was opened.
+/// The three kinds of storage that a volume can be mounted from.
+///
+/// `D` is [`Disk`] as the driver returns it, and [`BlockDevice`] after the disk has been opened.
 pub(crate) enum SourceKind<D = BlockDevice> {
     Disk(D),
     Directory(PathBuf),
+    /// A filesystem that `mount -t fs_type from` mounts, such as an NFS export.
     Share { fs_type: String, from: String },
 }
 
 impl SourceKind<Disk> {
-    /// Follows links once, so that all that comes later is about the same disk or directory.
+    /// Opens the disk, or resolves the symlinks in the path of the directory.
+    ///
+    /// Symlinks are followed only once, so that all later steps use the same disk or directory.
     pub(crate) fn open(self, timeout: Duration) -> Result<SourceKind, Status> {
         Ok(match self {
             Self::Disk(disk) => SourceKind::Disk(disk.open(timeout)?),

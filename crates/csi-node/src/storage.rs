@@ -1,4 +1,4 @@
-//! What a driver has to say about its volumes.
+//! Defines the trait through which a driver tells the Node service about its volumes.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::source::Source;
 use crate::volume::NodeVolume;
 
-/// The storage of a driver, as one node sees it.
+/// The operations that a driver implements to find, attach and release its volumes on a node.
 ///
 /// Only [`find`](Self::find) is required. All methods may block, and must be idempotent. The
 /// service has no timeout for these methods, so give your network requests a timeout.
@@ -59,8 +59,8 @@ pub trait Storage: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Replaces [`release`](Self::release) for a driver that needs the device. The default calls
-    /// `release`.
+    /// Releases a volume like [`release`](Self::release), but also gets the path of its device.
+    /// Implement this method only if the driver needs that path. The default calls `release`.
     ///
     /// `device` is the disk that [`find`](Self::find) returns, or else the disk whose filesystem
     /// was staged. It is `None` if there is no such disk, for example for a detached raw block
@@ -69,7 +69,7 @@ pub trait Storage: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The same as for `release`.
+    /// The same codes apply as for [`release`](Self::release).
     async fn release_device(&self, volume_id: &str, _device: Option<&Path>) -> Result<(), Status> {
         self.release(volume_id).await
     }
@@ -100,8 +100,8 @@ pub trait Storage: Send + Sync + 'static {
         None
     }
 
-    /// Reads whether a disk ever had data. Do not use a cache. The default is [`Record::Used`], so
-    /// no disk is formatted.
+    /// Reads the [`Record`] that says whether a disk ever had data. Do not use a cache. The default
+    /// is [`Record::Used`], so no disk is formatted.
     ///
     /// # Errors
     ///
@@ -154,8 +154,11 @@ pub trait Storage: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Record {
-    /// CreateVolume has created the disk without a source. The service formats the disk if its
-    /// first and last MiB are zeros, and `wipefs` finds no signature.
+    /// The disk is new and empty: CreateVolume has created it without a snapshot or another volume
+    /// as its source.
+    ///
+    /// The service formats the disk if its first and last MiB are zeros, and `wipefs` finds no
+    /// signature.
     Blank,
     /// The disk was blank, and may have the remains of an interrupted `mkfs`. No pod has used it.
     ///

@@ -1,4 +1,13 @@
-//! Runs the system's tools, and kills those that hang.
+//! Runs external commands such as `mount` and `mkfs`, called tools here, and kills those that hang.
+//!
+//! A tool must never work on a volume at the same time as a later call, so two rules hold:
+//!
+//! - After a timeout, the tool and its descendants are killed, and the call waits until the tool
+//!   has exited.
+//! - If the driver dies, the kernel kills the tool.
+//!
+//! A daemon that a tool has started, such as a FUSE server, keeps running after the tool has
+//! exited. [`daemons`] cleans up after such processes.
 
 mod daemons;
 
@@ -25,10 +34,11 @@ use self::daemons::OutputFile;
 use crate::error::At;
 use crate::kernel::namespace;
 
-/// Half of what the kubelet waits for a call.
+/// The default timeout for a tool or a mount that hangs. It is half of the kubelet's timeout for a
+/// CSI call.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a running tool is looked at.
+/// The interval at which a running tool is checked for activity and for its timeout.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// Runs a command without input, and returns its trimmed standard output.
@@ -50,8 +60,9 @@ pub fn run(command: &mut Command) -> Result<String, Status> {
     Tool::new(command).run()
 }
 
-/// Like [`run`], for a command that needs input or a time limit, or whose exit code has a meaning.
+/// Runs a command that needs input or a time limit, or whose exit code has a meaning.
 ///
+/// For other commands, use [`run`]. Its docs also describe how a command is killed.
 /// ```
 /// use std::process::Command;
 ///
@@ -105,23 +116,28 @@ impl<'a> Tool<'a> {
     }
 }
 
-/// When a tool is killed.
+/// The timeout after which a tool is killed.
 #[derive(Clone, Copy)]
 pub(crate) enum ToolTimeout {
-    /// After it has done nothing for so long. The check of a large disk can take hours, and would
-    /// never end if it had to start again.
+    /// Kills the tool after it has been inactive for this long. An active tool may go on: the check
+    /// of a large disk can take hours, and would never finish if it had to start again.
     Idle(Duration),
-    /// So long after its start, for tools that retry without end.
+    /// Kills the tool this long after its start, even if it is active. Use it for tools that retry
+    /// forever.
     Total(Duration),
 }
 
+/// Runs a tool, and returns its trimmed standard output. Fails unless the exit code is 0.
 pub(crate) fn run_tool(command: &mut Command, timeout: ToolTimeout) -> Result<String, Status> {
     let output = output(command, timeout)?;
     stdout_or_error(command, &output)
 }
 
-/// Runs a tool, and shows it only these lines of the mount table. Those of xfsprogs and resize2fs look
-/// at each mount that they find, and would hang with any of them.
+/// Runs a tool that sees `table` instead of the real `/proc/mounts`, and returns its trimmed
+/// standard output.
+///
+/// `resize2fs` and the XFS tools access every mount in the table, so any hung mount would block
+/// them.
 pub(crate) fn run_with_own_mount_table(
     command: &mut Command,
     table: &str,
@@ -131,7 +147,7 @@ pub(crate) fn run_with_own_mount_table(
     stdout_or_error(command, &output)
 }
 
-/// Runs a command whose exit code has a meaning.
+/// Runs a tool, and returns its exit code and output. An exit code other than 0 is not an error.
 pub(crate) fn output(command: &mut Command, timeout: ToolTimeout) -> Result<Output, Status> {
     spawn_and_capture(command, None, timeout, None)
 }
@@ -145,7 +161,7 @@ pub(crate) fn output_with_input(
     spawn_and_capture(command, Some(input), timeout, None)
 }
 
-/// What a command says about its failure.
+/// Returns the gRPC error for a tool that has failed, with the tool's exit code and standard error.
 pub(crate) fn tool_error(command: &Command, output: &Output) -> Status {
     let message = String::from_utf8_lossy(&output.stderr);
     let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -158,6 +174,7 @@ pub(crate) fn tool_error(command: &Command, output: &Output) -> Status {
     Status::new(code, format!("{program}: {}: {message}", output.status))
 }
 
+/// Returns the trimmed standard output of a tool that has succeeded, and otherwise its error.
 fn stdout_or_error(command: &Command, output: &Output) -> Result<String, Status> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
@@ -165,6 +182,10 @@ fn stdout_or_error(command: &Command, output: &Output) -> Result<String, Status>
     Err(tool_error(command, output))
 }
 
+/// Starts a tool, waits for it, and returns its exit code and output. Fails with DEADLINE_EXCEEDED
+/// if the tool was killed after its timeout.
+///
+/// If `mount_table` is given, the tool sees that text instead of the real `/proc/mounts`.
 fn spawn_and_capture(
     command: &mut Command,
     input: Option<&[u8]>,
@@ -196,8 +217,11 @@ fn spawn_and_capture(
     })
 }
 
-/// Keeps a tool from working on a volume at the same time as the next driver. The kernel kills the tool
-/// when the *thread* that started it ends, and does not pass this setting on to the tool's children.
+/// Makes the kernel kill a tool when the driver exits, so that the tool cannot work on a volume at
+/// the same time as the restarted driver.
+///
+/// The kernel kills the tool as soon as the *thread* that started the tool exits. The tool's
+/// children do not inherit this setting.
 #[expect(unsafe_code, reason = "std has no stable, safe way to set the parent-death signal")]
 fn kill_when_driver_exits(command: &mut Command) {
     let driver = getpid();
@@ -213,8 +237,10 @@ fn kill_when_driver_exits(command: &mut Command) {
     unsafe { command.pre_exec(in_child) };
 }
 
-/// One thread starts the tool and has to outlive it. That thread has no real `/proc`, so it cannot be
-/// the thread that watches the tool.
+/// Starts a tool that sees `table` as its mount table, and waits for it like [`wait_or_kill`].
+///
+/// A separate thread starts the tool, and must outlive it because of [`kill_when_driver_exits`].
+/// That thread has no real `/proc`, so the calling thread watches the tool.
 fn spawn_with_own_mount_table(
     command: &mut Command,
     table: &str,
@@ -239,13 +265,16 @@ fn spawn_with_own_mount_table(
     })
 }
 
-/// Unlike a pipe, it takes any amount before the tool reads.
+/// Returns a standard input for a tool that reads `bytes` from a file in memory.
+///
+/// Unlike a pipe, the file accepts any amount of data before the tool starts to read.
 fn stdin_from_memory(bytes: &[u8]) -> io::Result<Stdio> {
     let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes).and_then(|()| file.rewind()).map(|()| file.into())
 }
 
-/// None if it had to be killed.
+/// Waits for a tool, and returns its exit status. After the timeout, it kills the tool and returns
+/// `None`.
 fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<ExitStatus>> {
     let pid = Pid::from_child(&child);
     let end = pidfd_open(pid, PidfdFlags::empty());
@@ -269,8 +298,11 @@ fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<Exi
     }
 }
 
-/// Waits also for a tool that is stuck in the kernel. Its volume stays locked meanwhile, so that
-/// tools do not pile up, and no mount appears after an unstage.
+/// Kills a tool and its descendants, and waits until the tool has exited. `processes` starts with
+/// the tool itself.
+///
+/// The wait has no timeout, even if the tool is stuck in the kernel. The volume stays locked
+/// meanwhile, so tools do not pile up, and no mount can appear after the volume is unstaged.
 fn kill_process_tree(mut child: Child, process_tree: &[Pid]) -> io::Result<()> {
     for &pid in process_tree {
         let _ = kill_process(pid, Signal::KILL);
@@ -283,8 +315,10 @@ fn kill_process_tree(mut child: Child, process_tree: &[Pid]) -> io::Result<()> {
     Ok(())
 }
 
-/// A process and its descendants. In a process group of their own, they would outlive a driver whose
-/// group is killed.
+/// Returns the PID of a process, followed by the PIDs of all its descendants.
+///
+/// A separate process group would be easier to kill, but it would outlive a driver whose own group
+/// is killed.
 fn process_tree(pid: Pid) -> Vec<Pid> {
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
     let children = children.unwrap_or_default();
@@ -292,7 +326,9 @@ fn process_tree(pid: Pid) -> Vec<Pid> {
     [pid].into_iter().chain(children.flat_map(process_tree)).collect()
 }
 
-/// Rises whenever a process computes, or its I/O completes.
+/// Returns the number of context switches of all threads of a process.
+///
+/// The number measures activity: it rises whenever the process computes or its I/O completes.
 fn context_switches(pid: Pid) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let status: String = threads
@@ -308,6 +344,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
+    /// Runs a shell script as a tool, and returns its standard output.
     fn sh(script: &str, timeout: ToolTimeout) -> Result<String, Status> {
         run_tool(Command::new("sh").args(["-c", script]), timeout)
     }

@@ -1,4 +1,4 @@
-//! A volume as the kubelet asks for it.
+//! Parses and validates the volume in a NodeStageVolume or NodePublishVolume request.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,7 +11,8 @@ use tonic::Status;
 
 use crate::mount::options::MountOptions;
 
-/// The kubelet adds this to the context of a volume that is written in the pod. It stages none of them.
+/// The context key with which the kubelet marks an inline volume, which is defined in the pod spec.
+/// The kubelet does not stage inline volumes.
 const EPHEMERAL_KEY: &str = "csi.storage.k8s.io/ephemeral";
 
 /// A volume that the kubelet wants to stage.
@@ -23,9 +24,9 @@ const EPHEMERAL_KEY: &str = "csi.storage.k8s.io/ephemeral";
 pub struct NodeVolume {
     /// The ID that CreateVolume returned.
     pub id: String,
-    /// The context that CreateVolume returned.
+    /// The volume context that CreateVolume returned.
     pub context: HashMap<String, String>,
-    /// The context that ControllerPublishVolume returned.
+    /// The publish context that ControllerPublishVolume returned.
     pub publish_context: HashMap<String, String>,
     /// The secrets of NodeStageVolume. If NodePublishVolume stages the volume again, these are the
     /// secrets of NodePublishVolume.
@@ -36,9 +37,12 @@ pub struct NodeVolume {
     pub is_read_only: bool,
     pub(crate) staging_path: PathBuf,
     pub(crate) mode: Mode,
+    /// The filesystem type that the request names, or an empty string.
     pub(crate) fs_type: String,
-    /// What it is formatted with if it names no type. Empty for ext4.
+    /// The filesystem type for formatting the disk if `fs_type` is empty. An empty string means
+    /// ext4.
     pub(crate) default_fs_type: String,
+    /// The mount options of the request, followed by `ro` if the access mode is read-only.
     pub(crate) options: MountOptions,
 }
 
@@ -80,6 +84,7 @@ impl NodeVolume {
         &self.staging_path
     }
 
+    /// Validates a NodeStageVolume request, and converts it to a volume.
     pub(crate) fn parse(request: NodeStageVolumeRequest) -> Result<Self, Status> {
         let capability = request.volume_capability.unwrap_or_default();
         let (is_block, mount) = match capability.access_type {
@@ -131,13 +136,14 @@ impl TryFrom<NodeStageVolumeRequest> for NodeVolume {
     }
 }
 
-/// Contexts and mount options can have secrets too.
+/// Shows only the ID, because the contexts and the mount options can contain secrets too.
 impl fmt::Debug for NodeVolume {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NodeVolume").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
+/// Returns whether an access mode forbids writing.
 pub(crate) fn is_reader_only(mode: Mode) -> bool {
     matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
 }

@@ -1,4 +1,4 @@
-//! Tools that leave a server running, as FUSE helpers do.
+//! Tests tools that leave a daemon running, as FUSE mount helpers do.
 
 use std::env;
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! Bad moments between the stage and the unstage of a disk.
+//! Tests staging, publishing and unstaging of a disk, with failures between these calls.
 
 use std::io::ErrorKind;
 
@@ -212,7 +212,7 @@ async fn unpublishing_fails_and_keeps_files_that_were_hidden_under_the_mount() {
     node.assert_intact().await;
 }
 
-/// With XFS, because resizing a mounted ext4 takes CAP_SYS_RESOURCE, which root may lack.
+/// This test uses XFS, because resizing a mounted ext4 needs CAP_SYS_RESOURCE, which root may lack.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
@@ -294,7 +294,7 @@ async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driv
 #[tokio::test]
 #[ignore = "needs root"]
 async fn release_device_gets_the_staged_disk_even_if_find_returns_none() {
-    /// The first release fails.
+    /// A driver whose `find` always returns `None`, and whose first release fails.
     struct StorageThatFindsNothing(PathBuf, Arc<Mutex<Vec<Option<PathBuf>>>>);
     #[tonic::async_trait]
     impl Storage for StorageThatFindsNothing {

@@ -1,4 +1,4 @@
-//! A disk is formatted only if both its record and its content say that it is blank.
+//! Tests that a disk is formatted only if both its record and its content say that it is blank.
 
 use super::*;
 
@@ -133,6 +133,7 @@ async fn a_disk_without_the_expected_serial_number_is_not_formatted() {
     assert_eq!(node.sh("stat --format=%b image other"), "0\n0");
 }
 
+/// Creates a node with a blank disk, whose driver stores no format record.
 fn node_with_unknown_record(fs_type: &str) -> Node {
     let node = Node::with_blank_disk(fs_type);
     *node.storage.records.lock() = vec![Record::Unknown];

@@ -1,10 +1,14 @@
-//! File systems that are smaller than their disks. The loop driver's tests interrupt `resize2fs`.
+//! Tests filesystems that are smaller than their disks. The tests of csi-driver-loop cover an
+//! interrupted `resize2fs`.
 
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use super::*;
 
-/// An ext4 of 32 MiB with data, on a larger disk. The tools of this thread cannot grow it while mounted.
+/// Creates a node with a 32 MiB ext4 filesystem that holds the test data, on a disk of `disk_size`.
+///
+/// It also removes CAP_SYS_RESOURCE from the tools that this thread starts, so they cannot resize a
+/// mounted ext4.
 async fn small_ext4(disk_size: &str) -> Node {
     remove_capability_from_bounding_set(CapabilitySet::SYS_RESOURCE).unwrap();
     let mut node = Node::with_blank_disk("ext4");
@@ -20,7 +24,8 @@ fn resize_disk(node: &Node, size: &str) {
     node.sh(&format!("truncate --size={size} image; losetup --set-capacity $(readlink disk)"));
 }
 
-/// Starts a pod, which gets its data in a small file system. The health and the log say so.
+/// Starts a pod, and asserts that its filesystem has the test data but has not grown. The volume
+/// health must report the small filesystem, and the log must contain `reason`.
 async fn assert_stays_small(node: &Node, reason: &str) {
     node.start_pod("pod").await;
     node.assert_data("pod");

@@ -1,4 +1,4 @@
-//! NodeGetVolumeHealth.
+//! Tests the problems that NodeGetVolumeHealth reports.
 
 use super::*;
 

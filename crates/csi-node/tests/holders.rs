@@ -1,11 +1,13 @@
-//! A disk is released only when nothing on the node can write to it.
+//! Tests that a disk is released only when nothing on the node can write to it.
 
 use super::*;
 
-/// A process with a copy of all mounts, as a container that mounts the host's root has it.
+/// A child process that simulates an unrelated container, and is killed on drop.
 struct Container(Child);
 
 impl Container {
+    /// Starts a process with a private copy of all mounts, like a container that mounts the host's
+    /// root directory. Returns after the process has run `script`.
     fn start(node: &Node, script: &str) -> Self {
         let script = format!("{script}; touch {}; exec sleep 60", node.path_string("started"));
         let mut unshare = Command::new("unshare");

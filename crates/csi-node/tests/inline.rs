@@ -1,4 +1,4 @@
-//! Volumes that the driver fills for each pod.
+//! Tests inline volumes, which the driver fills for each pod.
 
 use csi_identity::proto::csi::v1::node_server::Node as _;
 use csi_node::{At, Inline, InlineService, InlineVolume};
@@ -6,7 +6,8 @@ use tonic::Request;
 
 use super::*;
 
-/// Writes the pod's name, and then as many bytes as the attribute `size` says.
+/// A driver that writes the pod's name to the file `name`, and as many bytes as the attribute
+/// `size` says to the file `data`.
 struct PodNameDriver;
 
 #[tonic::async_trait]
@@ -18,15 +19,19 @@ impl Inline for PodNameDriver {
     }
 }
 
+/// Creates a node for tests of inline volumes, which use only its directory and its volume
+/// capability.
 fn inline_node() -> Node {
     Node::new(|dir| Source::directory(dir))
 }
 
+/// Publishes an inline volume with `size` bytes of data for `pod`. The volume has a limit of 1 MiB.
 async fn publish(node: &Node, pod: &str, size: usize, readonly: bool) -> Result<(), Status> {
     publish_with(InlineService::new(PodNameDriver).size_limit(1 << 20), node, pod, size, readonly)
         .await
 }
 
+/// Publishes an inline volume with `size` bytes of data for `pod`, through the given service.
 async fn publish_with(
     service: InlineService,
     node: &Node,
@@ -110,7 +115,8 @@ async fn no_inline_mount_leaks_if_the_driver_keeps_a_file_open_and_the_target_is
     assert_eq!((node.mounts().len(), &*node.sh("ls -A")), (0, "other"));
 }
 
-/// Each call gets a new service, as after a restart. The volumes of the other tests count too.
+/// Each call uses a new service, as after a restart of the driver. The inline volumes of other
+/// running tests also count towards the limit.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_new_inline_volume_is_rejected_if_it_exceeds_the_memory_limit_of_the_node() {

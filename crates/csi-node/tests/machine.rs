@@ -1,4 +1,5 @@
-//! What needs the devices and modules of a usual kernel. `interop/kernels` runs these, one at a time.
+//! Tests that need the devices and modules of a standard kernel. `interop/kernels` runs them in a
+//! virtual machine, one at a time.
 
 mod ext4;
 mod nfs;
@@ -7,13 +8,14 @@ mod serial;
 
 use super::*;
 
-/// A node for a test that changes the whole machine.
+/// Creates a node for a test that changes the whole machine. Panics outside the virtual machine.
 fn virtual_machine_node(source: fn(&Path) -> Source) -> Node {
     assert_virtual_machine();
     Node::new(source)
 }
 
-/// A node whose volume is this device, which has to have this serial number or WWID.
+/// Creates a node whose volume is the block device at `device`. The driver expects `serial` as its
+/// serial number or WWID.
 fn node_with_disk(device: &str, serial: &str) -> Node {
     let node = virtual_machine_node(|dir| {
         Disk::at(dir.join("disk")).serial(fs::read_to_string(dir.join("serial")).unwrap()).into()
@@ -24,11 +26,13 @@ fn node_with_disk(device: &str, serial: &str) -> Node {
     node
 }
 
+/// Runs a shell script, and returns its output. Panics outside the virtual machine.
 fn sh(script: &str) -> Result<String, Status> {
     assert_virtual_machine();
     csi_node::run(Command::new("sh").args(["-ec", script]))
 }
 
+/// Panics unless the test runs in the virtual machine of `interop/kernels`.
 fn assert_virtual_machine() {
     let options = fs::read_to_string("/proc/cmdline").unwrap();
     assert!(
@@ -37,13 +41,15 @@ fn assert_virtual_machine() {
     );
 }
 
-/// Tries a call up to three times, as the kubelet does after a failure.
+/// Tries a call up to three times, as the kubelet retries after a failure. Panics if all attempts
+/// fail.
 async fn retry(call: impl AsyncFn() -> Result<(), Status>) {
     if call().await.is_err() && call().await.is_err() {
         call().await.unwrap();
     }
 }
 
+/// Writes the test data to `file`, and waits until the data is stored.
 fn write_synced(file: &Path) {
     fs::write(file, test_data()).unwrap();
     File::open(file).unwrap().sync_all().unwrap();

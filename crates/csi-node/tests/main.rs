@@ -1,4 +1,7 @@
-//! The Node service on real devices and mounts. `interop/local/test_faults.py` has the faults that need `strace`.
+//! Tests the Node service on real devices and mounts, and defines the helpers that these tests
+//! share.
+//!
+//! `interop/local/test_faults.py` tests the failures that need `strace`.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
@@ -36,10 +39,13 @@ use rustix::mount::{UnmountFlags, unmount};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
+/// A shell command that shuts down the staged filesystem, as the kernel does after a fatal error.
 const SHUTDOWN_COMMAND: &str = "xfs_io -x -c shutdown staging";
+/// A shell command that makes the staged ext4 filesystem report an error.
 const EXT4_ERROR_COMMAND: &str =
     "echo test >/sys/fs/ext4/$(basename $(readlink disk))/trigger_fs_error";
-/// A file system, its mount options, and a command that makes it fail.
+/// The ways to break a mounted filesystem: its type, its mount options, and the shell command that
+/// breaks it.
 const FILESYSTEM_FAILURES: [(&str, &str, &str); 3] = [
     ("xfs", "", SHUTDOWN_COMMAND),
     ("ext4", "", SHUTDOWN_COMMAND),
@@ -48,25 +54,32 @@ const FILESYSTEM_FAILURES: [(&str, &str, &str); 3] = [
 
 const FS_TYPES: [&str; 2] = ["ext4", "xfs"];
 
-/// A node with one volume. Each call gets a new service, as after a restart of the driver.
+/// A simulated Kubernetes node with one volume. Each call uses a new `NodeService`, as after a
+/// restart of the driver.
 struct Node {
+    /// The temporary directory that holds the disk image, the staging path and the targets of pods.
     dir: TempDir,
     storage: TestStorage,
-    /// None for a raw block volume.
+    /// The filesystem type and mount options that requests carry, or `None` for a raw block volume.
     mount: Option<MountVolume>,
     mode: Mode,
     timeout: Duration,
+    /// The paths of the loop devices that the test has attached. They are detached on drop.
     devices: Vec<String>,
 }
 
+/// A fake driver with one volume, whose ID is `volume`.
 #[derive(Clone)]
 struct TestStorage {
     dir: PathBuf,
+    /// The function that builds the source of the volume from the directory of the test.
     source: fn(&Path) -> Source,
-    /// The last one is the current one. Without any, it cannot be read.
+    /// The history of the format record, with the current record last. If the list is empty,
+    /// reading the record fails.
     records: Arc<Mutex<Vec<Record>>>,
-    /// Setting the record to this fails.
+    /// The record that `set_record` fails to store, to simulate an outage of the backend.
     refused_record: Option<Record>,
+    /// The number of times that the service has called `release`.
     release_count: Arc<Mutex<usize>>,
     mkfs_options: &'static str,
 }
@@ -100,6 +113,8 @@ impl Storage for TestStorage {
 }
 
 impl Node {
+    /// Creates a node whose volume is at the location that `source` returns. The volume is recorded
+    /// as blank.
     fn new(source: fn(&Path) -> Source) -> Self {
         let temp_dir = tempfile::tempdir().unwrap();
         let (dir, records) = (temp_dir.path().to_owned(), Arc::new(vec![Record::Blank].into()));
@@ -117,7 +132,8 @@ impl Node {
         }
     }
 
-    /// The link `disk` leads to a device, whose content is in `image`.
+    /// Creates a node whose volume is a blank loop device. The symlink `disk` points to the device,
+    /// and the file `image` holds its content.
     fn with_blank_disk(fs_type: &str) -> Self {
         let mut node = Self::new(|dir| Disk::at(dir.join("disk")).serial("image").into());
         node.mount = Some(MountVolume { fs_type: fs_type.into(), ..MountVolume::default() });
@@ -126,20 +142,22 @@ impl Node {
         node
     }
 
-    /// A disk with data, not staged.
+    /// Creates a node whose disk is formatted and contains the test data. The volume is not staged.
     async fn with_filled_disk(fs_type: &str) -> Self {
         let node = Self::with_blank_disk(fs_type);
         node.fill().await;
         node
     }
 
+    /// Writes the test data to the volume through a pod, and then unstages the volume.
     async fn fill(&self) {
         self.start_pod("first").await;
         fs::write(self.path("first/file"), test_data()).unwrap();
         self.stop_pod("first").await;
     }
 
-    /// Ends each test: a new pod has the data, and after it nothing is mounted.
+    /// Asserts that a new pod can read the test data, and that nothing stays mounted after that pod
+    /// stops.
     async fn assert_intact(&self) {
         self.start_pod("last").await;
         self.assert_data("last");
@@ -147,6 +165,7 @@ impl Node {
         assert_eq!(self.mounts(), Vec::<PathBuf>::new());
     }
 
+    /// Asserts that the mount of `pod` has the test data.
     fn assert_data(&self, pod: &str) {
         assert!(
             fs::read(self.path(pod).join("file")).unwrap() == test_data(),
@@ -154,13 +173,15 @@ impl Node {
         );
     }
 
-    /// Points `disk` to a new loop device.
+    /// Attaches a new loop device with these `losetup` arguments, and points the symlink `disk` to
+    /// it.
     fn attach_loop_device(&mut self, arguments: &str) {
         let device = self.sh(&format!("rm -f disk; losetup --find --show {arguments}"));
         symlink(&device, self.path("disk")).unwrap();
         self.devices.push(device);
     }
 
+    /// Returns the path of `name` in the node's temporary directory.
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -169,10 +190,13 @@ impl Node {
         self.path(name).display().to_string()
     }
 
+    /// Runs a shell script in the node's directory, and returns its output. Panics if the script
+    /// fails.
     fn sh(&self, script: &str) -> String {
         csi_node::run(Command::new("sh").args(["-ec", script]).current_dir(&self.dir)).unwrap()
     }
 
+    /// Returns the mount points in the node's directory, relative to that directory.
     fn mounts(&self) -> Vec<PathBuf> {
         let mounts = Mounts::read().unwrap();
         let points = mounts.iter().filter_map(|mount| mount.point.strip_prefix(&self.dir).ok());
@@ -194,11 +218,13 @@ impl Node {
         Some(VolumeCapability { access_type: Some(access), access_mode })
     }
 
+    /// Stages the volume and publishes it for `pod`, as the kubelet does when a pod starts.
     async fn start_pod(&self, pod: &str) {
         self.stage().await.unwrap();
         self.publish(pod, false).await.unwrap();
     }
 
+    /// Unpublishes the volume from `pod` and unstages it, as the kubelet does after the last pod.
     async fn stop_pod(&self, pod: &str) {
         self.unpublish(pod).await.unwrap();
         self.unstage().await.unwrap();
@@ -246,7 +272,7 @@ impl Node {
         self.service().expand(request).await
     }
 
-    /// Each entry as `reason: message`.
+    /// Calls NodeGetVolumeHealth for `pod`, and returns each entry as `reason: message`.
     async fn health(&self, pod: &str) -> Vec<String> {
         let request = NodeGetVolumeHealthRequest {
             volume_id: "volume".into(),
@@ -257,6 +283,7 @@ impl Node {
         entries.iter().map(|it| format!("{}: {}", it.reason, it.message)).collect()
     }
 
+    /// Returns the size of the volume that NodeGetVolumeStats reports for `pod`.
     async fn total_bytes(&self, pod: &str) -> Result<i64, Status> {
         let (volume_id, volume_path) = ("volume".into(), self.path_string(pod));
         let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
@@ -277,7 +304,8 @@ impl Drop for Node {
 
 thread_local!(static LOG: RefCell<Vec<u8>> = RefCell::default());
 
-/// What the service has logged for this test since the last call.
+/// Returns and clears what the service has logged on this test's thread. The first call in the
+/// process turns logging on.
 fn take_log() -> String {
     struct Writer;
     impl io::Write for Writer {
@@ -293,18 +321,21 @@ fn take_log() -> String {
     String::from_utf8(LOG.take()).unwrap()
 }
 
+/// Returns 1 MiB of pseudo-random bytes, which are the same in every call.
 fn test_data() -> Vec<u8> {
     let mut data = vec![0; 1 << 20];
     fastrand::Rng::with_seed(1).fill(&mut data);
     data
 }
 
+/// Asserts that `result` is an error with this code, and that its message contains `text`.
 #[track_caller]
 fn assert_fails<T>(result: Result<T, Status>, code: Code, text: &str) {
     let error = result.map(drop).unwrap_err();
     assert!(error.code() == code && error.message().contains(text), "{error}");
 }
 
+/// Polls until `is_done` returns true. Panics with `description` after 30 seconds.
 fn wait_for(what: &str, is_done: impl Fn() -> bool) {
     let start = Instant::now();
     while !is_done() {

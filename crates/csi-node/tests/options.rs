@@ -1,4 +1,5 @@
-//! A mount option has its effect, or is named. Its value is never shown.
+//! Tests that a mount option either takes effect or is named in an error, and that no error shows
+//! the value of an option.
 
 use super::*;
 

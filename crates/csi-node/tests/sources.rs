@@ -1,8 +1,9 @@
-//! Volumes that are directories, or have a server that can hang and die.
+//! Tests volumes that are directories, and shares whose server can hang or die.
 
 use super::*;
 
-/// A volume whose FUSE server is started by this script.
+/// Creates a node whose volume is a FUSE mount. `script` is the mount helper that starts the
+/// server.
 pub(super) fn node_with_fuse_share(script: &str) -> Node {
     let mut node = Node::new(|dir| Source::mount("fuse", format!("sh#{}/server", dir.display())));
     fs::create_dir(node.path("export")).unwrap();
@@ -11,6 +12,8 @@ pub(super) fn node_with_fuse_share(script: &str) -> Node {
     node
 }
 
+/// Creates a node whose volume is a `bindfs` mount with the test data. The file `pid` holds the PID
+/// of the FUSE server.
 async fn node_with_filled_share() -> Node {
     let node = node_with_fuse_share(
         "bindfs -f export $1 & echo $! >pid; until mountpoint $1; do sleep 0.01; done",

@@ -1,4 +1,4 @@
-//! NodeExpandVolume: waits until a disk is larger, and grows its filesystem.
+//! NodeExpandVolume: waits until a disk has its new size, and then grows its filesystem.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
@@ -16,6 +16,7 @@ use crate::kernel::mount_point::{MountPoint, read_mount_table};
 use crate::source::{Source, SourceKind};
 use crate::storage::Storage;
 
+/// Handles NodeExpandVolume: grows a volume and its filesystem, and returns the new size in bytes.
 pub(crate) async fn expand(
     storage: &dyn Storage,
     request: NodeExpandVolumeRequest,
@@ -55,7 +56,8 @@ pub(crate) async fn expand(
     device.size()
 }
 
-/// Grows the filesystem of a disk, which is mounted for writing at this path.
+/// Grows a filesystem to the size of its disk, if the filesystem is smaller. `mount_path` must be
+/// a writable mount of the filesystem.
 pub(crate) fn grow_mounted_filesystem(
     device: &BlockDevice,
     path: &Path,
@@ -69,6 +71,8 @@ pub(crate) fn grow_mounted_filesystem(
     }
 }
 
+/// Returns whether the volume is published at `path` as a block device. Fails with NOT_FOUND if
+/// the path does not exist.
 fn is_block_device_at(id: &str, path: &Path, timeout: Duration) -> Result<bool, Status> {
     let is_device = |path: &Path| Some(fs::metadata(path).ok()?.file_type().is_block_device());
     match MountPoint::at(path)? {
@@ -79,7 +83,8 @@ fn is_block_device_at(id: &str, path: &Path, timeout: Duration) -> Result<bool, 
     }
 }
 
-/// A filesystem that is not mounted grows when it is staged.
+/// Grows the filesystem of a disk if it is mounted. An unmounted filesystem grows when it is
+/// staged.
 fn grow_if_mounted(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     let mounts = read_mount_table()?;
     let own = mounts.iter().filter(|it| it.device == device.number && it.root.parent().is_none());
@@ -89,7 +94,10 @@ fn grow_if_mounted(device: &BlockDevice, timeout: Duration) -> Result<(), Status
     mount.map_or(Ok(()), |mount| grow_mounted_filesystem(device, &mount.point, timeout))
 }
 
-/// After any other code, the kubelet would start no pod with the volume until it has grown.
+/// Returns a FAILED_PRECONDITION error for a failed expansion, so that pods can start with the old
+/// size.
+///
+/// After any other code, the kubelet would start no pod with the volume until the volume has grown.
 fn error_that_lets_pods_start(reason: &str) -> Status {
     Status::failed_precondition(format!("{reason}; the kubelet tries again for the next pod"))
 }

@@ -1,4 +1,11 @@
-//! NodePublishVolume and NodeUnpublishVolume: the bind mount of each pod.
+//! NodePublishVolume and NodeUnpublishVolume: create and remove the bind mount of a pod.
+//!
+//! Publishing first makes sure that the volume is staged and works, and stages it again if not.
+//! It then bind-mounts the staging path, or the device file of a raw block volume, at the target.
+//!
+//! Publishing succeeds only if the target then has this volume with the requested flags. Otherwise
+//! a pod could write into an empty directory of the node. After a failure, the target is removed,
+//! unless it was mounted before the call: a running pod may be using it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,13 +26,17 @@ use crate::source::SourceKind;
 use crate::storage::Storage;
 use crate::volume::NodeVolume;
 
-/// Where and how a pod wants a volume.
+/// The path at which a pod gets a volume, with the other settings of the publish request.
 pub(crate) struct PublishTarget<'a> {
     pub(crate) path: &'a Path,
+    /// Whether the pod has set `readOnly` for the volume.
     pub(crate) is_read_only: bool,
+    /// The process that sent the request, usually the kubelet. It must be able to see the mount.
     pub(crate) caller: RpcCaller,
 }
 
+/// Handles NodePublishVolume: bind-mounts a volume for a pod, and stages the volume again first if
+/// necessary.
 pub(crate) async fn publish(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -43,12 +54,16 @@ pub(crate) async fn publish(
     }
 }
 
+/// Handles NodeUnpublishVolume: unmounts the target path of a pod, and removes the mount point.
 pub(crate) fn unpublish(target: &Path, timeout: Duration) -> Result<(), Status> {
     remove_temporary_mount(target, timeout)?;
     bind::unmount_and_remove(target, timeout)
 }
 
-/// The kubelet does not stage a volume again whose filesystem has failed, nor after some reboots.
+/// Returns the staged volume, and stages it again if its mount is missing or broken.
+///
+/// The kubelet does not call NodeStageVolume again after a filesystem has failed, or after some
+/// reboots.
 async fn ensure_staged(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -91,6 +106,7 @@ async fn ensure_staged(
     })
 }
 
+/// Bind-mounts a staged volume at the target path, unless the target already has the right mount.
 fn mount_for_pod(
     ready: StagedVolume,
     volume: &NodeVolume,
@@ -161,7 +177,7 @@ fn mount_for_pod(
     target.caller.check_sees_mount(&point, wanted, timeout)
 }
 
-/// Fails if another pod has the volume.
+/// Fails if the volume is mounted for another pod. This enforces ReadWriteOncePod.
 fn check_no_other_pod(
     source: &SourceKind,
     volume: &NodeVolume,

@@ -1,4 +1,15 @@
-//! NodeStageVolume: the one mount of a volume on the node, from which pods get theirs.
+//! NodeStageVolume: mounts a volume once on the node. Pods then get bind mounts of that mount.
+//!
+//! Staging attaches the volume, and continues from the [`StagingState`] of the staging path:
+//!
+//! - `NotMounted`: formats the disk if it is blank, mounts the volume, and verifies the mount.
+//! - `Unusable`: removes the mount, and then continues as for `NotMounted`.
+//! - `Working`: keeps the mount.
+//!
+//! Finally, a writable filesystem grows to the size of its disk. A raw block volume is not mounted.
+//!
+//! After a failure, the volume is released only if no pod can be using it. Otherwise the error gets
+//! a code that makes the kubelet call NodeUnstageVolume later.
 
 use std::fs;
 use std::path::Path;
@@ -24,15 +35,18 @@ use crate::storage::Storage;
 use crate::tool::ToolTimeout;
 use crate::volume::NodeVolume;
 
-/// A volume that pods can get.
+/// A volume that is staged, and can be published for pods.
 pub(crate) struct StagedVolume {
     pub(crate) source: SourceKind,
-    /// Those of the driver, and then those of the volume.
+    /// The mount options of the driver, followed by the mount options of the volume.
     pub(crate) options: MountOptions,
     /// Its staging path. None for a raw block volume.
     pub(crate) view: Option<PathStat>,
 }
 
+/// Handles NodeStageVolume: attaches a volume and mounts it at its staging path.
+///
+/// If the first staging of a filesystem volume fails, this function unstages the volume again.
 pub(crate) async fn stage(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -59,7 +73,8 @@ pub(crate) async fn stage(
     }
 }
 
-/// Stages a volume that pods may be using, so a failure does not release it.
+/// Stages a volume that was staged before. Pods may be using the volume, so a failure does not
+/// release it.
 pub(crate) async fn stage_again(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -69,7 +84,9 @@ pub(crate) async fn stage_again(
     set_up_staging_path(storage, volume, source, true, timeout).await.map_err(with_cleanup_code)
 }
 
-/// All mount options of a volume. Refuses what its kind of source cannot take.
+/// Returns the mount options of the driver, followed by the mount options of the volume.
+///
+/// Fails if the source is a directory and an option does not apply to a bind mount.
 pub(crate) fn combined_mount_options(
     volume: &NodeVolume,
     source: &Source,
@@ -84,6 +101,10 @@ pub(crate) fn combined_mount_options(
     Ok(options)
 }
 
+/// Brings an attached volume into the staged state: formats, mounts and grows it as needed.
+///
+/// `was_staged` says whether the volume was staged on this node before. Such a disk is not
+/// formatted if the driver stores no record for it.
 async fn set_up_staging_path(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -163,7 +184,9 @@ async fn set_up_staging_path(
     Ok(StagedVolume { source, options, view: Some(view) })
 }
 
-/// Unmounts the staging path for that, unless the filesystem has another mount.
+/// Unmounts the staging path and grows the unmounted filesystem. The caller mounts it again.
+///
+/// Fails before the unmount if the filesystem has another mount.
 fn grow_offline(device: &BlockDevice, path: &Path, timeout: Duration) -> Result<(), Status> {
     offline_resize::check_possible(device)?;
     check_not_mounted_elsewhere(&read_mount_table()?, &[path], |mount| {
@@ -174,7 +197,7 @@ fn grow_offline(device: &BlockDevice, path: &Path, timeout: Duration) -> Result<
     offline_resize::grow(device, timeout)
 }
 
-/// Refuses what the kind of source cannot do.
+/// Fails if this kind of source does not support the volume's access mode or raw block access.
 fn check_access_is_supported(volume: &NodeVolume, source: &Source) -> Result<(), Status> {
     let has_writer =
         matches!(volume.mode, Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter);
@@ -190,6 +213,7 @@ fn check_access_is_supported(volume: &NodeVolume, source: &Source) -> Result<(),
     Err(Status::failed_precondition(format!("{}: {reason}", volume.id)))
 }
 
+/// Creates the staging directory, and mounts the disk, directory or network share on it.
 fn mount_source(
     source: &SourceKind,
     volume: &NodeVolume,
@@ -213,8 +237,11 @@ fn mount_source(
     }
 }
 
-/// `mount` also succeeds if it has ignored an option, has fallen back to read-only, has mounted nothing
-/// after `nofail`, or has reused a broken filesystem that another container still has.
+/// Checks that the new mount at the staging path works and has the requested options.
+///
+/// The exit code of `mount` does not prove that. `mount` also succeeds if it has ignored an option,
+/// has fallen back to read-only, has mounted nothing because of `nofail`, or has reused a broken
+/// filesystem that another container still has mounted.
 fn verify_staged_mount(
     source: &SourceKind,
     volume: &NodeVolume,

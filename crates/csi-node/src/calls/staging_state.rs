@@ -1,4 +1,4 @@
-//! What is at a staging path, and whether a pod may get it.
+//! Finds out what is mounted at a staging path, and whether pods may use that mount.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,9 @@ use crate::kernel::inspect::{self, TURNED_READ_ONLY};
 use crate::kernel::mount_point::{MountPoint, PathStat};
 use crate::source::SourceKind;
 
-/// The kernel's numbers for the usual shares, which spare a look at the mount table.
+/// The `statfs` magic numbers of common network filesystems, by the name of their type.
+///
+/// A match saves reading the mount table.
 const SHARE_MAGIC_NUMBERS: [(&str, u32); 6] = [
     ("nfs", 0x6969),
     ("nfs4", 0x6969),
@@ -23,15 +25,20 @@ const SHARE_MAGIC_NUMBERS: [(&str, u32); 6] = [
     ("ceph", 0x00c3_6400),
 ];
 
+/// The state of the mount at a volume's staging path.
 pub(crate) enum StagingState {
+    /// Nothing is mounted at the staging path.
     NotMounted,
+    /// The expected volume is mounted, and its filesystem works.
     Working(PathStat),
-    /// No pod may get it, for this reason.
+    /// The mount is broken or is not the expected volume, so no pod may use it. Holds the reason.
     Unusable(String),
 }
 
 impl StagingState {
-    /// `is_read_only` says whether the volume is meant to be.
+    /// Inspects the mount at `staging_path`, and compares it with the volume's `source`.
+    ///
+    /// `expects_read_only` says whether the volume is supposed to be mounted read-only.
     pub(crate) fn read(
         source: &SourceKind,
         path: &Path,
@@ -74,14 +81,19 @@ impl StagingState {
     }
 }
 
-/// Also shows that the disk still answers. Its mount would not notice before a pod needs it.
+/// Reads the superblock of a disk, and retries once after an error.
+///
+/// The read also proves that the disk still responds. The mount would not notice a dead disk until
+/// a pod does I/O.
 fn read_superblock_with_retry(device: &BlockDevice) -> Result<Superblock, Status> {
     // The first read reports an earlier write that has failed.
     Superblock::read(device).or_else(|_| Superblock::read(device))
 }
 
-/// Mount helpers rewrite the address, turn `nfs` into `nfs4`, and have types that the kernel does not
-/// know.
+/// Returns whether a mount can be the result of `mount -t fs_type`.
+///
+/// The comparison is loose, because mount helpers rewrite the address, turn `nfs` into `nfs4`, and
+/// have types that the kernel does not know.
 fn has_fs_type(point: &MountPoint, view: &PathStat, fs_type: &str) -> Result<bool, Status> {
     let name = fs_type.split('.').next().unwrap_or_default();
     let known = || fs::read_to_string("/proc/filesystems").unwrap_or_default();

@@ -1,4 +1,4 @@
-//! NodeGetVolumeStats: how full a volume is.
+//! NodeGetVolumeStats: reports how many bytes and inodes a volume uses.
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
@@ -16,6 +16,7 @@ use crate::kernel::inspect::call_on_mount;
 use crate::kernel::mount_point::MountPoint;
 use crate::storage::Storage;
 
+/// Handles NodeGetVolumeStats: returns the usage of the volume that is mounted at `path`.
 pub(crate) async fn stats(
     storage: &dyn Storage,
     id: &str,
@@ -27,6 +28,7 @@ pub(crate) async fn stats(
     storage.find(id).await?.map(|_| usage).ok_or_else(|| not_mounted_error(id, path))
 }
 
+/// Returns the usage of the mount at `path`, or NOT_FOUND if nothing is mounted there.
 pub(crate) fn usage_at(
     id: &str,
     path: &Path,
@@ -40,6 +42,7 @@ fn not_mounted_error(id: &str, path: &Path) -> Status {
     Status::not_found(format!("{id} is not mounted at {}", path.display()))
 }
 
+/// Reads the byte and inode usage of a filesystem, or only the total size of a raw block device.
 fn read_usage(path: &Path) -> io::Result<Vec<VolumeUsage>> {
     if fs::metadata(path)?.file_type().is_block_device() {
         // Only the pod knows what it uses of a raw device.
@@ -53,7 +56,10 @@ fn read_usage(path: &Path) -> io::Result<Vec<VolumeUsage>> {
     ])
 }
 
-/// Servers without a limit report the largest number that they have.
+/// Converts the total, free and available counts of `statvfs` to a CSI usage. Each count is
+/// multiplied by `unit_size`.
+///
+/// The values saturate, because servers without a quota report the largest possible number.
 fn usage_from_counts(unit: Unit, size: u64, counts: [u64; 3]) -> VolumeUsage {
     let [total, free, available] =
         counts.map(|count| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX));

@@ -1,4 +1,8 @@
-//! NodeUnstageVolume. Its success is the permission to give the disk to another node.
+//! NodeUnstageVolume: unmounts the staging path and releases the volume.
+//!
+//! After this call succeeds, Kubernetes may attach the disk to another node. The call therefore
+//! releases the volume only when no mount or filesystem on this node, in any container, still
+//! holds the disk.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,6 +23,8 @@ use crate::source::SourceKind;
 use crate::storage::Storage;
 use crate::tool::{ToolTimeout, run_tool};
 
+/// Handles NodeUnstageVolume: unmounts a volume, waits until its disk is unused, and lets the
+/// driver release it.
 pub(crate) async fn unstage(
     storage: &dyn Storage,
     id: &str,
@@ -42,8 +48,10 @@ pub(crate) async fn unstage(
     lost_disk::forget(path)
 }
 
-/// Unmounts a staging path, and waits until the kernel has let go of the volume's disk. Returns the
-/// disk that was mounted, if that is not the one that the driver finds.
+/// Unmounts a staging path, and waits until the kernel no longer uses the volume's disk.
+///
+/// `disk` is the disk that the driver finds. If another disk was mounted, the function waits for
+/// that disk too, and returns it.
 pub(crate) fn unmount_and_wait_for_disk(
     path: &Path,
     disk: Option<&BlockDevice>,

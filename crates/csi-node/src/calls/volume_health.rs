@@ -1,6 +1,7 @@
-//! NodeGetVolumeHealth: what would keep the next pod from getting a volume.
+//! NodeGetVolumeHealth: reports the problems that would keep the next pod from using a volume.
 //!
-//! A fault is an entry and never an error, after which the kubelet would show its last result.
+//! A problem is always an entry in the response, and never a gRPC error. After an error, the
+//! kubelet would keep showing its previous result.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,14 +21,18 @@ use crate::kernel::mount_point::MountPoint;
 use crate::source::SourceKind;
 use crate::storage::Storage;
 
-/// The kubelet asks about one volume after the other.
+/// The longest timeout of one health check. It is short, because the kubelet checks the volumes
+/// one after another.
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// The API server refuses the status of a pod with a longer message.
+/// The maximum length of a health message. The API server rejects a pod status with a longer one.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
+/// The start of the health message for a filesystem that is smaller than its disk.
 const FILESYSTEM_TOO_SMALL: &str = "the filesystem has not grown to the size of its disk";
 
-/// Each reason comes at most once: a duplicate can keep a pod from being deleted.
+/// Handles NodeGetVolumeHealth: returns the problems of a volume's storage, mounts and disk.
+///
+/// Each reason appears at most once, because a duplicate can keep a pod from being deleted.
 pub(crate) async fn volume_health(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
@@ -69,7 +74,9 @@ pub(crate) async fn volume_health(
     entries
 }
 
-/// What is wrong with the volume. One that is not mounted yet is healthy.
+/// Checks the mounts and the disk of a volume, and describes the first problem.
+///
+/// A volume that is not mounted yet is healthy.
 async fn find_problem(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
@@ -116,7 +123,8 @@ async fn find_problem(
     }
 }
 
-/// Says by how much the filesystem is smaller than it could be.
+/// Returns a message with both sizes if a filesystem is smaller than its disk, and otherwise
+/// `None`.
 fn describe_missing_growth(
     device: &BlockDevice,
     point: &MountPoint,
@@ -143,6 +151,7 @@ fn find_mount_points(
     Ok([point(&request.volume_publish_path)?, point(&request.staging_target_path)?])
 }
 
+/// Builds an entry of the health response, and truncates its message to [`MAX_MESSAGE_BYTES`].
 fn health_entry(status: VolumeHealthErrorType, reason: &str, message: &str) -> VolumeHealthEntry {
     let message = message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned();
     VolumeHealthEntry { status: status.into(), reason: reason.to_owned(), message }

@@ -8,10 +8,12 @@ use tonic::Status;
 
 use crate::tool::{ToolTimeout, output_with_input};
 
+/// The environment variable that tells `e2fsck` where its configuration file is.
 const CONFIG_VARIABLE: &str = "E2FSCK_CONFIG";
 const DEFAULT_CONFIG_FILE: &str = "/etc/e2fsck.conf";
 
-/// The settings that stop `e2fsck` from creating a missing `lost+found`, which is its problem 0x030004.
+/// The `e2fsck.conf` section that stops `e2fsck` from creating a missing `lost+found`. `e2fsck`
+/// calls that problem 0x030004.
 const KEEP_ROOT_DIRECTORY: &str = "
 [problems]
 0x030004 = {
@@ -23,8 +25,9 @@ const KEEP_ROOT_DIRECTORY: &str = "
 
 /// Runs an `e2fsck` command, but does not let it create `lost+found`.
 ///
-/// That directory needs a new block. If thin storage is full, the write of this block fails while the
-/// directory's entry is written, which damages the filesystem. No automatic repair needs the directory.
+/// `lost+found` needs a new block. If thin storage is full, the write of this block fails while the
+/// directory entry is written, which damages the filesystem. No automatic repair needs the
+/// directory.
 pub(super) fn run(e2fsck: &mut Command, idle_timeout: Duration) -> Result<Output, Status> {
     let config_file = env::var_os(CONFIG_VARIABLE).unwrap_or_else(|| DEFAULT_CONFIG_FILE.into());
     let mut config = fs::read(config_file).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Filesystems on disks: made, checked, mounted and grown with their usual tools.
+//! Creates, checks, mounts and grows ext4 and XFS with their usual command-line tools.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,6 +12,7 @@ use crate::mount::operations::mount;
 use crate::mount::options::{MountOption, MountOptions};
 use crate::tool::{ToolTimeout, run_tool, run_with_own_mount_table, tool_error};
 
+/// A type of filesystem that the service supports on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
     Ext4,
@@ -19,7 +20,7 @@ pub(crate) enum FileSystem {
 }
 
 impl FileSystem {
-    /// Reads the `fs_type` of a request, or the type of a mount.
+    /// Parses the `fs_type` of a request or of a mount. An empty name means ext4.
     pub(crate) fn parse(name: &str) -> Result<Self, Status> {
         match &*name.to_lowercase() {
             "" | "ext4" => Ok(Self::Ext4),
@@ -37,7 +38,7 @@ impl FileSystem {
         }
     }
 
-    /// Overwrites whatever the device has.
+    /// Runs `mkfs`, which overwrites any content of the device.
     pub(crate) fn format(
         self,
         device: &BlockDevice,
@@ -59,8 +60,9 @@ impl FileSystem {
         device.sync()
     }
 
-    /// Repairs what can be repaired without a decision, and fails if more is damaged. XFS does this
-    /// when it is mounted.
+    /// Repairs the ext4 errors that `e2fsck -p` can fix automatically, and fails if errors remain.
+    ///
+    /// Does nothing for XFS, which recovers when it is mounted.
     pub(crate) fn repair(self, device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
         if self == Self::Xfs {
             return Ok(());
@@ -86,7 +88,7 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Mounts a device or an image file.
+    /// Mounts the filesystem of a block device or an image file at `target`.
     pub(crate) fn mount(
         self,
         from: &Path,
@@ -116,12 +118,15 @@ impl FileSystem {
         }
     }
 
+    /// Returns whether a mount option stops this filesystem from replaying its journal.
     pub(crate) fn skips_journal(self, option: &MountOption) -> bool {
         matches!((self, option.name()), (_, "norecovery") | (Self::Ext4, "noload"))
     }
 
-    /// The options for a mount that does not write to the disk at all. The kernel then refuses some
-    /// that are only about writing.
+    /// Returns `options`, changed so that the mount does not write to the disk at all.
+    ///
+    /// Adds `norecovery`, and drops the journal and quota options that the kernel would then
+    /// reject.
     pub(crate) fn without_journal(self, options: &MountOptions) -> MountOptions {
         let rest = options.without(|option| match (self, option.name()) {
             (Self::Ext4, name) => {
@@ -132,7 +137,7 @@ impl FileSystem {
         MountOptions::default().with("norecovery").followed_by(&rest)
     }
 
-    /// Lets the mounted filesystem use the whole device.
+    /// Grows the filesystem that is mounted at `mount_path` to the size of its device.
     pub(crate) fn grow(
         self,
         device: &BlockDevice,
@@ -161,7 +166,8 @@ impl FileSystem {
     }
 }
 
-/// Whether the log of an XFS is known to have nothing to replay. Its superblock does not say.
+/// Returns whether `xfs_logprint` confirms that the XFS log has nothing to replay. The superblock
+/// does not have this information.
 pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Result<bool, Status> {
     let mut print = Command::new("sh");
     // After the state, it would print the whole log.
@@ -170,7 +176,9 @@ pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Resu
     Ok(log.is_ok_and(|log| log.contains("state: <CLEAN>")))
 }
 
-/// For mke2fs, only the last `-E` counts.
+/// Adds `nodiscard` to each `-E` option in the arguments for `mkfs.ext4`.
+///
+/// `mkfs.ext4` uses only its last `-E`, so a driver's `-E` would cancel the service's own option.
 fn without_discard(arguments: &[String]) -> Vec<String> {
     let before = [""].into_iter().chain(arguments.iter().map(|it| &**it));
     let changed = before.zip(arguments).map(|(before, it)| match it.strip_prefix("-E") {
@@ -181,7 +189,7 @@ fn without_discard(arguments: &[String]) -> Vec<String> {
     changed.collect()
 }
 
-/// A path as the mount table has it.
+/// Escapes whitespace and backslashes in a path as octal numbers, as `/proc/mounts` does.
 fn escape_for_mount_table(path: &Path) -> String {
     let escape = |c: char| match c {
         ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(c)),
@@ -190,6 +198,7 @@ fn escape_for_mount_table(path: &Path) -> String {
     path.to_string_lossy().chars().map(escape).collect()
 }
 
+/// Returns a DATA_LOSS error that tells the operator to repair the filesystem by hand.
 pub(crate) fn damaged_filesystem_error(reason: &str) -> Status {
     let advice = "repair the volume by hand, with e2fsck or xfs_repair";
     Status::data_loss(format!("the filesystem is damaged; {advice}: {reason}"))

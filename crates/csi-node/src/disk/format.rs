@@ -1,4 +1,11 @@
-//! The only way to `mkfs`: the driver's record says that a disk may be blank, and the disk agrees.
+//! Decides whether a disk may be formatted. No other module calls [`FileSystem::format`].
+//!
+//! A disk is formatted only if the driver's [`Record`] says that the disk may be blank, and the
+//! content of the disk agrees. The record moves in one direction:
+//!
+//! - `Blank` becomes `Formatting` before `mkfs` starts, so an interrupted `mkfs` can be repeated.
+//! - The record becomes `Used` before the first mount or raw use, and is never changed again.
+//! - `Unknown` is never changed. Only the content of the disk decides.
 
 use std::process::Command;
 use std::time::Duration;
@@ -13,14 +20,16 @@ use crate::storage::{Record, Storage};
 use crate::tool::{ToolTimeout, run_tool};
 use crate::volume::NodeVolume;
 
-/// How much is read at each end of a disk.
+/// The number of bytes at the start and at the end of a disk that must be zeros on a blank disk.
 const EDGE_BYTES: u64 = 1 << 20;
 
-/// How much is read at each further place of a disk without a record.
+/// The size of each additional sample that must be zeros if a disk has no [`Record`].
 const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// Formats a blank disk if the volume needs a filesystem. Afterwards the record, if there is one, says
-/// [`Record::Used`], and only then may a pod get the disk.
+/// Formats a disk if it is blank and the volume needs a filesystem, and records the disk as used.
+///
+/// A pod may get the disk only after this function has succeeded. The record, if the driver stores
+/// one, is then [`Record::Used`].
 pub(crate) async fn format_if_blank(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -77,7 +86,10 @@ pub(crate) async fn format_if_blank(
     set_record(Record::Used).await
 }
 
-/// What a disk has, but cannot have if its record is right.
+/// Searches a supposedly blank disk for content that forbids formatting, and describes that
+/// content.
+///
+/// With [`Record::Formatting`], the remains of an interrupted `mkfs` for `fs` are allowed.
 fn find_unexpected_content(
     device: &BlockDevice,
     record: Record,
@@ -108,7 +120,9 @@ fn find_unexpected_content(
     Ok(signature.or_else(|| (is_blank && has_data).then(|| "data".into())))
 }
 
-/// Among them are the places where ext4 and XFS by default keep copies of their superblock.
+/// Returns the offsets at which a disk without a record is sampled for data.
+///
+/// They include the offsets at which ext4 and XFS keep copies of their superblock by default.
 fn sample_offsets(size: u64) -> impl Iterator<Item = u64> {
     let parts = (1..32).map(move |part| size / 32 * part / SAMPLE_BYTES * SAMPLE_BYTES);
     (20..64)

@@ -1,7 +1,7 @@
-//! Lets the kernel replay the journal of an ext4 before `e2fsck` sees it.
+//! Lets the kernel replay the journal of an ext4 filesystem before `e2fsck` runs.
 //!
-//! `e2fsck` empties the journal even if it could not write the replayed blocks, as on thin storage that
-//! is full. That loses synced data. The kernel keeps the journal in that case.
+//! `e2fsck` empties the journal even if it could not write the replayed blocks, for example on thin
+//! storage that is full. That loses synced data. The kernel keeps the journal in that case.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,11 +16,14 @@ use crate::kernel::holders::wait_until_free;
 use crate::kernel::inspect::call_with_timeout;
 use crate::kernel::optional_checks;
 
-/// Whether the filesystem is mounted, or has changes that are only in its journal.
+/// Returns whether the ext4 journal on a disk may have changes to replay. This is also true while
+/// the filesystem is mounted for writing.
 pub(crate) fn is_pending(device: &BlockDevice) -> Result<bool, Status> {
     Ok(Superblock::read(device)?.needs_recovery == Some(true))
 }
 
+/// Makes the kernel replay the ext4 journal of a disk, if the journal has pending changes.
+///
 /// Call this before each tool that writes to the unmounted filesystem.
 pub(crate) fn replay(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     if !is_pending(device)? {
@@ -45,9 +48,11 @@ pub(crate) fn replay(device: &BlockDevice, timeout: Duration) -> Result<(), Stat
     }
 }
 
-/// Opens and closes the filesystem without a mount point, so that a killed driver leaves nothing.
+/// Makes the kernel open and close an ext4 filesystem, which replays its journal. No mount point is
+/// used, so a killed driver leaves no mount behind.
 ///
-/// With `ro`, the kernel would ignore multi-mount protection, and fail to replay fast commits.
+/// The filesystem is opened for writing. With `ro`, the kernel would ignore multi-mount protection,
+/// and fail to replay fast commits.
 fn open_and_close_ext4(device: &Path) -> Result<(), Errno> {
     let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", device)?;

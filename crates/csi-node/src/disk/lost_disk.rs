@@ -1,7 +1,12 @@
-//! Remembers a disk that was at a staging path, and that the driver does not find.
+//! Remembers a disk that was mounted at a staging path, but that the driver no longer finds.
 //!
-//! After the unmount, nothing else connects it to the volume, but a process may still write to it.
-//! The note is the target of a symbolic link, because that is written in one step.
+//! After the unmount, nothing else connects that disk to its volume, but a process may still write
+//! to the disk. Until the disk is unused, the volume must not be released, or staged from another
+//! device.
+//!
+//! The disk is recorded in the target of a symlink next to the staging path, because a symlink is
+//! written atomically. The symlink is created before the unmount. It is removed after the volume is
+//! released, or when the volume is staged again and the remembered disk is unused.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,7 +21,7 @@ use crate::error::At;
 use crate::kernel::device::BlockDevice;
 use crate::kernel::holders::wait_until_free;
 
-/// Call this before the unmount.
+/// Records the disk of `mount` in a symlink next to the staging path. Call this before the unmount.
 pub(crate) fn remember(path: &Path, mount: &Mount, timeout: Duration) -> Result<(), Status> {
     let device = BlockDevice::open(&mount.source).ok().flatten();
     let Some(device) = device.filter(|it| it.number == mount.device) else { return Ok(()) };
@@ -28,7 +33,9 @@ pub(crate) fn remember(path: &Path, mount: &Mount, timeout: Duration) -> Result<
     }
 }
 
-/// Fails while the remembered disk is in use, unless it is the one that the caller knows.
+/// Waits until the disk that is remembered for a staging path is unused, and then forgets the disk.
+///
+/// Fails if the disk stays in use. Does nothing if the remembered disk is `current_disk`.
 pub(crate) fn wait_and_forget(
     path: &Path,
     known: Option<&BlockDevice>,
@@ -42,7 +49,9 @@ pub(crate) fn wait_and_forget(
     forget(path)
 }
 
-/// Fails while the remembered disk is in use, and then returns it. The note stays for a repeated call.
+/// Waits until the disk that is remembered for a staging path is unused, and returns the disk.
+///
+/// Fails if the disk stays in use. The symlink stays, so that a retried call finds the disk again.
 pub(crate) fn wait_and_keep_link(
     path: &Path,
     timeout: Duration,
@@ -56,6 +65,7 @@ pub(crate) fn wait_and_keep_link(
     Ok(Some(device))
 }
 
+/// Removes the symlink that remembers a disk for this staging path, if the symlink exists.
 pub(crate) fn forget(path: &Path) -> Result<(), Status> {
     if !link_path(path).is_symlink() {
         return Ok(());
@@ -63,6 +73,9 @@ pub(crate) fn forget(path: &Path) -> Result<(), Status> {
     fs::remove_file(link_path(path)).at(link_path(path))
 }
 
+/// Opens the disk that is remembered for a staging path.
+///
+/// Returns `None` if no disk is remembered, if the disk is gone, or if another disk has its name.
 fn open_remembered_disk(path: &Path) -> Result<Option<BlockDevice>, Status> {
     let note = match fs::read_link(link_path(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -72,11 +85,15 @@ fn open_remembered_disk(path: &Path) -> Result<Option<BlockDevice>, Status> {
     Ok(device.filter(|device| link_target(device) == note))
 }
 
+/// Returns the path of the symlink that remembers a disk for this staging path.
 fn link_path(staging_path: &Path) -> PathBuf {
     staging_path.with_added_extension("csi-node-disk")
 }
 
-/// After a reboot or a detach, another disk can have the same name.
+/// Returns the symlink target that identifies a disk: `DEVICE_PATH/BOOT_ID-DISKSEQ`.
+///
+/// The device path is not enough, because another disk can get that path after a reboot or a
+/// detach.
 fn link_target(device: &BlockDevice) -> PathBuf {
     let files = ["/proc/sys/kernel/random/boot_id".into(), device.sysfs_dir().join("diskseq")];
     let [boot, sequence] = files.map(|file| fs::read_to_string(file).unwrap_or_default());

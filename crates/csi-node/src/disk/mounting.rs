@@ -1,4 +1,4 @@
-//! Mounts the filesystem of a disk, and says why if it does not mount.
+//! Checks and mounts the filesystem of a disk, and finds the reason if the mount fails.
 
 use std::time::Duration;
 
@@ -12,6 +12,10 @@ use crate::kernel::device::BlockDevice;
 use crate::mount::options::MountOptions;
 use crate::volume::NodeVolume;
 
+/// Mounts the filesystem of a disk at the staging path. Before a writable mount, it replays the
+/// journal and repairs the filesystem.
+///
+/// `is_local` says that no other node can reach the disk.
 pub(crate) fn mount_disk(
     device: &BlockDevice,
     volume: &NodeVolume,

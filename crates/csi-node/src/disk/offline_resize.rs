@@ -1,12 +1,18 @@
-//! Grows an unmounted ext4. The kernel refuses to grow a mounted ext4 without CAP_SYS_RESOURCE.
+//! Grows an unmounted ext4 filesystem. The kernel refuses to grow a mounted ext4 filesystem without
+//! CAP_SYS_RESOURCE.
 //!
-//! An offline `resize2fs` has no journal, and its undo file does not survive a power cut. So it runs only
-//! on a filesystem without errors, and only if it moves no block that is in use. An interruption then
-//! damages nothing but what `e2fsck` computes from the files: bitmaps, counters and the resize inode.
+//! An offline `resize2fs` has no journal, and its undo file does not survive a power cut. So it
+//! runs only on a filesystem without errors, and only if it moves no block that is in use. An
+//! interruption then damages only what `e2fsck` can compute from the files: bitmaps, counters and
+//! the resize inode.
 //!
-//! `e2fsck -p` does not repair those by itself. A marker on the disk tells the next mount, on any node,
-//! that `e2fsck -y` is safe. A copy of the superblock follows the marker, because `resize2fs` changes the
-//! superblock with several writes, and a small filesystem has no backup of it.
+//! `e2fsck -p` does not repair that damage by itself. A marker on the disk tells the next mount, on
+//! any node, that `e2fsck -y` is safe. A backup of the superblock follows the marker, because
+//! `resize2fs` changes the superblock with several writes, and a small filesystem has no other
+//! backup.
+//!
+//! The marker and the backup are in the first KiB of the disk, which ext4 does not use. The marker
+//! is written first and removed last.
 
 use std::ops::Range;
 use std::process::{Command, Output};
@@ -20,23 +26,27 @@ use super::{e2fsck, journal};
 use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 use crate::tool::{ToolTimeout, output, run_with_own_mount_table, tool_error};
 
-/// An ext4 does not use the bytes before its superblock. They take the marker, and then the copy.
+/// The bytes of the disk that hold the ext4 superblock. The marker and the backup come before them.
 const SUPERBLOCK: Range<usize> = 1024..2048;
+/// The length in bytes of the marker that shows that an offline resize has started.
 const MARKER_LENGTH: usize = 64;
-/// The part of a superblock that the copy leaves out, to make space for the marker. It is padding.
+/// The unused bytes of a superblock. The backup leaves them out to make space for the marker.
 const PADDING: Range<usize> = CHECKSUM - MARKER_LENGTH..CHECKSUM;
 const CHECKSUM: usize = 1020;
+/// The start of the resize marker on the disk. The time of the filesystem's last mount follows.
 const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
 
-/// Whether an online resize was refused before it began. After an I/O error, an offline resize would
-/// fail too.
+/// Returns whether an error of `resize2fs` says that the online resize was refused before it began.
+///
+/// Only then can an offline resize help. After an I/O error, an offline resize would fail too.
 pub(crate) fn is_online_resize_refused(error: &str) -> bool {
     ["Permission denied to resize", "does not support online resizing"]
         .iter()
         .any(|it| error.contains(it))
 }
 
-/// Fails if an interruption could lose data. The filesystem may still be mounted.
+/// Fails if an interrupted offline resize of this disk could lose data. This check also works while
+/// the filesystem is mounted.
 pub(crate) fn check_possible(device: &BlockDevice) -> Result<(), Status> {
     let found = Superblock::read(device)?;
     let reason = if found.fs != FileSystem::Ext4 || found.max_size_in_place == 0 {
@@ -51,7 +61,9 @@ pub(crate) fn check_possible(device: &BlockDevice) -> Result<(), Status> {
     Err(Status::failed_precondition(reason))
 }
 
-/// Call [`check_possible`] before, and [`recover`] before the next mount.
+/// Grows the unmounted ext4 filesystem of a disk to the size of the disk.
+///
+/// Call [`check_possible`] first, and call [`recover`] before the next mount.
 pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     // `e2fsck -n` and `resize2fs -f` both ignore the journal.
     if journal::is_pending(device)? {
@@ -79,7 +91,7 @@ pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status
     remove_marker(device)
 }
 
-/// Repairs the filesystem if [`grow`] has failed or was interrupted.
+/// Repairs the filesystem if the marker shows that [`grow`] has failed or was interrupted.
 pub(crate) fn recover(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     let head = device.read(0, IO_BLOCK_SIZE)?;
     if !head.starts_with(MARKER_TEXT.as_bytes()) {
@@ -125,18 +137,21 @@ fn has_read_error(e2fsck: &Output) -> bool {
     String::from_utf8_lossy(&e2fsck.stdout).contains("Error reading block")
 }
 
+/// Returns the bytes of the resize marker, which include the time of the filesystem's last mount.
 fn marker(device: &BlockDevice) -> Result<Vec<u8>, Status> {
     let mut marker = format!("{MARKER_TEXT}{}", Superblock::read(device)?.mount_time).into_bytes();
     marker.resize(MARKER_LENGTH, 0);
     Ok(marker)
 }
 
+/// Overwrites the superblock backup with zeros, and then the resize marker.
 fn remove_marker(device: &BlockDevice) -> Result<(), Status> {
     device.write(MARKER_LENGTH as u64, &[0; SUPERBLOCK.start - MARKER_LENGTH])?;
     device.write(0, &[0; MARKER_LENGTH])
 }
 
-/// The checksum is a CRC-32C without the final inversion. False without the feature `metadata_csum`.
+/// Returns whether an ext4 superblock matches its checksum, which is a CRC-32C without the final
+/// inversion. Returns false if the filesystem lacks the feature `metadata_csum`.
 fn has_valid_checksum(superblock: &[u8]) -> bool {
     let shift = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
     let add = |crc: u32, byte: &u8| (0..8).fold(crc ^ u32::from(*byte), shift);

@@ -1,4 +1,6 @@
-//! Finds the mount option that is wrong. `mount` only says "bad option, bad superblock".
+//! Validates mount options, and finds the option that makes a mount fail.
+//!
+//! `mount` itself only reports "bad option, bad superblock".
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,11 +19,13 @@ use crate::kernel::{mount_flags, namespace, optional_checks};
 use crate::mount::options::{MountOption, MountOptions};
 use crate::tool::DEFAULT_TIMEOUT;
 
-/// For every filesystem, besides the flags of a mount.
+/// The mount options that every filesystem accepts, apart from mount flags such as `ro`. Spaces
+/// separate the names.
 const COMMON_OPTIONS: &str = "async dirsync lazytime loud mand nofail nolazytime nomand silent sync _netdev \
     auto noauto user nouser users group owner iversion noiversion comment context defcontext \
     fscontext rootcontext";
 
+/// The known mount options of ext4, separated by spaces.
 const EXT4_OPTIONS: &str = "acl auto_da_alloc barrier block_validity bsddf bsdgroups commit data \
     data_err dax debug delalloc dioread_lock dioread_nolock discard errors grpid grpjquota \
     grpquota i_version init_itable inlinecrypt inode_readahead_blks journal_async_commit \
@@ -31,6 +35,7 @@ const EXT4_OPTIONS: &str = "acl auto_da_alloc barrier block_validity bsddf bsdgr
     nouser_xattr prjquota quota resgid resuid sb stripe sysvgroups user_xattr usrjquota usrquota \
     warn_on_error nowarn_on_error";
 
+/// The known mount options of XFS, separated by spaces.
 const XFS_OPTIONS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqnoenforce gquota grpid \
     grpquota ikeep inode32 inode64 largeio logbsize logbufs logdev noalign noattr2 nodiscard \
     nogrpid noikeep nolargeio noquota norecovery nouuid pqnoenforce pquota prjquota qnoenforce \
@@ -39,7 +44,8 @@ const XFS_OPTIONS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqn
 /// The options that set SELinux labels.
 const SELINUX_OPTIONS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
-/// They mount, but the result is a stopped filesystem, or only a part of one.
+/// The mount options that the service rejects although `mount` accepts them. They would give a
+/// stopped filesystem, or only a subdirectory of the filesystem.
 const UNSUPPORTED_OPTIONS: [&str; 2] = ["abort", "X-mount.subdir"];
 
 /// Checks mount options for `ext4` or `xfs`. If the process may mount, the kernel also checks each
@@ -84,7 +90,9 @@ pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status>
     }
 }
 
-/// An option for SELinux that `mount` has dropped. That is an error if the node has SELinux.
+/// Returns the name of an SELinux option that is in `options`, but that `mount` has dropped.
+///
+/// On a node with SELinux, a dropped option is an error instead.
 pub(crate) fn find_ignored_selinux_option(
     mount: &Mount,
     options: &MountOptions,
@@ -100,7 +108,7 @@ pub(crate) fn find_ignored_selinux_option(
     }
 }
 
-/// Fails for an option that the kernel would ignore for a bind mount.
+/// Fails if an option is not a mount flag, because the kernel would ignore it for a bind mount.
 pub(crate) fn check_bind_options(options: &MountOptions) -> Result<(), Status> {
     let Some(option) = options.iter().find(|option| !option.is_flag()) else { return Ok(()) };
     let (label, known) = (option.label(), mount_flags::option_names(MountFlags::all()));
@@ -108,7 +116,10 @@ pub(crate) fn check_bind_options(options: &MountOptions) -> Result<(), Status> {
     Err(Status::invalid_argument(reason))
 }
 
-/// Fails if a filesystem mounts without its options, but not with them. `point` is any directory.
+/// Uses trial mounts to find invalid mount options, and returns an error that names them.
+///
+/// The options are invalid if the filesystem mounts without them, but not with them. The trial
+/// mounts are in a private mount namespace, so `mount_dir` can be any directory.
 pub(crate) fn check_by_mounting(
     fs: FileSystem,
     from: &Path,
@@ -183,7 +194,7 @@ fn check(fs: FileSystem, options: &MountOptions) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whether the kernel accepts an option. None if it cannot say.
+/// Returns whether the kernel accepts a mount option, or `None` if the kernel cannot check it.
 fn is_accepted_by_kernel(fs: FileSystem, option: &MountOption) -> Option<bool> {
     let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC).ok();
     // Before Linux 5.17, ext4 accepts anything here.

@@ -1,6 +1,7 @@
-//! Which filesystem a disk has, from its first 4 KiB.
+//! Identifies the filesystem of a disk from the first 4 KiB, and reads its superblock.
 //!
-//! `blkid` also looks where the files of pods are, and takes a read error for an empty disk.
+//! `blkid` is not used. It also searches areas that hold the files of pods, and it reports a disk
+//! with read errors as empty.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -24,38 +25,47 @@ pub fn sector_size(image: &Path) -> Result<u32, Status> {
     Ok(Superblock::read_from_image(image)?.sector_size)
 }
 
-/// Where Btrfs has its superblock. RAID, bcache and ZFS start before it, also after zeros.
+/// The offset of the Btrfs superblock on a disk. The headers of RAID, bcache and ZFS come before
+/// this offset, and can also follow a first block of zeros.
 const BTRFS_SUPERBLOCK_OFFSET: usize = 64 << 10;
 
+/// The properties of an ext4 or XFS filesystem that the service reads from its superblock.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Superblock {
     pub(crate) fs: FileSystem,
+    /// The largest sector size of a disk, up to 4096 bytes, with which the filesystem mounts.
     sector_size: u32,
-    /// Whether it has changed since `mkfs`. XFS writes this down late, so false proves nothing.
+    /// Whether the filesystem has been mounted since `mkfs`. XFS records this late, so `false`
+    /// proves nothing.
     pub(crate) was_mounted: bool,
-    /// In bytes. While it is mounted, this may be the size before its last growth.
+    /// The size of the filesystem in bytes. While the filesystem is mounted, this may still be the
+    /// size before its last resize.
     pub(crate) size: u64,
-    /// How many more bytes its disk can have that it cannot use, because they are too few for a group
-    /// of blocks.
+    /// The most bytes by which the disk can exceed the filesystem without a resize adding any
+    /// space. So few bytes are not enough for a new block group.
     unusable_tail: u64,
-    /// The size up to which an ext4 grows without moving any block that is in use. 0 if that is unknown.
+    /// The size in bytes up to which ext4 can grow without moving a block that is in use, or 0 if
+    /// that size is unknown.
     pub(crate) max_size_in_place: u64,
-    /// The bytes of the log of an XFS, which `statfs` leaves out.
+    /// The size of the XFS log in bytes, which `statfs` leaves out of the total. 0 for ext4.
     pub(crate) log_size: u64,
-    /// When an ext4 was last mounted for writing, in seconds.
+    /// The time of the last writable mount of ext4, in seconds since the Unix epoch. 0 for XFS.
     pub(crate) mount_time: u64,
+    /// The inode number of the root directory.
     pub(crate) root_inode: u64,
-    /// Whether the journal of an ext4 has to be replayed. None without a journal, and for XFS.
+    /// Whether the ext4 journal has to be replayed. `None` for XFS, and for ext4 without a journal.
     ///
-    /// The kernel sets this for a writable mount, and clears it to unmount or freeze.
+    /// The kernel sets this flag for a writable mount, and clears it at an unmount or a freeze.
     pub(crate) needs_recovery: Option<bool>,
 }
 
 impl Superblock {
+    /// Reads the superblock from a disk. Fails if the disk has neither ext4 nor XFS.
     pub(crate) fn read(device: &BlockDevice) -> Result<Self, Status> {
         Self::read_with(device, |length| device.read(0, length))
     }
 
+    /// Reads the superblock from an image file. Fails if the image has neither ext4 nor XFS.
     pub(crate) fn read_from_image(image: &Path) -> Result<Self, Status> {
         Self::read_with(image.display(), |length| {
             let mut head = vec![0; length];
@@ -64,11 +74,13 @@ impl Superblock {
         })
     }
 
-    /// Whether it would grow on a disk of this size.
+    /// Returns whether a resize would grow this filesystem on a disk of `disk_size` bytes.
     pub(crate) fn is_too_small_for(&self, disk_size: u64) -> bool {
         disk_size.saturating_sub(self.size) > self.unusable_tail
     }
 
+    /// Reads the superblock through `read_head`, which returns the given number of bytes from the
+    /// start of a disk. If there is no superblock, the error says what the disk has instead.
     fn read_with(
         disk: impl Display,
         read: impl Fn(usize) -> Result<Vec<u8>, Status>,
@@ -87,7 +99,8 @@ impl Superblock {
         })
     }
 
-    /// Takes the first [`BLOCK`] of a disk. The error says what is there instead.
+    /// Parses the superblock in the first [`IO_BLOCK_SIZE`] bytes of a disk. The error names what
+    /// the disk has instead, such as `LUKS` or `zeros`.
     pub(crate) fn parse(head: &[u8]) -> Result<Self, &'static str> {
         // These can leave an older superblock in place.
         if head.starts_with(b"LUKS\xba\xbe") {
@@ -104,7 +117,9 @@ impl Superblock {
         found.ok_or(if is_zero(head) { "zeros" } else { "unknown data" })
     }
 
-    /// Also ext2 and ext3, which the kernel's ext4 mounts.
+    /// Parses an ext4 superblock, or returns `None` if `block` is something else.
+    ///
+    /// ext2 and ext3 count as ext4, because the kernel's ext4 driver mounts them.
     fn parse_ext4(block: &[u8]) -> Option<Self> {
         let (block_shift, mount_time, magic) = (block[24], &block[44..48], &block[56..58]);
         // An XFS with small sectors has inode numbers here, which pods can influence.
@@ -144,6 +159,7 @@ impl Superblock {
         })
     }
 
+    /// Parses an XFS superblock, or returns `None` if `block` is something else.
     fn parse_xfs(block: &[u8]) -> Option<Self> {
         let (sector_shift, log_sequence) = (block[121], &block[240..248]);
         let block_size = big_endian(&block[4..8]);
@@ -167,11 +183,14 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
+/// Reads up to eight bytes as a big-endian number.
 fn big_endian<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
     bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// A GPT starts with such a table too. A boot loader has the same signature, but no valid entries.
+/// Returns whether the first sector of a disk has an MBR partition table. A GPT disk has one too.
+///
+/// A boot loader has the same signature, but no valid partition entries.
 fn has_partitions(head: &[u8]) -> bool {
     let entries = || head[446..510].chunks(16);
     head[510..512] == [0x55, 0xaa]

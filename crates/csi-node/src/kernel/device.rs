@@ -1,4 +1,4 @@
-//! A block device that is held open, so that its name and number cannot go to another one.
+//! Opens a block device, and reads and writes it.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -14,20 +14,27 @@ use tonic::Status;
 
 use crate::error::At;
 
-/// Direct I/O works with multiples of this on every disk.
+/// The alignment in bytes at which direct I/O works on every disk. Offsets and lengths of reads
+/// must be multiples of this size.
 pub(crate) const IO_BLOCK_SIZE: usize = 4096;
 
-/// The longest wait for a device to appear, grow or become free. The kubelet then repeats its call.
+/// The longest wait for a device to appear, grow or become unused. After this time the call fails,
+/// and the kubelet retries.
 const MAX_DEVICE_WAIT: Duration = Duration::from_secs(5);
 
+/// An open block device. While it is open, the kernel cannot give its name and number to another
+/// device.
 pub(crate) struct BlockDevice {
     file: File,
+    /// The path of the device file, with symlinks resolved.
     path: PathBuf,
+    /// The device number (`dev_t`), which combines the major and minor numbers.
     pub(crate) number: u64,
 }
 
 impl BlockDevice {
-    /// Returns `None` if the path or its disk is missing.
+    /// Opens the block device at `path`. Returns `None` if the path or its disk is missing, or if
+    /// the disk has the size 0.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, Status> {
         let device = match open(path, OFlags::CLOEXEC, Mode::empty()) {
             Err(Errno::NOENT | Errno::NXIO | Errno::NODEV | Errno::NOMEDIUM) => return Ok(None),
@@ -36,6 +43,7 @@ impl BlockDevice {
         Ok((device.size()? > 0).then_some(device))
     }
 
+    /// Wraps an open file, and switches it to direct I/O. Fails if the file is not a block device.
     pub(crate) fn new(file: File) -> Result<Self, Status> {
         let link = format!("/proc/self/fd/{}", file.as_raw_fd());
         let path = fs::read_link(&link).at(&link)?;
@@ -49,7 +57,8 @@ impl BlockDevice {
         Ok(Self { file, path, number: metadata.rdev() })
     }
 
-    /// The path for a tool. Fails if it now leads to another device.
+    /// Returns the path of the device file, for example to pass it to a tool. Fails if that path
+    /// now belongs to another device.
     pub(crate) fn path(&self) -> Result<&Path, Status> {
         if fs::metadata(&self.path).at(&self.path)?.rdev() != self.number {
             return Err(Status::unavailable(format!("{self} was replaced by another device")));
@@ -62,11 +71,12 @@ impl BlockDevice {
         Ok(Self { file, path: self.path.clone(), number: self.number })
     }
 
+    /// Returns the current size of the device in bytes.
     pub(crate) fn size(&self) -> Result<u64, Status> {
         seek(&self.file, SeekFrom::End(0)).at(&self.path)
     }
 
-    /// Reads from the disk itself. A short read is an error too.
+    /// Reads exactly `length` bytes from the disk, and bypasses the page cache.
     pub(crate) fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, Status> {
         let mut buffer = vec![0; length + IO_BLOCK_SIZE];
         let start = buffer.as_ptr().align_offset(IO_BLOCK_SIZE);
@@ -77,7 +87,7 @@ impl BlockDevice {
         }
     }
 
-    /// Returns when the bytes are on the disk.
+    /// Writes `bytes` at `offset`, and waits until they are stored on the disk.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Status> {
         let link = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let file = File::options().write(true).open(link).at(&self.path)?;
@@ -88,7 +98,8 @@ impl BlockDevice {
         self.file.sync_all().at(&self.path)
     }
 
-    /// Whether a filesystem in any mount namespace, another device or a tool has claimed it.
+    /// Returns whether the device is in exclusive use: by a filesystem in any mount namespace, by
+    /// another device, or by a tool.
     pub(crate) fn is_busy(&self) -> Result<bool, Status> {
         let link = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         match open(link, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
@@ -101,12 +112,15 @@ impl BlockDevice {
         fs::read(self.sysfs_dir().join("ro")).is_ok_and(|flag| flag == b"1\n")
     }
 
-    /// Whether a mount shows the device itself. The table has only the filesystem of /dev then.
+    /// Returns whether `mount` is a bind mount of this device file, as for a raw block volume.
+    ///
+    /// For such a mount, the mount table has only the device number of the `/dev` filesystem.
     pub(crate) fn is_bound_by(&self, mount: &Mount) -> bool {
         mount.root.file_name() == self.path.file_name()
             && fs::metadata(&mount.point).is_ok_and(|file| file.rdev() == self.number)
     }
 
+    /// Returns the directory of this device in sysfs.
     pub(crate) fn sysfs_dir(&self) -> PathBuf {
         format!("/sys/dev/block/{}:{}", major(self.number), minor(self.number)).into()
     }
@@ -118,7 +132,9 @@ impl fmt::Display for BlockDevice {
     }
 }
 
-/// Gives the kernel a moment to change a device or let go of it. Returns whether it has.
+/// Polls `is_done` until it returns true, and returns false if that takes too long.
+///
+/// The wait ends after `timeout` or [`MAX_DEVICE_WAIT`], whichever is shorter.
 pub(crate) fn wait_until(
     timeout: Duration,
     mut is_done: impl FnMut() -> Result<bool, Status>,

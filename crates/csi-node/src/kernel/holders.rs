@@ -1,4 +1,4 @@
-//! Finds what keeps a disk in use, also in other containers.
+//! Finds the processes and devices that keep a disk or a mount in use, also in other containers.
 
 use std::collections::HashSet;
 use std::fs::{self, DirEntry};
@@ -12,10 +12,12 @@ use tonic::Status;
 use super::device::{BlockDevice, wait_until};
 use super::optional_checks;
 
-/// More would not fit into an event.
+/// The maximum number of processes and devices that an "in use" error lists. More would not fit
+/// into a Kubernetes event.
 const MAX_HOLDERS: usize = 3;
 
-/// Fails, with the holders, unless the kernel lets go of a device soon.
+/// Waits a few seconds until a device is no longer in exclusive use. Otherwise returns an error
+/// that names the processes and devices that hold it.
 pub(crate) fn wait_until_free(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     if wait_until(timeout, || Ok(!device.is_busy()?))? {
         return Ok(());
@@ -33,7 +35,7 @@ pub(crate) fn wait_until_free(device: &BlockDevice, timeout: Duration) -> Result
     Err(Status::unavailable(format!("{device} is still in use by {}", join_holders(holders))))
 }
 
-/// Names the processes that have files open through a mount.
+/// Describes the processes that have files open on a mount, for an error message.
 pub(crate) fn describe_mount_users(mount_id: u64) -> String {
     let has_mount_id = |file: Statx| file.stx_mask & StatxFlags::MNT_ID.bits() != 0;
     if !statx(CWD, "/", AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(has_mount_id) {
@@ -45,6 +47,7 @@ pub(crate) fn describe_mount_users(mount_id: u64) -> String {
     }))
 }
 
+/// Joins the first [`MAX_HOLDERS`] descriptions of processes or devices for an error message.
 fn join_holders(holders: impl Iterator<Item = String>) -> String {
     let holders: Vec<_> = holders.take(MAX_HOLDERS).collect();
     if holders.is_empty() {
@@ -53,7 +56,9 @@ fn join_holders(holders: impl Iterator<Item = String>) -> String {
     holders.join("; ")
 }
 
-/// Describes the other processes for which `holds` finds something.
+/// Returns a description of each process, apart from the driver, that uses a disk or a mount.
+///
+/// `describe_use` gets the `/proc/PID` directory of a process, and says what the process uses.
 fn describe_processes(
     mut holds: impl FnMut(&Path) -> Option<String>,
 ) -> impl Iterator<Item = String> {
@@ -65,12 +70,15 @@ fn describe_processes(
     })
 }
 
+/// Describes where a process has a device mounted, or returns `None` if it has no such mount.
 fn describe_mount(process: &Path, device: u64) -> Option<String> {
     let mounts = Mounts::parse(&fs::read(process.join("mountinfo")).ok()?);
     let mount = mounts.iter().find(|mount| mount.device == device)?;
     Some(format!("it mounted at {}", mount.point.display()))
 }
 
+/// Describes the first open file of a process that matches `is_wanted`. The working directory and
+/// the executable count as open files.
 fn describe_open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String> {
     let files = readable_entries(&process.join("fd")).map(|entry| entry.path());
     let link = files.chain(["cwd", "exe"].map(|name| process.join(name))).find(|link| {
@@ -80,7 +88,7 @@ fn describe_open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Opti
     Some(format!("{} open", fs::read_link(link).ok()?.display()))
 }
 
-/// Processes end while they are read.
+/// Lists a directory and ignores all errors, because a process can exit while `/proc` is read.
 fn readable_entries(dir: &Path) -> impl Iterator<Item = DirEntry> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten()
 }

@@ -1,4 +1,9 @@
 //! Inspects mounts and disks with a timeout, because they may be broken or may never respond.
+//!
+//! A system call that hangs cannot be cancelled. So each inspection runs on its own thread, and the
+//! caller stops waiting after the timeout. The thread holds an [`InspectionLock`] for its mount or
+//! disk until the system call returns. Later inspections wait for that lock and start no thread, so
+//! a hung mount or disk costs at most one thread.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -15,24 +20,32 @@ use super::device::BlockDevice;
 use super::mount_point::{MountPoint, PATH_ONLY, PathStat};
 use crate::error::At;
 
-/// What a filesystem answers that was shut down or has lost its server.
+/// The errors that a filesystem returns after it was shut down or has lost its server.
 const DEAD_MOUNT_ERRORS: [Errno; 6] =
     [Errno::IO, Errno::NOTCONN, Errno::CONNABORTED, Errno::STALE, Errno::HOSTDOWN, Errno::NODEV];
 
-/// Since when a thread waits for each subject. It has that open, so the kernel does not reuse the number.
+/// The mounts and disks that a thread is inspecting now, each with the start time of the
+/// inspection.
+///
+/// The thread keeps its mount or disk open, so the kernel does not reuse the ID in the key.
 static LOCKED_SINCE: Mutex<BTreeMap<InspectionTarget, Instant>> = Mutex::new(BTreeMap::new());
+/// Wakes the waiting threads when an entry is removed from [`LOCKED_SINCE`].
 static LOCK_RELEASED: Condvar = Condvar::new();
 
-/// The kernel's number for ext4.
+/// The magic number that `statfs` returns for ext4.
 const EXT4_MAGIC: u32 = 0xef53;
 
-/// No file has this attribute.
+/// The name of an extended attribute that no file has. Reading or removing this attribute tests a
+/// filesystem without changing it.
 const PROBE_XATTR: &str = "user.csi-node";
 
+/// The message for a filesystem that has become read-only after an error.
 pub(crate) const TURNED_READ_ONLY: &str = "the filesystem has turned read-only";
 
-/// What a mount shows, or why no pod should get it. One that does not answer may recover, and is an
-/// error instead.
+/// Returns the device, inode and flags of a mount, and checks that its filesystem is alive.
+///
+/// The inner error is the reason why the filesystem is dead, so that no pod may use it. The outer
+/// error means that the check has failed, for example for a hung mount that may still recover.
 pub(crate) fn stat_mount(
     point: &MountPoint,
     timeout: Duration,
@@ -53,10 +66,10 @@ pub(crate) fn stat_mount(
     }
 }
 
-/// Whether an ext4 refuses writes although its flags allow them. Many kernels show that nowhere, and
-/// none does before it has noticed that its journal was aborted.
+/// Returns whether an ext4 filesystem refuses writes although its mount flags allow them.
 ///
-/// This changes nothing, but waits like a write while the filesystem is frozen.
+/// Many kernels show that state nowhere, and no kernel shows it before ext4 has noticed that its
+/// journal was aborted. The check changes nothing, but blocks while the filesystem is frozen.
 pub(crate) fn refuses_writes(
     point: &MountPoint,
     view: &PathStat,
@@ -69,8 +82,9 @@ pub(crate) fn refuses_writes(
     Ok(matches!(answer, Err(Errno::ROFS | Errno::IO)))
 }
 
-/// Makes system calls on a mount point, with a time limit. A mount that hangs costs one thread,
-/// however often it is asked.
+/// Runs `operation` with the path of a mount, and fails with DEADLINE_EXCEEDED after `timeout`.
+///
+/// A mount that hangs blocks only one thread, however often this function is called for it.
 pub(crate) fn call_on_mount<T: Send + 'static>(
     point: &MountPoint,
     timeout: Duration,
@@ -83,7 +97,9 @@ pub(crate) fn call_on_mount<T: Send + 'static>(
     call_with_lock(InspectionTarget::Mount(point.id), &point.path, timeout, question)
 }
 
-/// The same for a disk.
+/// Runs `operation` on a disk, and fails with DEADLINE_EXCEEDED after `timeout`.
+///
+/// A disk that hangs blocks only one thread, however often this function is called for it.
 pub(crate) fn call_on_disk<T: Send + 'static>(
     device: &BlockDevice,
     timeout: Duration,
@@ -95,7 +111,7 @@ pub(crate) fn call_on_disk<T: Send + 'static>(
     })
 }
 
-/// Makes system calls on a thread of their own. None if they have not returned in time.
+/// Runs `operation` on a new thread, and returns `None` if it has not finished within `timeout`.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     path: &Path,
     timeout: Duration,
@@ -108,6 +124,9 @@ pub(crate) fn call_with_timeout<T: Send + 'static>(
     }
 }
 
+/// Takes the lock of a mount or disk, and runs `operation` on a new thread that holds the lock.
+///
+/// Fails with DEADLINE_EXCEEDED if this operation or an earlier operation on `target` hangs.
 fn call_with_lock<T: Send + 'static>(
     subject: InspectionTarget,
     path: &Path,
@@ -130,17 +149,21 @@ fn call_with_lock<T: Send + 'static>(
     call_with_timeout(path, timeout, question)?.ok_or_else(hangs)
 }
 
+/// A mount or a disk that only one thread at a time may inspect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum InspectionTarget {
+    /// A mount, identified by its mount ID.
     Mount(u64),
+    /// A disk, identified by its device number.
     Disk(u64),
 }
 
-/// The right to ask a subject.
+/// A guard that gives one thread the exclusive right to inspect a mount or a disk.
 struct InspectionLock(InspectionTarget);
 
 impl InspectionLock {
-    /// None if an earlier question gets no answer in time.
+    /// Waits for the lock of a mount or disk. Returns `None` as soon as the current holder has had
+    /// the lock for longer than `timeout`.
     fn acquire(subject: InspectionTarget, timeout: Duration) -> Option<Self> {
         let mut asked = LOCKED_SINCE.lock();
         while let Some(since) = asked.get(&subject) {

@@ -1,12 +1,13 @@
-//! What one mount of a filesystem can have without the others: `ro`, `noexec`, `noatime` and so on.
+//! Handles the flags that each mount of a filesystem has separately, such as `ro`, `noexec` and
+//! `noatime`.
 
 use rustix::mount::MountFlags;
 
-/// A mount has exactly one of these.
+/// The three flags that choose how access times are updated. A mount has exactly one of them.
 const ATIME_FLAGS: MountFlags =
     MountFlags::NOATIME.union(MountFlags::RELATIME).union(MountFlags::STRICTATIME);
 
-/// Each flag, the option that sets it, and the one that takes it back.
+/// The table of mount flags: each flag, the option that sets it, and the option that clears it.
 const FLAG_OPTIONS: [(MountFlags, &str, &str); 9] = [
     (MountFlags::RDONLY, "ro", "rw"),
     (MountFlags::NODEV, "nodev", "dev"),
@@ -19,7 +20,7 @@ const FLAG_OPTIONS: [(MountFlags, &str, &str); 9] = [
     (MountFlags::NODIRATIME, "nodiratime", "diratime"),
 ];
 
-/// What mount options say about flags. Those that they do not mention stay as they are.
+/// The mount flags that a list of mount options sets and clears. Other flags keep their value.
 #[derive(Clone, Copy)]
 pub(crate) struct FlagChanges {
     set: MountFlags,
@@ -33,7 +34,8 @@ impl Default for FlagChanges {
 }
 
 impl FlagChanges {
-    /// Applies one more option. Most have no effect.
+    /// Returns these changes with one more mount option applied. An option that is not about a
+    /// flag changes nothing.
     pub(crate) fn with(self, option: &str) -> Self {
         let (set, cleared) =
             match FLAG_OPTIONS.iter().find(|(_, on, off)| [*on, *off].contains(&option)) {
@@ -55,36 +57,43 @@ impl FlagChanges {
         Self { set: (self.set - cleared) | set, cleared: (self.cleared - set) | cleared }
     }
 
+    /// Returns whether the mount options set `flag`.
     pub(crate) fn sets(self, flag: MountFlags) -> bool {
         self.set.contains(flag)
     }
 
-    /// Whether an option has lost to a later one, which the kernel would not see for access times.
+    /// Returns whether `option` is an access time option that a later option has overridden.
+    ///
+    /// The kernel does not see the order of these options, so `mount` must not get the loser.
     pub(crate) fn overrides(self, option: &str) -> bool {
         FLAG_OPTIONS
             .iter()
             .any(|&(flag, on, _)| on == option && (ATIME_FLAGS - self.set).contains(flag))
     }
 
-    /// The flags for the copy of a mount that has these. What is read-only stays so.
+    /// Returns the flags for a bind mount: the flags of its source mount, with these changes. A
+    /// read-only source stays read-only.
     pub(crate) fn apply(self, present: MountFlags) -> MountFlags {
         let flags = (present - (self.cleared - MountFlags::RDONLY)) | self.set;
         if flags.intersects(ATIME_FLAGS) { flags } else { flags | MountFlags::RELATIME }
     }
 }
 
+/// Returns whether a mount option only sets or clears a mount flag, or is `defaults`.
 pub(crate) fn is_flag(option: &str) -> bool {
     option == "defaults" || FLAG_OPTIONS.iter().any(|(_, on, off)| [*on, *off].contains(&option))
 }
 
-/// The options for some flags.
+/// Returns the mount options that set `flags`, separated by commas, such as `ro,nodev`.
 pub(crate) fn option_names(flags: MountFlags) -> String {
     let names =
         FLAG_OPTIONS.iter().filter(|(flag, ..)| flags.contains(*flag)).map(|(_, on, _)| *on);
     names.collect::<Vec<_>>().join(",")
 }
 
-/// `statfs` has other numbers than `mount` for two flags, and none for `strictatime`.
+/// Converts the flag bits that `statfs` returns to the flags of `mount`.
+///
+/// `statfs` uses other bits for `relatime` and `nosymfollow`, and has no bit for `strictatime`.
 pub(crate) fn from_statfs(bits: u32) -> MountFlags {
     let same = MountFlags::RDONLY
         | MountFlags::NODEV

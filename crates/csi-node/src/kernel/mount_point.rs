@@ -1,4 +1,7 @@
-//! The mount at a path, found without the mount table: that grows with each volume of the node.
+//! Finds the mount at a path.
+//!
+//! The lookup avoids the mount table where it can, because the table grows with each volume on the
+//! node.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
@@ -14,20 +17,27 @@ use tonic::Status;
 use super::mount_flags;
 use crate::error::At;
 
-/// A thread can have other mounts than its process.
+/// The path of the current thread's mount table. A thread can be in another mount namespace than
+/// its process.
 const MOUNT_TABLE: &str = "/proc/thread-self/mountinfo";
 
-/// Opens a place, and does not ask its filesystem.
+/// The `open` flags that only resolve a path (`O_PATH`). The filesystem is not accessed, so the
+/// call also works on a mount that hangs.
 pub(crate) const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// The mount that a process gets at a path. Others may be hidden under it, or under a directory above.
+/// The mount that is visible at a path.
+///
+/// Other mounts at the same path may be hidden under this mount, or under a parent directory's
+/// mount.
 pub(crate) struct MountPoint {
     pub(crate) path: PathBuf,
+    /// The kernel's ID of the mount, as in `/proc/self/mountinfo`.
     pub(crate) id: u64,
 }
 
 impl MountPoint {
-    /// What is mounted exactly here. It works for a mount that does not answer.
+    /// Returns the mount at exactly this path, or `None` if the path is not a mount point. This
+    /// also works for a mount that does not respond.
     pub(crate) fn at(path: &Path) -> Result<Option<Self>, Status> {
         let id = match (mount_id(path, OFlags::NOFOLLOW), path.parent(), path.file_name()) {
             (Err(error), ..) if error.kind() == ErrorKind::NotFound => None,
@@ -41,33 +51,35 @@ impl MountPoint {
         Ok(id.map(|id| Self { path: path.to_owned(), id }))
     }
 
-    /// The ID of the mount that has this directory.
+    /// Returns the ID of the mount that contains the directory `dir`.
     pub(crate) fn id_of_mount_containing(dir: &Path) -> Result<u64, Status> {
         mount_id(&Path::new(".").join(dir), OFlags::empty()).at(dir)
     }
 
-    /// Its line in the mount table.
+    /// Returns the entry of this mount in the mount table. Fails if the mount no longer exists.
     pub(crate) fn table_entry(&self) -> Result<Mount, Status> {
         let gone = || Status::unavailable(format!("{} was just unmounted", self.path.display()));
         find_mount(self.id)?.ok_or_else(gone)
     }
 }
 
-/// What a process sees at a path.
+/// The identity of the file at a path, and the flags and filesystem type of its mount.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct PathStat {
+    /// The device number of the filesystem that contains the file.
     pub(crate) device: u64,
     pub(crate) inode: u64,
-    /// Whether it is the file of a block device.
+    /// Whether the file is a block device.
     pub(crate) is_device: bool,
-    /// `RDONLY` is also set if only the filesystem is read-only.
+    /// The flags of the mount. `RDONLY` is set if the mount or its filesystem is read-only.
     pub(crate) flags: MountFlags,
-    /// The kernel's number for the type of the filesystem.
+    /// The magic number of the filesystem type, as `statfs` returns it.
     pub(crate) magic: u32,
 }
 
 impl PathStat {
-    /// Asks the filesystem, and so may hang.
+    /// Reads the identity and mount flags of the file at `path`, without following a final symlink.
+    /// This accesses the filesystem, so it can hang.
     pub(crate) fn at(path: &Path) -> Result<Self, Errno> {
         Self::from_file(open(path, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty())?)
     }
@@ -98,12 +110,12 @@ impl PathStat {
     }
 }
 
-/// All mounts of this process, also hidden ones.
+/// Returns all mounts that the driver has, including those that other mounts hide.
 pub(crate) fn read_mount_table() -> Result<Mounts, Status> {
     Mounts::read().at(MOUNT_TABLE)
 }
 
-/// Reads the mount table only as far as needed.
+/// Returns the mount with this ID. Stops reading the mount table as soon as the mount is found.
 pub(crate) fn find_mount(id: u64) -> Result<Option<Mount>, Status> {
     let start = format!("{id} ");
     for line in BufReader::new(File::open(MOUNT_TABLE).at(MOUNT_TABLE)?).split(b'\n') {
@@ -115,7 +127,9 @@ pub(crate) fn find_mount(id: u64) -> Result<Option<Mount>, Status> {
     Ok(None)
 }
 
-/// `statx` has it too, but asks the filesystem.
+/// Returns the ID of the mount that `path` is on, from `/proc/self/fdinfo`.
+///
+/// `statx` returns this ID too, but it accesses the filesystem, which can hang.
 fn mount_id(path: &Path, flags: OFlags) -> io::Result<u64> {
     let file = open(path, PATH_ONLY | flags, Mode::empty())?;
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));

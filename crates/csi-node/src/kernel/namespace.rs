@@ -1,4 +1,4 @@
-//! Runs a function with a copy of our mounts, in which it can change them without an effect on others.
+//! Runs a function in a private mount namespace, where its mounts and unmounts affect nobody else.
 
 use std::path::Path;
 use std::{fs, io, panic, thread};
@@ -9,8 +9,10 @@ use rustix::mount::{
 };
 use rustix::thread::UnshareFlags;
 
-/// Tools that the function starts share its mounts. The kernel removes these afterwards, also after
-/// a kill.
+/// Runs `function` on a new thread that has a private copy of the driver's mounts.
+///
+/// Tools that the function starts share that copy. The kernel removes the copy afterwards, even if
+/// the driver is killed.
 pub(crate) fn run_in_private_namespace<T: Send>(
     function: impl FnOnce() -> T + Send,
 ) -> io::Result<T> {
@@ -26,7 +28,9 @@ pub(crate) fn run_in_private_namespace<T: Send>(
     })
 }
 
-/// Leaves only the root filesystem. Files that were opened before still work.
+/// Runs `function` in a private mount namespace in which only the root filesystem is mounted.
+///
+/// Files that were opened before the call still work.
 pub(crate) fn run_with_only_root_mount<T: Send>(
     function: impl FnOnce() -> T + Send,
 ) -> io::Result<T> {
@@ -41,7 +45,8 @@ pub(crate) fn run_with_only_root_mount<T: Send>(
     })
 }
 
-/// Replaces `/proc` with one that has nothing but this mount table.
+/// Runs `function` in a private mount namespace whose `/proc` contains only `table`, as
+/// `/proc/mounts` and `/proc/self/mounts`.
 pub(crate) fn run_with_mount_table<T: Send>(
     table: &str,
     function: impl FnOnce() -> T + Send,

@@ -1,4 +1,4 @@
-//! Proves that a device is the disk of a volume, by its serial number or WWID in sysfs.
+//! Verifies that a device is the disk of a volume, by its serial number or WWID in sysfs.
 
 use std::fs;
 use std::path::Path;
@@ -7,6 +7,7 @@ use tonic::Status;
 
 use super::device::BlockDevice;
 
+/// Fails unless `expected` is the serial number, the WWID or another identifier of the device.
 pub(crate) fn check_serial_number(device: &BlockDevice, expected: &str) -> Result<(), Status> {
     let found = read(&device.sysfs_dir());
     if found.iter().any(|found| is_same_identifier(found, expected)) {
@@ -31,7 +32,10 @@ fn read(sysfs: &Path) -> Vec<String> {
     all.flatten().filter(|name| !name.is_empty()).collect()
 }
 
-/// The kernel writes a WWID as `naa.6001`, arrays as `6001`, udev as `0x6001` or `36001`.
+/// Returns whether an identifier from sysfs equals `expected`, in any usual spelling of a WWID.
+///
+/// The kernel writes a WWID as `naa.6001`, storage arrays as `6001`, and udev as `0x6001` or
+/// `36001`.
 fn is_same_identifier(found: &str, expected: &str) -> bool {
     // A multipath device, or a partition of one, has udev's spelling.
     let partition = found.strip_prefix("part").and_then(|rest| Some(rest.split_once('-')?.1));

@@ -1,4 +1,8 @@
-//! Bind mounts and their mount points, as all containers of the node see them.
+//! Creates and removes bind mounts and their mount points, for all containers of the node.
+//!
+//! A new mount propagates to other mount namespaces, but a later change of its flags does not. So a
+//! mount with other flags than its source is first prepared at a temporary path next to the target.
+//! A killed driver can leave that temporary mount behind, so the next call removes it.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,10 +21,10 @@ use crate::error::At;
 use crate::kernel::mount_point::{PATH_ONLY, PathStat};
 use crate::kernel::namespace;
 
-/// Mounts a directory or device file, which `view` describes, at a second path with these flags.
+/// Bind-mounts a directory or a device file at `target`, with the given mount flags.
 ///
-/// Other mount namespaces get a new mount, but not a later change of its flags. So the flags are set
-/// on a spare mount, which is then copied. `mount_setattr` would need Linux 5.12.
+/// If the flags differ from those in `source_stat`, they are set on a temporary mount, which is
+/// then bound to the target. `mount_setattr` would avoid that step, but needs Linux 5.12.
 pub(crate) fn bind(
     from: &Path,
     view: &PathStat,
@@ -48,17 +52,20 @@ pub(crate) fn bind(
     bound.and(remove_temporary_mount(target, timeout))
 }
 
-/// A mount would land on what the link leads to.
+/// Removes a symlink at `target`, because a mount would follow the symlink.
 pub(crate) fn remove_symlink(target: &Path) -> Result<(), Status> {
     if target.is_symlink() { fs::remove_file(target).at(target) } else { Ok(()) }
 }
 
-/// Removes what a kill during [`bind`] has left.
+/// Unmounts and removes the temporary mount point next to `target`. A driver that was killed during
+/// [`bind`] can leave that mount behind.
 pub(crate) fn remove_temporary_mount(target: &Path, timeout: Duration) -> Result<(), Status> {
     unmount_and_remove(&temporary_path(target), timeout)
 }
 
-/// Unmounts a path and removes it. What lies under a mount point may be data, so it has to be empty.
+/// Unmounts a path, and removes the mount point.
+///
+/// Fails if the directory or file under the mount is not empty, because it may hold a pod's data.
 pub(crate) fn unmount_and_remove(path: &Path, timeout: Duration) -> Result<(), Status> {
     unmount_all(path, timeout)?;
     let unlink = |flags| change_despite_mount_copies(path, |dir, name| unlinkat(dir, name, flags));
@@ -77,10 +84,11 @@ pub(crate) fn unmount_and_remove(path: &Path, timeout: Duration) -> Result<(), S
     }
 }
 
-/// Takes a mount away from containers that copied the host's mounts when they started.
+/// Removes the copies of a former mount from containers that copied the host's mounts when they
+/// started. It does so by replacing the directory at `path` with a new, empty directory.
 ///
-/// The kernel does that when the mount point is removed or replaced. The kubelet would remove it too,
-/// but only after the unstage that these copies prevent.
+/// The kernel removes the copies when their mount point is removed or replaced. The kubelet would
+/// remove the mount point too, but only after unstaging, which the copies prevent.
 pub(crate) fn remove_mount_copies(path: &Path) -> io::Result<()> {
     let (old, new) = (fs::symlink_metadata(path)?, temporary_path(path));
     // The kubelet takes a missing directory for a finished unstage, so a kill must not leave none.
@@ -92,14 +100,17 @@ pub(crate) fn remove_mount_copies(path: &Path) -> io::Result<()> {
     replaced.or_else(|error| fs::remove_dir(&new).and(Err(error)))
 }
 
-/// Where a mount is prepared before it appears at `path`.
+/// Returns the temporary path at which a mount is prepared before it appears at `path`.
 pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     path.with_added_extension("csi-node")
 }
 
-/// Removes or replaces a former mount point. The kernel refuses that while our own container has a
-/// copy of the mount, which a hostPath above the kubelet's directory brings. That may be hidden, so
-/// that it cannot be unmounted.
+/// Runs `change` to remove or replace a former mount point, even if the driver's container still
+/// has a copy of the mount. `change` gets the parent directory and the file name of `path`.
+///
+/// A hostPath volume above the kubelet's directory creates such a copy, and the kernel then returns
+/// EBUSY. The copy may be hidden and impossible to unmount, so the change is retried in a mount
+/// namespace without it.
 fn change_despite_mount_copies(
     path: &Path,
     change: impl Fn(&OwnedFd, &OsStr) -> Result<(), Errno> + Sync,

@@ -1,4 +1,5 @@
-//! Whether the kubelet sees a mount. If it does not, the pod gets an empty directory of the node.
+//! Checks that the kubelet sees a mount. Otherwise the pod would get an empty directory of the
+//! node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,16 +13,19 @@ use crate::kernel::inspect::call_on_mount;
 use crate::kernel::mount_point::{MountPoint, PATH_ONLY, PathStat, find_mount};
 use crate::kernel::optional_checks;
 
-/// The process that has called.
+/// The process that sent a gRPC request, usually the kubelet.
 #[derive(Clone, Copy)]
 pub(crate) enum RpcCaller {
+    /// The request did not come with the credentials of a process, so nothing can be checked.
     Unknown,
-    /// Outside of our container, whose pod has no `hostPID`.
+    /// The caller is outside the driver's PID namespace, because the driver's pod has no `hostPID`.
     Invisible,
+    /// The caller has this PID, so the driver can inspect its mounts through `/proc`.
     Process(i32),
 }
 
 impl RpcCaller {
+    /// Identifies the caller by the peer credentials of the request's Unix socket.
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         let connection = request.extensions().get::<UdsConnectInfo>();
         match connection.and_then(|connection| connection.peer_cred?.pid()) {
@@ -31,7 +35,9 @@ impl RpcCaller {
         }
     }
 
-    /// Fails if the caller has something else than we at this path.
+    /// Fails if the caller does not see the same mount at this mount point as the driver does.
+    ///
+    /// For an invisible caller, only the mount propagation of the parent directory is checked.
     pub(crate) fn check_sees_mount(
         self,
         point: &MountPoint,
@@ -58,7 +64,10 @@ impl RpcCaller {
     }
 }
 
-/// None if we may not look, or if the process lacks the directory, as a proxy does.
+/// Returns whether a process sees another file or other mount flags at `path` than `expected`.
+///
+/// Returns `None` if the driver may not inspect the process, or if the process lacks the parent
+/// directory, as a proxy does.
 fn process_sees_other_file(pid: i32, path: &Path, view: PathStat) -> Option<bool> {
     let root = open(format!("/proc/{pid}/root"), PATH_ONLY, Mode::empty()).ok()?;
     // Links on the way have to stay in its root.

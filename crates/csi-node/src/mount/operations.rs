@@ -1,4 +1,7 @@
-//! Makes and removes mounts, and names those that are in the way.
+//! Mounts and unmounts filesystems, and reports other mounts that prevent an unmount.
+//!
+//! A busy mount is detached lazily only if it has no disk and is dead or hung. Detaching the mount
+//! of a disk would hide that the disk is still in use.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -20,12 +23,12 @@ use crate::kernel::mount_point::{MountPoint, read_mount_table};
 use crate::kernel::{holders, inspect};
 use crate::tool::{ToolTimeout, run_tool};
 
-/// Whether a mount has a block device, unlike those of NFS and FUSE.
+/// Returns whether a mount is backed by a block device. NFS and FUSE mounts are not.
 pub(crate) fn is_on_disk(mount: &Mount) -> bool {
     major(mount.device) != 0
 }
 
-/// Fails if a volume is mounted anywhere but at the allowed places.
+/// Fails if a volume is mounted anywhere except at `allowed_paths`.
 pub(crate) fn check_not_mounted_elsewhere(
     mounts: &Mounts,
     allowed: &[&Path],
@@ -42,7 +45,7 @@ pub(crate) fn check_not_mounted_elsewhere(
     }
 }
 
-/// Fails if something is mounted inside a mount. That is not ours to remove.
+/// Fails if another filesystem is mounted inside `mount`. The service never removes such a mount.
 pub(crate) fn check_no_nested_mount(mount: &Mount, mounts: &Mounts) -> Result<(), Status> {
     let Some(inner) = mounts.iter().find(|it| it.parent == mount.id) else { return Ok(()) };
     let (fs_type, point) = (&inner.fs_type, inner.point.display());
@@ -50,7 +53,10 @@ pub(crate) fn check_no_nested_mount(mount: &Mount, mounts: &Mounts) -> Result<()
     Err(Status::unavailable(reason))
 }
 
-/// Mounts with the tool, which knows mount helpers and options such as `_netdev`.
+/// Mounts a filesystem with the `mount` command, and masks `secrets` and option values in its
+/// error.
+///
+/// Unlike the system call, the command supports mount helpers and options such as `_netdev`.
 pub(crate) fn mount(
     fs_type: &str,
     from: &OsStr,
@@ -76,7 +82,7 @@ pub(crate) fn mount(
     })
 }
 
-/// Unmounts everything that is mounted here.
+/// Unmounts all mounts that are stacked at `path`.
 pub(crate) fn unmount_all(path: &Path, timeout: Duration) -> Result<(), Status> {
     while let Some(point) = MountPoint::at(path)? {
         if !try_unmount(&point, timeout)? {
@@ -86,7 +92,7 @@ pub(crate) fn unmount_all(path: &Path, timeout: Duration) -> Result<(), Status> 
     Ok(())
 }
 
-/// Returns false if the mount is busy.
+/// Tries once to unmount a mount. Returns true if it is unmounted, and false if it is busy.
 fn try_unmount(point: &MountPoint, timeout: Duration) -> Result<bool, Status> {
     let path = &point.path;
     match inspect::call_with_timeout(path, timeout, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
@@ -101,6 +107,8 @@ fn try_unmount(point: &MountPoint, timeout: Duration) -> Result<bool, Status> {
     }
 }
 
+/// Unmounts a mount that was busy: detaches a dead network mount lazily, and otherwise retries for
+/// a few seconds. If the mount stays busy, the error names the processes that use it.
 fn unmount_busy(point: &MountPoint, timeout: Duration) -> Result<(), Status> {
     let (path, mount) = (&*point.path, point.table_entry()?);
     check_no_nested_mount(&mount, &read_mount_table()?)?;
@@ -118,7 +126,8 @@ fn unmount_busy(point: &MountPoint, timeout: Duration) -> Result<(), Status> {
     Err(Status::unavailable(format!("{path} is still in use by {holders}")))
 }
 
-/// Whether two paths lead to one place, as when a directory is mounted at a second path too.
+/// Returns whether two paths name the same directory entry. Different paths can do that if their
+/// parent directory is mounted twice.
 fn is_same_location(a: &Path, b: &Path) -> bool {
     let folder = |path: &Path| {
         let folder = fs::metadata(path.parent()?).ok()?;

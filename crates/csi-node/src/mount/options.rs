@@ -1,30 +1,36 @@
-//! The mount options of a volume. Their values may be secrets, so only names are ever shown.
+//! Parses the mount options of a volume, and keeps their values out of error messages.
+//!
+//! Any value may be a secret, so messages show only the names of options.
 
 use rustix::mount::MountFlags;
 use tonic::Status;
 
 use crate::kernel::mount_flags::{FlagChanges, is_flag};
 
-/// An option with one of these in its name has a secret.
+/// The words that mark a mount option as secret if its name contains one of them.
 const SECRET_NAME_PARTS: [&str; 5] = ["pass", "secret", "token", "key", "cred"];
 
-/// A shorter value, as in `vers=4`, is also a part of other words and numbers.
+/// The minimum length at which an option value is masked wherever it appears in a message.
+///
+/// A shorter value, such as the 4 in `vers=4`, also occurs inside unrelated words and numbers.
 const MIN_MASKED_LENGTH: usize = 4;
 
-/// Mount options in their order. Of two that contradict each other, the later one counts.
+/// An ordered list of mount options. If two options conflict, the later option wins.
 #[derive(Clone, Default)]
 pub(crate) struct MountOptions(Vec<MountOption>);
 
-/// One option, such as `noatime` or `commit=30`.
+/// One mount option, such as `noatime` or `commit=30`.
 #[derive(Clone)]
 pub(crate) struct MountOption {
     text: String,
-    /// Whether it may be what follows a comma in a password.
+    /// Whether the whole text is treated as secret, because it follows a password option. It may be
+    /// the rest of a password that contains a comma.
     is_secret: bool,
 }
 
 impl MountOptions {
-    /// Each entry may have several options, with commas between them.
+    /// Parses the `mountOptions` of a volume. Each entry may have several options, separated by
+    /// commas. Fails if a quote is not closed.
     pub(crate) fn parse(entries: &[String]) -> Result<Self, Status> {
         let (mut items, mut entries) = (Vec::<MountOption>::new(), entries.iter());
         while let Some(entry) = entries.next() {
@@ -56,15 +62,19 @@ impl MountOptions {
         Ok(Self(items))
     }
 
-    /// Empty options are left out here, but not for `mount`: SMB writes a comma as `,,`.
+    /// Iterates over the options that are not empty.
+    ///
+    /// [`joined`](Self::joined) keeps the empty options, because SMB escapes a comma as `,,`.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &MountOption> {
         self.0.iter().filter(|item| !item.text.is_empty())
     }
 
+    /// Returns whether the list has an option with this name.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.iter().any(|item| item.name() == name)
     }
 
+    /// Returns the mount flags that these options set and clear.
     pub(crate) fn flags(&self) -> FlagChanges {
         self.iter().fold(FlagChanges::default(), |flags, item| flags.with(&item.text))
     }
@@ -73,28 +83,32 @@ impl MountOptions {
         self.flags().sets(MountFlags::RDONLY)
     }
 
+    /// Appends one option, which overrides earlier options that conflict with it.
     pub(crate) fn with(mut self, option: &str) -> Self {
         self.0.push(MountOption { text: option.into(), is_secret: false });
         self
     }
 
+    /// Appends the options of another list.
     pub(crate) fn followed_by(mut self, others: &Self) -> Self {
         self.0.extend_from_slice(&others.0);
         self
     }
 
+    /// Returns a copy of the list without the options for which `is_dropped` returns true.
     pub(crate) fn without(&self, is_dropped: impl Fn(&MountOption) -> bool) -> Self {
         Self(self.0.iter().filter(|item| !is_dropped(item)).cloned().collect())
     }
 
-    /// The argument of `mount -o`.
+    /// Joins the options with commas for `mount -o`. Overridden access time options are left out.
     pub(crate) fn joined(&self) -> String {
         let flags = self.flags();
         let texts = self.0.iter().map(|item| &*item.text);
         texts.filter(|text| !flags.overrides(text)).collect::<Vec<_>>().join(",")
     }
 
-    /// Takes the values of these options, and other secrets, out of what a tool has printed.
+    /// Replaces the values of these options, and the given `secrets`, with `***` in the message of
+    /// a tool.
     pub(crate) fn mask_secrets<'a>(
         &'a self,
         message: &str,
@@ -125,10 +139,12 @@ impl MountOptions {
 }
 
 impl MountOption {
+    /// Returns the whole option, such as `commit=30`.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
+    /// Returns the text before the first `=`, or the whole option if it has no value.
     pub(crate) fn name(&self) -> &str {
         self.text.split_once('=').map_or(&self.text, |(name, _)| name)
     }
@@ -137,11 +153,15 @@ impl MountOption {
         self.text.split_once('=').map(|(_, value)| value)
     }
 
+    /// Returns whether the option only sets or clears a mount flag, such as `ro` or `noexec`.
     pub(crate) fn is_flag(&self) -> bool {
         is_flag(&self.text)
     }
 
-    /// What an error calls it. A typing error such as `password:abc` has the value in the name.
+    /// Returns the quoted name of the option for an error message, without any secret.
+    ///
+    /// Only the first word is shown, because a typo such as `password:abc` puts the value into the
+    /// name.
     pub(crate) fn label(&self) -> String {
         if self.is_secret {
             return "after a password".into();
@@ -151,7 +171,8 @@ impl MountOption {
         format!("\"{word}{rest}\"")
     }
 
-    /// The part that is probably a secret, by the option's name.
+    /// Returns the secret part of the option, such as the value of `password=abc`. Returns `None`
+    /// if the option does not look like a secret.
     fn secret(&self) -> Option<&str> {
         if self.is_secret {
             return Some(&self.text);
@@ -162,13 +183,15 @@ impl MountOption {
         rest.next().filter(|_| is_named).map(|_| rest.as_str())
     }
 
+    /// Returns the start of the option, up to the first character that cannot be part of a name.
     fn first_word(&self) -> &str {
         let is_end = |c: char| !c.is_alphanumeric() && !"_-.".contains(c);
         self.text.split(is_end).next().unwrap_or_default()
     }
 }
 
-/// The parts of an address that may be secrets, as in `https://user:password@server/share?sig=abc`.
+/// Returns the password and the query values of a share's address, because they may be secrets. An
+/// example is `https://user:password@server/share?sig=abc`.
 pub(crate) fn secrets_in(address: &str) -> impl Iterator<Item = &str> {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let password = rest.rsplit_once('@').and_then(|(user, _)| Some(user.split_once(':')?.1));
@@ -176,7 +199,7 @@ pub(crate) fn secrets_in(address: &str) -> impl Iterator<Item = &str> {
     password.into_iter().chain(query.split('&').map(|it| it.split_once('=').map_or(it, |it| it.1)))
 }
 
-/// Replaces the word after each `start`.
+/// Replaces the word after each occurrence of `prefix` in a message with `***`.
 fn mask_after(message: &str, start: &str) -> String {
     let mut parts = message.split(start);
     let first = parts.next().unwrap_or_default().to_owned();
@@ -190,7 +213,7 @@ fn has_open_quote(options: &str) -> bool {
     options.matches('"').count() % 2 == 1
 }
 
-/// Splits at commas, except in quotes: `context="a:b:c0,c1",noatime`.
+/// Splits mount options at each comma outside quotes, as in `context="a:b:c0,c1",noatime`.
 fn split_options(options: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     options.split(move |c| {

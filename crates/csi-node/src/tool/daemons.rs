@@ -1,4 +1,11 @@
-//! What a tool leaves running, such as a FUSE server: it goes on printing, and ends as an orphan.
+//! Cleans up after the daemons that a tool leaves running, such as a FUSE server.
+//!
+//! A daemon inherits the tool's output files, which are in memory, and may keep writing to them.
+//! If the driver is PID 1, it also inherits the daemon as an orphan, and must reap it.
+//!
+//! One background thread empties those files and reaps the orphans. It starts when a tool leaves
+//! something behind, and exits when nothing is left. It must never reap a child that the driver
+//! has started itself, because the driver waits for that child's exit status.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,12 +19,16 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, WaitId, WaitIdOptions, WaitOptions, getpid, waitid, waitpid};
 
+/// The interval at which the background thread discards the output of daemons and reaps orphans.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The output that daemons have open. None while no thread looks after it.
+/// The output files that daemons still have open, or `None` while the cleanup thread is not
+/// running.
 static DAEMON_OUTPUTS: Mutex<Option<Vec<OutputFile>>> = Mutex::new(None);
 
-/// A file in memory for the output of a tool. With a pipe, a daemon would die with the driver.
+/// A file in memory that receives the standard output or standard error of a tool.
+///
+/// A pipe would not work: a daemon that writes to a pipe dies when the driver exits.
 pub(crate) struct OutputFile(File);
 
 impl OutputFile {
@@ -25,33 +36,42 @@ impl OutputFile {
         Ok(Self(memfd_create("output", MemfdFlags::CLOEXEC)?.into()))
     }
 
-    /// Its lock lasts as long as any process can write.
+    /// Opens the file for a tool to write to, and locks it. The lock lasts until every process has
+    /// closed this handle, so it shows whether a daemon can still write.
     pub(crate) fn writer(&self) -> io::Result<File> {
         let path = format!("/proc/self/fd/{}", self.0.as_raw_fd());
         let file = File::options().append(true).open(path)?;
         file.lock().map(|()| file)
     }
 
-    /// Only what is there now: a daemon may print faster than we read.
+    /// Reads the output that has been written so far. It does not read until the end of the file,
+    /// because a daemon may write faster than the driver reads.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         (&self.0).take(self.0.metadata()?.len()).read_to_end(&mut bytes).map(|_| bytes)
     }
 
+    /// Returns whether any process still has the file open for writing.
     fn has_writer(&self) -> bool {
         self.0.try_lock().is_err()
     }
 }
 
-/// Lets us tell the orphans of a tool from the driver's own children. Others than process 1 get no
-/// orphans, and keep their tools in their group, so that a kill of the group ends them.
+/// Gives a tool its own process group if the driver is PID 1. The group tells the tool's orphans
+/// apart from the driver's own children.
+///
+/// A driver with another PID inherits no orphans. Its tools stay in the driver's group, so that
+/// killing that group also kills the tools.
 pub(crate) fn set_process_group(command: &mut Command) {
     if getpid().is_init() {
         command.process_group(0);
     }
 }
 
-/// Call this when a tool has ended. A thread runs for as long as something is left of any tool.
+/// Hands the output files of a finished tool to the cleanup thread, if a daemon still writes to
+/// them.
+///
+/// Starts the cleanup thread if it is not running and there may be anything to clean up.
 pub(crate) fn watch_leftovers(captures: [OutputFile; 2]) {
     let left: Vec<_> = captures.into_iter().filter(OutputFile::has_writer).collect();
     let mut all = DAEMON_OUTPUTS.lock();
@@ -64,6 +84,8 @@ pub(crate) fn watch_leftovers(captures: [OutputFile; 2]) {
     }
 }
 
+/// Runs the cleanup thread: reaps dead orphans and discards the output of daemons, until neither is
+/// left.
 fn clean_up_after_daemons() {
     let mut earlier = Vec::new();
     loop {
@@ -84,16 +106,20 @@ fn clean_up_after_daemons() {
     }
 }
 
+/// Returns whether the driver is PID 1 and has child processes, some of which may be orphans.
 fn may_have_orphans() -> bool {
     has_dead_child().is_some()
 }
 
-/// None unless we are process 1 and have children.
+/// Returns whether a child of the driver has exited, without reaping that child.
+///
+/// Returns `None` if the driver is not PID 1, or has no children.
 fn has_dead_child() -> Option<bool> {
     let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     getpid().is_init().then(|| waitid(WaitId::All, peek).ok())?.map(|child| child.is_some())
 }
 
+/// Returns the PIDs of the zombie processes that the driver has inherited as PID 1.
 fn dead_orphans() -> Vec<Pid> {
     let own = has_dead_child().filter(|it| *it).and_then(|_| ProcessStat::read("self"));
     let Some(own) = own else { return Vec::new() };
@@ -103,6 +129,7 @@ fn dead_orphans() -> Vec<Pid> {
     orphans.filter_map(|process| Pid::from_raw(process.id)).collect()
 }
 
+/// The fields of `/proc/PID/stat` that are needed to recognize a dead orphan.
 #[derive(Debug, PartialEq)]
 struct ProcessStat {
     id: i32,
@@ -113,11 +140,12 @@ struct ProcessStat {
 }
 
 impl ProcessStat {
+    /// Reads `/proc/PID/stat`, where `pid` is a number or `self`.
     fn read(name: &str) -> Option<Self> {
         Self::parse(&String::from_utf8_lossy(&fs::read(format!("/proc/{name}/stat")).ok()?))
     }
 
-    /// Reads a line such as `7 (a name) Z 1 7 7 ...`.
+    /// Parses the content of `/proc/PID/stat`, such as `7 (a name) Z 1 7 7 ...`.
     fn parse(stat: &str) -> Option<Self> {
         let (id, mut fields) = (stat.split_once(' ')?.0, stat.rsplit_once(") ")?.1.split(' '));
         let is_zombie = fields.next()? == "Z";
@@ -126,7 +154,10 @@ impl ProcessStat {
         Some(Self { id: id.parse().ok()?, is_zombie, parent, group, session })
     }
 
-    /// What we have started ourselves is in our session, and in our group or the first of its own.
+    /// Returns whether `init` has inherited this process as an orphan, and has not started it.
+    ///
+    /// A child that `init` has started is in the session of `init`. It is also in the process group
+    /// of `init`, or leads its own group.
     fn is_orphan_of(&self, init: &Self) -> bool {
         self.parent == init.id
             && (self.session != init.session || ![init.group, self.id].contains(&self.group))

@@ -1,4 +1,4 @@
-//! Growing a mounted ext4, which root may not do everywhere.
+//! Tests the online resize of ext4. It needs CAP_SYS_RESOURCE, which root lacks in some containers.
 
 use super::*;
 

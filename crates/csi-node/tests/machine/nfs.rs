@@ -1,4 +1,5 @@
-//! Volumes on the kernel's NFS server, which can change under them and stop answering.
+//! Tests volumes on the kernel's NFS server, which can replace their directories or stop
+//! responding.
 
 use std::io::ErrorKind;
 use std::process::Stdio;
@@ -6,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 
 use super::*;
 
-/// A server on loopback that exports the directories `a` and `b`.
+/// An NFS server on the loopback interface that exports the directories `a` and `b`.
 struct NfsServer {
     root: TempDir,
     mountd: Child,
@@ -35,6 +36,7 @@ impl NfsServer {
         server
     }
 
+    /// Runs a shell script in the exported directory of the server.
     fn sh(&self, script: &str) {
         sh(&format!("cd {}; {script}", self.root.path().display())).unwrap();
     }
@@ -48,7 +50,9 @@ impl Drop for NfsServer {
     }
 }
 
-/// Runs calls while the server does not answer. It comes back if they hang, which fails the test.
+/// Runs `calls` while the loopback interface is down, so that the NFS server is unreachable.
+///
+/// If the calls hang for 30 seconds, the interface comes up again and the test fails.
 async fn during_outage(calls: impl AsyncFnOnce()) {
     let (running, ended) = mpsc::channel::<()>();
     sh("ip link set lo down").unwrap();
@@ -63,6 +67,7 @@ async fn during_outage(calls: impl AsyncFnOnce()) {
     assert!(!hung, "a call hung until the server was back");
 }
 
+/// Creates a node whose volume is this directory of the NFS server.
 fn node_with_nfs_share(directory: &str) -> Node {
     let mut node = virtual_machine_node(|dir| {
         Source::mount("nfs", fs::read_to_string(dir.join("from")).unwrap())
@@ -128,13 +133,16 @@ async fn unpublish_and_unstage_succeed_while_the_nfs_server_is_unreachable() {
     stop_pod_during_outage("", true).await;
 }
 
-/// The kernel's cache of attributes usually expires after a minute, and here at once.
+/// The kernel's cache of NFS attributes usually expires after a minute. With `actimeo=0`, it
+/// expires at once.
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn unpublish_and_unstage_succeed_during_an_nfs_outage_without_cached_attributes() {
     stop_pod_during_outage("actimeo=0", false).await;
 }
 
+/// Starts a pod on an NFS volume, and asserts that the pod can stop while the server is
+/// unreachable. With `requests_stats`, a NodeGetVolumeStats call times out first.
 async fn stop_pod_during_outage(options: &str, asks_for_stats: bool) {
     let _server = NfsServer::start("no_root_squash");
     let mut node = node_with_nfs_share("a");

@@ -1,16 +1,18 @@
-//! SCSI disks that grow, go offline, and come back.
+//! Tests SCSI disks that grow, go offline, and come back.
 
 use super::*;
 
+/// The sysfs directory of the kernel's `scsi_debug` driver, which simulates SCSI disks.
 const SCSI_DEBUG_DIR: &str = "/sys/bus/pseudo/drivers/scsi_debug";
 
-/// A disk in the kernel's memory.
+/// A simulated SCSI disk in the kernel's memory. It is removed on drop.
 struct ScsiDisk {
     name: String,
 }
 
 impl ScsiDisk {
-    /// A new disk, and a node on which the pod `old` has written to it.
+    /// Creates a disk with these `scsi_debug` options, and a node on which the running pod `old`
+    /// has written the test data to the disk.
     async fn in_use(options: &str) -> (Self, Node) {
         sh(&format!("modprobe --first-time scsi_debug delay=0 {options}")).unwrap();
         let disk = Self { name: find_disk() };
@@ -21,6 +23,7 @@ impl ScsiDisk {
         (disk, node)
     }
 
+    /// Returns the path of a file in the disk's sysfs directory.
     fn sysfs(&self, file: &str) -> String {
         format!("/sys/block/{}/device/{file}", self.name)
     }
@@ -38,6 +41,7 @@ impl Drop for ScsiDisk {
     }
 }
 
+/// Waits until the simulated SCSI disk can be opened, and returns its name, such as `sdb`.
 fn find_disk() -> String {
     let name = || sh(&format!("ls {SCSI_DEBUG_DIR}/adapter*/host*/target*/*/block"));
     // It can be opened a moment after it is listed.

@@ -1,10 +1,12 @@
-//! Each kind of disk is recognised by its serial number or WWID.
+//! Tests that each kind of disk is recognized by its serial number or WWID.
 
 use super::*;
 
-/// Of `/dev/sda`, as udev and multipath write it.
+/// The WWID of `/dev/sda` in the virtual machine, in the spelling of udev and multipath.
 const WWID: &str = "35000c500a1b2c3d4";
 
+/// Asserts that staging rejects `device` with a wrong serial number, and formats and mounts it with
+/// `serial`.
 async fn assert_recognised(device: &str, serial: &str) {
     let other = node_with_disk(device, "other");
     // An earlier test may have used it.
