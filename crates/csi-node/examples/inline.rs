@@ -16,7 +16,7 @@ impl Inline for Files {
         let pod = volume.pod.get("pod.name");
         let pod = pod.ok_or_else(|| Status::failed_precondition("set podInfoOnMount: true"))?;
         for (name, text) in &volume.attributes {
-            // The pod's author has chosen it.
+            // The pod's author chooses the name, so it must not lead out of the directory.
             if Path::new(name).file_name() != Some(name.as_ref()) {
                 return Err(Status::invalid_argument(format!("{name:?} is not a file name")));
             }

@@ -17,11 +17,11 @@ pub trait At<T> {
     /// Returns RESOURCE_EXHAUSTED for a full disk or an exceeded quota, OUT_OF_RANGE for a file
     /// that is too large, UNAVAILABLE if the machine lacks memory or processes, and INTERNAL for
     /// other errors.
-    fn at(self, what: impl AsRef<Path>) -> Result<T, Status>;
+    fn at(self, path: impl AsRef<Path>) -> Result<T, Status>;
 }
 
 impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
-    fn at(self, what: impl AsRef<Path>) -> Result<T, Status> {
+    fn at(self, path: impl AsRef<Path>) -> Result<T, Status> {
         self.map_err(|error| {
             let error = error.into();
             let code = match error.kind() {
@@ -33,7 +33,7 @@ impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
                 io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock => Code::Unavailable,
                 _ => Code::Internal,
             };
-            Status::new(code, format!("{}: {error}", what.as_ref().display()))
+            Status::new(code, format!("{}: {error}", path.as_ref().display()))
         })
     }
 }
@@ -53,10 +53,10 @@ pub(crate) fn with_cleanup_code(error: Status) -> Status {
 ///
 /// If the undo failed too, the result has both messages, and a code that makes the kubelet clean
 /// up.
-pub(crate) fn error_after_undo(error: Status, undo: Result<(), Status>) -> Status {
-    match undo {
-        Ok(()) => error,
-        Err(left) if left.message() == error.message() => with_cleanup_code(error),
-        Err(left) => Status::unavailable(format!("{}; {}", error.message(), left.message())),
+pub(crate) fn error_after_undo(error: Status, undo_result: Result<(), Status>) -> Status {
+    let Err(undo_error) = undo_result else { return error };
+    if undo_error.message() == error.message() {
+        return with_cleanup_code(error);
     }
+    Status::unavailable(format!("{}; {}", error.message(), undo_error.message()))
 }

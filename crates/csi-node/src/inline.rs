@@ -122,8 +122,13 @@ impl InlineService {
         let binary = PathBuf::from(env::args_os().next().unwrap_or_default());
         let mut mount_source = OsString::from("csi-node:");
         mount_source.push(binary.file_name().unwrap_or_default());
-        let (driver, node_limit_lock) = (Box::new(driver), Mutex::default());
-        Self { driver, size_limit: 16 << 20, node_limit: None, mount_source, node_limit_lock }
+        Self {
+            driver: Box::new(driver),
+            size_limit: 16 << 20,
+            node_limit: None,
+            mount_source,
+            node_limit_lock: Mutex::default(),
+        }
     }
 
     /// Sets how many bytes the driver and the pod can write to one volume. The default is 16 MiB.
@@ -162,14 +167,15 @@ impl InlineService {
         request: NodePublishVolumeRequest,
     ) -> Result<(), Status> {
         let flags = requested_mount_flags(&request)?;
-        let (volume, target) = (parse_volume(&request), Path::new(&request.target_path));
+        let volume = parse_volume(&request);
+        let target = Path::new(&request.target_path);
         remove_temporary_mount(target, DEFAULT_TIMEOUT).map_err(with_cleanup_code)?;
         if MountPoint::at(target)?.is_some() {
-            // A pod may be using it.
+            // A running pod may be using the mount, so the mount stays even if it is wrong.
             return verify_target(&volume.id, target, flags, caller).map_err(with_cleanup_code);
         }
-        let published = self.fill_and_mount(&volume, target, flags).await;
-        published
+        self.fill_and_mount(&volume, target, flags)
+            .await
             .and_then(|()| verify_target(&volume.id, target, flags, caller))
             .map_err(|error| error_after_undo(error, unpublish(target, DEFAULT_TIMEOUT)))
     }
@@ -183,39 +189,48 @@ impl InlineService {
         target: &Path,
         flags: MountFlags,
     ) -> Result<(), Status> {
-        let spare = temporary_path(target);
-        fs::create_dir_all(&spare).at(&spare)?;
-        self.mount_tmpfs(&spare)?;
-        let mounted = self.driver.fill(volume, &spare).await.and_then(|()| {
-            let _counting = self.node_limit_lock.lock();
+        let temporary = temporary_path(target);
+        fs::create_dir_all(&temporary).at(&temporary)?;
+        self.mount_tmpfs(&temporary)?;
+        let mount_result = self.driver.fill(volume, &temporary).await.and_then(|()| {
+            let _node_limit_guard = self.node_limit_lock.lock();
             self.check_node_limit(&volume.id)?;
-            // Other mount namespaces get the flags with the copy, but no later change.
-            mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare)?;
+            // The flags are set before the bind mount, because a later change would not propagate
+            // to other mount namespaces.
+            mount_remount(&temporary, MountFlags::BIND | flags, "").at(&temporary)?;
             remove_symlink(target)?;
             fs::create_dir_all(target).at(target)?;
-            mount_bind(&spare, target).at(target)
+            mount_bind(&temporary, target).at(target)
         });
-        // The driver may still have a file open there.
-        let detached = unmount(&spare, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).at(&spare);
-        mounted.and(detached).and_then(|()| remove_temporary_mount(target, DEFAULT_TIMEOUT))
+        // The unmount is lazy, because the driver may still have a file open in the directory.
+        let detach_result =
+            unmount(&temporary, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).at(&temporary);
+        mount_result?;
+        detach_result?;
+        remove_temporary_mount(target, DEFAULT_TIMEOUT)
     }
 
     /// Fails if the driver's inline volumes on this node use more memory than the node limit.
     ///
     /// The new volume `id` is already mounted and filled, so it counts too.
     fn check_node_limit(&self, id: &str) -> Result<(), Status> {
-        let limit =
-            self.node_limit.unwrap_or(self.size_limit.saturating_mul(FULL_VOLUMES_PER_NODE));
+        let default_limit = self.size_limit.saturating_mul(FULL_VOLUMES_PER_NODE);
+        let limit = self.node_limit.unwrap_or(default_limit);
         if limit == u64::MAX {
             return Ok(());
         }
-        let mounts = read_mount_table()?;
-        let own =
-            mounts.iter().filter(|it| it.fs_type == "tmpfs" && it.source == self.mount_source);
-        // A volume can have several mounts.
-        let volumes: HashMap<_, _> =
-            own.filter_map(|it| Some((it.device, tmpfs_used_bytes(it)?))).collect();
-        let (count, used) = (volumes.len(), volumes.values().sum::<u64>());
+        // A volume can have several mounts, but has only one device number.
+        let mut bytes_by_device = HashMap::new();
+        for mount in read_mount_table()?.iter() {
+            if mount.fs_type == "tmpfs"
+                && mount.source == self.mount_source
+                && let Some(bytes) = tmpfs_used_bytes(mount)
+            {
+                bytes_by_device.insert(mount.device, bytes);
+            }
+        }
+        let count = bytes_by_device.len();
+        let used: u64 = bytes_by_device.values().sum();
         if used <= limit {
             return Ok(());
         }
@@ -228,14 +243,15 @@ impl InlineService {
 
     /// Mounts an empty tmpfs at `path`, with the size limit of one volume.
     fn mount_tmpfs(&self, path: &Path) -> Result<(), Status> {
-        // Empty files take memory too.
-        let (size, files) = (self.size_limit, (self.size_limit / 4096).max(1024));
-        let mount_with = |more: &str| {
-            let options = format!("size={size},nr_inodes={files},mode=0755{more}");
+        let size = self.size_limit;
+        // The number of files has a limit too, because even empty files use memory.
+        let max_files = (self.size_limit / 4096).max(1024);
+        let mount_with = |extra_options: &str| {
+            let options = format!("size={size},nr_inodes={max_files},mode=0755{extra_options}");
             let options = CString::new(options).map_err(|_| Errno::INVAL)?;
             mount(&*self.mount_source, path, "tmpfs", MountFlags::empty(), &*options)
         };
-        // Keys should reach no disk. Linux has this option from 6.4 on.
+        // Private keys should not be swapped to a disk. Linux before 6.4 rejects `noswap`.
         mount_with(",noswap").or_else(|_| mount_with("")).at(path)
     }
 }
@@ -279,21 +295,30 @@ impl Node for InlineService {
 /// mount or was just unmounted.
 fn tmpfs_used_bytes(mount: &Mount) -> Option<u64> {
     let root = open(&mount.point, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty()).ok()?;
-    let usage = (fstat(&root).ok()?.st_dev == mount.device).then(|| fstatvfs(&root).ok())??;
-    let (blocks, files) = (usage.f_blocks - usage.f_bfree, usage.f_files - usage.f_ffree);
-    Some(blocks * usage.f_frsize + files * INODE_SIZE)
+    if fstat(&root).ok()?.st_dev != mount.device {
+        return None;
+    }
+    let usage = fstatvfs(&root).ok()?;
+    let used_blocks = usage.f_blocks - usage.f_bfree;
+    let used_inodes = usage.f_files - usage.f_ffree;
+    Some(used_blocks * usage.f_frsize + used_inodes * INODE_SIZE)
 }
 
 /// Builds the [`InlineVolume`] of a request, and splits its context into pod information and
 /// attributes.
 fn parse_volume(request: &NodePublishVolumeRequest) -> InlineVolume {
-    let (id, secrets) = (request.volume_id.clone(), request.secrets.clone());
-    let mut volume = InlineVolume { id, secrets, ..InlineVolume::default() };
+    let mut volume = InlineVolume {
+        id: request.volume_id.clone(),
+        secrets: request.secrets.clone(),
+        ..InlineVolume::default()
+    };
     for (key, value) in &request.volume_context {
+        // The provisioner adds this key to every PV, so it is not an attribute for the driver.
+        if key == "storage.kubernetes.io/csiProvisionerIdentity" {
+            continue;
+        }
         match key.strip_prefix(POD_INFO_PREFIX) {
-            Some(key) => volume.pod.insert(key.to_owned(), value.clone()),
-            // The provisioner's mark on each PersistentVolume
-            None if key == "storage.kubernetes.io/csiProvisionerIdentity" => None,
+            Some(pod_key) => volume.pod.insert(pod_key.to_owned(), value.clone()),
             None => volume.attributes.insert(key.clone(), value.clone()),
         };
     }
@@ -304,16 +329,17 @@ fn parse_volume(request: &NodePublishVolumeRequest) -> InlineVolume {
 /// is not a flag.
 fn requested_mount_flags(request: &NodePublishVolumeRequest) -> Result<MountFlags, Status> {
     let capability = request.volume_capability.clone().unwrap_or_default();
-    let Some(AccessType::Mount(wanted)) = capability.access_type else {
+    let Some(AccessType::Mount(mount_volume)) = capability.access_type else {
         return Err(Status::invalid_argument("raw block volumes are not supported"));
     };
-    let mut options = MountOptions::parse(&wanted.mount_flags)?;
+    let mut options = MountOptions::parse(&mount_volume.mount_flags)?;
     option_checks::check_bind_options(&options)?;
     if request.readonly || is_reader_only(capability.access_mode.unwrap_or_default().mode()) {
         options = options.with("ro");
     }
-    if !["", "tmpfs"].contains(&&*wanted.fs_type) {
-        let (volume, wanted) = (&request.volume_id, &wanted.fs_type);
+    if !matches!(mount_volume.fs_type.as_str(), "" | "tmpfs") {
+        let volume = &request.volume_id;
+        let wanted = &mount_volume.fs_type;
         tracing::warn!(volume, wanted, found = "tmpfs", "mounted a filesystem other than fs_type");
     }
     Ok(options.flags().apply(MountFlags::NODEV | MountFlags::NOSUID))
@@ -327,17 +353,18 @@ fn verify_target(
     flags: MountFlags,
     caller: RpcCaller,
 ) -> Result<(), Status> {
-    let wrong = |what: &str| format!("cannot publish {id} at {}: {what}", target.display());
-    let point = MountPoint::at(target)?;
-    let point = point.ok_or_else(|| Status::unavailable(wrong("nothing is mounted there")))?;
-    let view = inspect::stat_mount(&point, DEFAULT_TIMEOUT)?
-        .map_err(|reason| Status::unavailable(wrong(&reason)))?;
-    if view.magic != TMPFS_MAGIC {
-        return Err(Status::already_exists(wrong("something else is mounted there")));
+    let message = |reason: &str| format!("cannot publish {id} at {}: {reason}", target.display());
+    let Some(mount_point) = MountPoint::at(target)? else {
+        return Err(Status::unavailable(message("nothing is mounted there")));
+    };
+    let stat = inspect::stat_mount(&mount_point, DEFAULT_TIMEOUT)?
+        .map_err(|reason| Status::unavailable(message(&reason)))?;
+    if stat.magic != TMPFS_MAGIC {
+        return Err(Status::already_exists(message("something else is mounted there")));
     }
-    if view.is_read_only() != flags.contains(MountFlags::RDONLY) {
-        let how = if view.is_read_only() { "read-only" } else { "for writing" };
-        return Err(Status::already_exists(format!("{id} is published {how}")));
+    if stat.is_read_only() != flags.contains(MountFlags::RDONLY) {
+        let access = if stat.is_read_only() { "read-only" } else { "for writing" };
+        return Err(Status::already_exists(format!("{id} is published {access}")));
     }
-    caller.check_sees_mount(&point, view, DEFAULT_TIMEOUT)
+    caller.check_sees_mount(&mount_point, stat, DEFAULT_TIMEOUT)
 }

@@ -167,12 +167,8 @@ impl NodeService {
     /// - The error of [`Storage::attach`], or INTERNAL if a tool fails.
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
         let default_fs_type = self.default_fs_type.clone();
-        stage(
-            &*self.storage,
-            &NodeVolume { default_fs_type, ..NodeVolume::parse(request)? },
-            self.timeout,
-        )
-        .await
+        let volume = NodeVolume { default_fs_type, ..NodeVolume::parse(request)? };
+        stage(&*self.storage, &volume, self.timeout).await
     }
 
     /// Mounts a volume for a pod. Stages the volume again if its staged mount is missing or broken.
@@ -269,10 +265,14 @@ impl StorageService for NodeService {
     fn add_to(mut self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin {
         use NodeCapability::*;
         self.default_fs_type = declared.default_fs_type.clone().unwrap_or_default();
-        let expands = declared.expansion.map(|_| ExpandVolume);
-        let others = [StageUnstageVolume, GetVolumeStats, SingleNodeMultiWriter];
-        let health = declared.has_health_calls.then_some(GetVolumeHealth);
-        plugin.node_with(others.into_iter().chain(expands).chain(health), *self)
+        let mut capabilities = vec![StageUnstageVolume, GetVolumeStats, SingleNodeMultiWriter];
+        if declared.expansion.is_some() {
+            capabilities.push(ExpandVolume);
+        }
+        if declared.has_health_calls {
+            capabilities.push(GetVolumeHealth);
+        }
+        plugin.node_with(capabilities, *self)
     }
 }
 

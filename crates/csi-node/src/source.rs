@@ -176,8 +176,8 @@ impl Disk {
                     device = BlockDevice::open(&path)?;
                     Ok(device.is_some())
                 })?;
-                let missing = || Status::unavailable(format!("no disk at {}", path.display()));
-                device.ok_or_else(missing)?
+                device
+                    .ok_or_else(|| Status::unavailable(format!("no disk at {}", path.display())))?
             }
         };
         if let Some(serial) = &self.serial {
@@ -194,9 +194,13 @@ impl Disk {
             DeviceAddress::Path(path) if path.is_file() => None,
             DeviceAddress::Path(path) => BlockDevice::open(&path)?,
         };
-        Ok(device.filter(|device| {
-            self.serial.is_none_or(|it| serial::check_serial_number(device, &it).is_ok())
-        }))
+        if let Some(device) = &device
+            && let Some(serial) = &self.serial
+            && serial::check_serial_number(device, serial).is_err()
+        {
+            return Ok(None);
+        }
+        Ok(device)
     }
 }
 
@@ -215,7 +219,10 @@ pub(crate) enum SourceKind<D = BlockDevice> {
     Disk(D),
     Directory(PathBuf),
     /// A filesystem that `mount -t fs_type from` mounts, such as an NFS export.
-    Share { fs_type: String, from: String },
+    Share {
+        fs_type: String,
+        from: String,
+    },
 }
 
 impl SourceKind<Disk> {

@@ -190,31 +190,47 @@ fn spawn_and_capture(
     command: &mut Command,
     input: Option<&[u8]>,
     timeout: ToolTimeout,
-    table: Option<&str>,
+    mount_table: Option<&str>,
 ) -> Result<Output, Status> {
-    let mut capture = || {
-        let (stdout, stderr) = (OutputFile::new()?, OutputFile::new()?);
-        command.stdin(input.map_or(Ok(Stdio::null()), stdin_from_memory)?);
-        command.stdout(stdout.writer()?).stderr(stderr.writer()?);
-        daemons::set_process_group(command);
-        kill_when_driver_exits(command);
-        let status = match table {
-            Some(table) => spawn_with_own_mount_table(command, table, timeout),
-            None => command.spawn().and_then(|child| wait_or_kill(child, timeout)),
-        };
-        // The command would keep its files open.
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let status = status?;
-        let printed = (stdout.read(), stderr.read());
-        daemons::watch_leftovers([stdout, stderr]);
-        let (stdout, stderr) = (printed.0?, printed.1?);
-        io::Result::Ok(status.map(|status| Output { status, stdout, stderr }))
-    };
-    capture().at(command.get_program())?.ok_or_else(|| {
-        let (ToolTimeout::Idle(time) | ToolTimeout::Total(time)) = timeout;
+    let result = capture_output(command, input, timeout, mount_table);
+    result.at(command.get_program())?.ok_or_else(|| {
+        let (ToolTimeout::Idle(duration) | ToolTimeout::Total(duration)) = timeout;
         let program = command.get_program().display();
-        Status::deadline_exceeded(format!("{program} hung for {time:?} and was killed"))
+        Status::deadline_exceeded(format!("{program} hung for {duration:?} and was killed"))
     })
+}
+
+/// Runs a tool with its output redirected to files in memory, and returns that output. Returns
+/// `None` if the tool was killed after its timeout.
+fn capture_output(
+    command: &mut Command,
+    input: Option<&[u8]>,
+    timeout: ToolTimeout,
+    mount_table: Option<&str>,
+) -> io::Result<Option<Output>> {
+    let stdout_file = OutputFile::new()?;
+    let stderr_file = OutputFile::new()?;
+    let stdin = match input {
+        Some(bytes) => stdin_from_memory(bytes)?,
+        None => Stdio::null(),
+    };
+    command.stdin(stdin);
+    command.stdout(stdout_file.writer()?).stderr(stderr_file.writer()?);
+    daemons::set_process_group(command);
+    kill_when_driver_exits(command);
+    let status = match mount_table {
+        Some(table) => spawn_with_own_mount_table(command, table, timeout),
+        None => command.spawn().and_then(|child| wait_or_kill(child, timeout)),
+    };
+    // The `Command` would otherwise keep the files open, and look like a daemon that still writes.
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let status = status?;
+    let stdout = stdout_file.read();
+    let stderr = stderr_file.read();
+    daemons::watch_leftovers([stdout_file, stderr_file]);
+    let stdout = stdout?;
+    let stderr = stderr?;
+    Ok(status.map(|status| Output { status, stdout, stderr }))
 }
 
 /// Makes the kernel kill a tool when the driver exits, so that the tool cannot work on a volume at
@@ -246,22 +262,24 @@ fn spawn_with_own_mount_table(
     table: &str,
     timeout: ToolTimeout,
 ) -> io::Result<Option<ExitStatus>> {
-    let (sender, spawned) = mpsc::channel();
-    let watching = &Mutex::new(());
-    let parent = move || {
-        let mut start = || {
-            let _ = sender.send(command.spawn());
-            drop(watching.lock());
+    let (child_sender, child_receiver) = mpsc::channel();
+    // The calling thread holds this lock until the tool has exited.
+    let tool_running = &Mutex::new(());
+    let parent_thread = move || {
+        let mut spawn_and_outlive_tool = || {
+            let _ = child_sender.send(command.spawn());
+            drop(tool_running.lock());
         };
-        // In a chroot, the mounts cannot be made private.
-        if namespace::run_with_mount_table(table, &mut start).is_err() {
-            start();
+        // In a chroot, the mounts cannot be made private. The tool then sees the real mount table.
+        if namespace::run_with_mount_table(table, &mut spawn_and_outlive_tool).is_err() {
+            spawn_and_outlive_tool();
         }
     };
     thread::scope(|scope| {
-        let _watching = watching.lock();
-        thread::Builder::new().name("tool-parent".into()).spawn_scoped(scope, parent)?;
-        wait_or_kill(spawned.recv().map_err(io::Error::other)??, timeout)
+        let _running_guard = tool_running.lock();
+        thread::Builder::new().name("tool-parent".into()).spawn_scoped(scope, parent_thread)?;
+        let spawn_result = child_receiver.recv().map_err(io::Error::other)?;
+        wait_or_kill(spawn_result?, timeout)
     })
 }
 
@@ -270,30 +288,36 @@ fn spawn_with_own_mount_table(
 /// Unlike a pipe, the file accepts any amount of data before the tool starts to read.
 fn stdin_from_memory(bytes: &[u8]) -> io::Result<Stdio> {
     let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
-    file.write_all(bytes).and_then(|()| file.rewind()).map(|()| file.into())
+    file.write_all(bytes)?;
+    file.rewind()?;
+    Ok(file.into())
 }
 
 /// Waits for a tool, and returns its exit status. After the timeout, it kills the tool and returns
 /// `None`.
 fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<ExitStatus>> {
     let pid = Pid::from_child(&child);
-    let end = pidfd_open(pid, PidfdFlags::empty());
-    let (mut since, mut seen) = (Instant::now(), 0);
+    let pidfd = pidfd_open(pid, PidfdFlags::empty());
+    let (ToolTimeout::Idle(duration) | ToolTimeout::Total(duration)) = timeout;
+    let mut timer_start = Instant::now();
+    let mut last_activity = 0;
     loop {
-        match &end {
-            Ok(end) => _ = poll(&mut [PollFd::new(end, PollFlags::IN)], Some(&POLL_INTERVAL)),
-            // Before Linux 5.3
+        match &pidfd {
+            Ok(pidfd) => _ = poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&POLL_INTERVAL)),
+            // Linux before 5.3 has no `pidfd_open`.
             Err(_) => thread::sleep(Duration::from_millis(10)),
         }
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        let process_tree = process_tree(pid);
-        let activity = process_tree.iter().copied().map(context_switches).sum();
-        match timeout {
-            ToolTimeout::Idle(_) if activity != seen => (since, seen) = (Instant::now(), activity),
-            ToolTimeout::Idle(time) | ToolTimeout::Total(time) if since.elapsed() < time => {}
-            _ => return kill_process_tree(child, &process_tree).map(|()| None),
+        let processes = process_tree(pid);
+        let activity: u64 = processes.iter().copied().map(context_switches).sum();
+        if matches!(timeout, ToolTimeout::Idle(_)) && activity != last_activity {
+            timer_start = Instant::now();
+            last_activity = activity;
+        } else if timer_start.elapsed() >= duration {
+            kill_process_tree(child, &processes)?;
+            return Ok(None);
         }
     }
 }
@@ -303,13 +327,13 @@ fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<Exi
 ///
 /// The wait has no timeout, even if the tool is stuck in the kernel. The volume stays locked
 /// meanwhile, so tools do not pile up, and no mount can appear after the volume is unstaged.
-fn kill_process_tree(mut child: Child, process_tree: &[Pid]) -> io::Result<()> {
-    for &pid in process_tree {
+fn kill_process_tree(mut child: Child, processes: &[Pid]) -> io::Result<()> {
+    for &pid in processes {
         let _ = kill_process(pid, Signal::KILL);
     }
     child.wait()?;
-    // As process 1 of a container, we inherit the others.
-    for &pid in &process_tree[1..] {
+    // If the driver is PID 1 of its container, it inherits the descendants and must reap them.
+    for &pid in &processes[1..] {
         let _ = waitpid(Some(pid), WaitOptions::empty());
     }
     Ok(())
@@ -320,22 +344,31 @@ fn kill_process_tree(mut child: Child, process_tree: &[Pid]) -> io::Result<()> {
 /// A separate process group would be easier to kill, but it would outlive a driver whose own group
 /// is killed.
 fn process_tree(pid: Pid) -> Vec<Pid> {
-    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
-    let children = children.unwrap_or_default();
-    let children = children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?));
-    [pid].into_iter().chain(children.flat_map(process_tree)).collect()
+    let children =
+        fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    let mut tree = vec![pid];
+    for child in children.split_whitespace() {
+        if let Some(child_pid) = child.parse().ok().and_then(Pid::from_raw) {
+            tree.extend(process_tree(child_pid));
+        }
+    }
+    tree
 }
 
 /// Returns the number of context switches of all threads of a process.
 ///
 /// The number measures activity: it rises whenever the process computes or its I/O completes.
 fn context_switches(pid: Pid) -> u64 {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let status: String = threads
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return 0 };
+    let statuses: String = threads
+        .flatten()
         .filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok())
         .collect();
-    let count = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
-    status.lines().filter_map(count).sum()
+    let parse_count = |line: &str| {
+        let (_, count) = line.split_once("ctxt_switches:")?;
+        count.trim().parse::<u64>().ok()
+    };
+    statuses.lines().filter_map(parse_count).sum()
 }
 
 #[cfg(test)]
@@ -385,7 +418,8 @@ mod tests {
 
     #[test]
     fn tool_output_passes_stdin_returns_the_exit_code_and_applies_the_time_limit() {
-        let (input, mut command) = (vec![b'k'; 1 << 20], Command::new("sh"));
+        let input = vec![b'k'; 1 << 20];
+        let mut command = Command::new("sh");
         let output =
             Tool::new(command.args(["-c", "cat; exit 15"])).input(&input).output().unwrap();
         assert!(output.status.code() == Some(15) && output.stdout == input);

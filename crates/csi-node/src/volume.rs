@@ -66,7 +66,7 @@ impl NodeVolume {
 
     /// Returns the `fsType` of the PV, if it has one.
     pub fn fs_type(&self) -> Option<&str> {
-        Some(&*self.fs_type).filter(|name| !name.is_empty())
+        if self.fs_type.is_empty() { None } else { Some(&self.fs_type) }
     }
 
     /// Returns the access mode.

@@ -20,6 +20,7 @@ fn output_of_a_daemon_is_discarded_after_its_tool_has_exited() {
 #[test]
 #[ignore = "needs root"]
 fn a_driver_with_pid_1_reaps_orphaned_daemons_but_not_its_own_children() {
+    // The test runs itself again as PID 1 of a new PID namespace.
     if std::process::id() != 1 {
         let name = thread::current().name().unwrap().to_owned();
         let mut unshare = Command::new("unshare");
@@ -27,25 +28,28 @@ fn a_driver_with_pid_1_reaps_orphaned_daemons_but_not_its_own_children() {
         let printed = csi_node::run(unshare.args(["--ignored", "--exact", &name])).unwrap();
         return assert!(printed.contains("1 passed"), "{printed}");
     }
-    let mut own = Command::new("true").spawn().unwrap();
+    let mut own_child = Command::new("true").spawn().unwrap();
     for script in ["sleep 0.1 & echo $!", "setsid sleep 0.1 >/dev/null 2>&1 & echo $!"] {
         let pid = csi_node::run(Command::new("sh").args(["-c", script])).unwrap();
         wait_for("the daemon is reaped", || !Path::new("/proc").join(&pid).exists());
     }
-    assert!(own.wait().unwrap().success());
+    assert!(own_child.wait().unwrap().success());
 }
 
 #[test]
 fn killing_the_driver_kills_its_tool_but_not_the_daemon_of_the_tool() {
-    const DIR: &str = "CSI_NODE_TEST_DRIVER_DIR";
-    if let Some(dir) = env::var_os(DIR) {
+    const DRIVER_DIR_VARIABLE: &str = "CSI_NODE_TEST_DRIVER_DIR";
+    // The test runs itself again with this variable set. That process plays the driver.
+    if let Some(dir) = env::var_os(DRIVER_DIR_VARIABLE) {
         let script = "sleep 60 & echo $$ $! >new; mv new pids; exec sleep 60";
         csi_node::run(Command::new("sh").args(["-c", script]).current_dir(dir)).unwrap();
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let mut driver = Command::new(env::current_exe().unwrap());
-    driver.args(["--exact", thread::current().name().unwrap()]).env(DIR, dir.path());
+    driver
+        .args(["--exact", thread::current().name().unwrap()])
+        .env(DRIVER_DIR_VARIABLE, dir.path());
     let mut driver = driver.stdout(Stdio::null()).spawn().unwrap();
     wait_for("the tool runs", || dir.path().join("pids").exists());
     driver.kill().and_then(|()| driver.wait()).unwrap();

@@ -8,11 +8,11 @@ use super::*;
 #[ignore = "needs root"]
 async fn stage_publish_unpublish_and_unstage_are_idempotent() {
     let mut node = Node::with_filled_disk("ext4").await;
-    for (mount, mounts) in [(None, 1), (node.mount.clone(), 2)] {
+    for (mount, mount_count) in [(None, 1), (node.mount.clone(), 2)] {
         node.mount = mount;
         node.start_pod("pod").await;
         node.start_pod("pod").await;
-        assert_eq!(node.mounts().len(), mounts);
+        assert_eq!(node.mounts().len(), mount_count);
         assert!(node.total_bytes("pod").await.unwrap() > 250 << 20);
         assert_fails(node.unstage().await, Code::FailedPrecondition, &node.path_string("pod"));
         for _ in 0..2 {
@@ -28,10 +28,12 @@ async fn stage_publish_unpublish_and_unstage_are_idempotent() {
 #[ignore = "needs root"]
 async fn publishing_stages_again_if_the_staged_mount_is_missing_or_replaced() {
     let node = Node::with_filled_disk("ext4").await;
-    let other = "mount -t tmpfs tmpfs staging";
-    for fault in ["umount staging", other, &format!("umount staging; {other}")] {
+    let mount_tmpfs = "mount -t tmpfs tmpfs staging";
+    for failure_command in
+        ["umount staging", mount_tmpfs, &format!("umount staging; {mount_tmpfs}")]
+    {
         node.stage().await.unwrap();
-        node.sh(fault);
+        node.sh(failure_command);
         node.publish("pod", false).await.unwrap();
         node.assert_data("pod");
         assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
@@ -42,11 +44,11 @@ async fn publishing_stages_again_if_the_staged_mount_is_missing_or_replaced() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_failed_filesystem_is_mounted_again_after_its_old_pods_are_unpublished() {
-    for (fs_type, options, fault) in FILESYSTEM_FAILURES {
+    for (fs_type, options, failure_command) in FILESYSTEM_FAILURES {
         let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
         node.start_pod("old").await;
-        node.sh(fault);
+        node.sh(failure_command);
         assert_fails(node.publish("new", false).await, Code::Unavailable, &node.path_string("old"));
         assert_fails(node.stage().await, Code::Unavailable, "the filesystem has");
         assert_eq!(node.mounts(), ["staging", "old"].map(Path::new));
@@ -62,7 +64,8 @@ async fn a_failed_filesystem_is_mounted_again_after_its_old_pods_are_unpublished
 #[ignore = "needs root"]
 async fn a_file_with_a_luks_signature_does_not_stop_its_volume_from_mounting() {
     let node = Node::with_filled_disk("xfs").await;
-    // The second header of LUKS. Each block names 4 MiB as its place, and one of them gets there.
+    // The file repeats the secondary LUKS header. Each copy says that it is at offset 4 MiB, and
+    // one copy really lands at that offset of the disk.
     let mut block = [0; 4096];
     block[..8].copy_from_slice(b"SKUL\xba\xbe\0\x02");
     block[256..264].copy_from_slice(&(4u64 << 20).to_be_bytes());
@@ -80,28 +83,28 @@ async fn a_clone_of_a_mounted_disk_mounts_on_the_same_node_and_warns_of_a_skippe
         let original = Node::with_filled_disk(fs_type).await;
         original.start_pod("pod").await;
         original.sh("echo text >pod/in-the-journal; sync pod/in-the-journal");
-        // The class of the copy may name another type.
-        let mut copy = Node::with_blank_disk("ext4");
-        copy.storage.records.lock().push(Record::Used);
-        copy.sh(&format!("cp {} image", original.path_string("image")));
-        copy.attach_loop_device("--read-only image");
-        assert_fails(copy.stage().await, Code::FailedPrecondition, "add ro to its mountOptions");
+        // The StorageClass of the clone may name another filesystem type.
+        let mut clone = Node::with_blank_disk("ext4");
+        clone.storage.records.lock().push(Record::Used);
+        clone.sh(&format!("cp {} image", original.path_string("image")));
+        clone.attach_loop_device("--read-only image");
+        assert_fails(clone.stage().await, Code::FailedPrecondition, "add ro to its mountOptions");
         take_log();
         let has_warned = || take_log().contains("the last changes may be missing");
-        copy.mode = Mode::SingleNodeReaderOnly;
-        copy.assert_intact().await;
+        clone.mode = Mode::SingleNodeReaderOnly;
+        clone.assert_intact().await;
         assert!(has_warned());
-        copy.attach_loop_device("image");
-        let before = copy.sh("cksum image");
-        copy.mode = Mode::MultiNodeReaderOnly;
-        copy.assert_intact().await;
+        clone.attach_loop_device("image");
+        let before = clone.sh("cksum image");
+        clone.mode = Mode::MultiNodeReaderOnly;
+        clone.assert_intact().await;
         assert!(has_warned());
-        assert_eq!(copy.sh("cksum image"), before);
-        copy.mode = Mode::SingleNodeWriter;
-        copy.assert_intact().await;
-        copy.mode = Mode::MultiNodeReaderOnly;
-        copy.start_pod("pod").await;
-        assert!(copy.path("pod/in-the-journal").exists() && !has_warned());
+        assert_eq!(clone.sh("cksum image"), before);
+        clone.mode = Mode::SingleNodeWriter;
+        clone.assert_intact().await;
+        clone.mode = Mode::MultiNodeReaderOnly;
+        clone.start_pod("pod").await;
+        assert!(clone.path("pod/in-the-journal").exists() && !has_warned());
         original.assert_data("pod");
     }
 }
@@ -111,7 +114,7 @@ async fn a_clone_of_a_mounted_disk_mounts_on_the_same_node_and_warns_of_a_skippe
 async fn read_only_flags_access_modes_and_disks_prevent_writes() {
     let mut node = Node::with_filled_disk("ext4").await;
     let write =
-        |node: &Node, pod| fs::write(node.path(pod).join("new"), "").map_err(|it| it.kind());
+        |node: &Node, pod| fs::write(node.path(pod).join("new"), "").map_err(|error| error.kind());
     node.set_options("nosuid");
     node.start_pod("writer").await;
     node.publish("reader", true).await.unwrap();
@@ -147,12 +150,12 @@ async fn read_only_flags_access_modes_and_disks_prevent_writes() {
 #[ignore = "needs root"]
 async fn publish_and_unpublish_remove_the_temporary_mount_of_a_killed_driver() {
     let node = Node::with_filled_disk("ext4").await;
-    let kill = "mkdir pod.csi-node; mount --bind staging pod.csi-node";
+    let leave_temporary_mount = "mkdir pod.csi-node; mount --bind staging pod.csi-node";
     node.stage().await.unwrap();
-    node.sh(kill);
+    node.sh(leave_temporary_mount);
     node.publish("pod", true).await.unwrap();
     assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));
-    node.sh(kill);
+    node.sh(leave_temporary_mount);
     node.stop_pod("pod").await;
     assert!(node.mounts().is_empty() && !node.path("pod.csi-node").exists());
 }
@@ -193,7 +196,7 @@ async fn expanding_a_partition_that_cannot_grow_returns_failed_precondition() {
     node.attach_loop_device("--partscan image");
     node.sh("addpart $(readlink disk) 1 2048 65536; ln -sf $(readlink disk)p1 disk");
     node.start_pod("pod").await;
-    // The kubelet mounts on after this code alone.
+    // This is the only code after which the kubelet still starts the pod.
     assert_fails(node.expand("pod", 300 << 20).await, Code::FailedPrecondition, "a partition");
 }
 
@@ -264,11 +267,12 @@ async fn a_local_disk_can_be_mounted_as_read_write_many() {
 async fn publishing_read_only_succeeds_on_a_target_that_an_older_version_left_writable() {
     let mut node = Node::with_filled_disk("ext4").await;
     node.mode = Mode::SingleNodeSingleWriter;
-    for (mount, make) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
+    for (mount, create_command) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
         node.mount = mount;
-        // Its `ro` has ended with its container. The kubelet has a second mount of a device.
+        // The older version set `ro` only in its own container, so the target is now writable. For
+        // a raw block volume, the kubelet also has a second mount of the device.
         node.start_pod("pod").await;
-        node.sh(&format!("{make} kubelet; mount --bind pod kubelet"));
+        node.sh(&format!("{create_command} kubelet; mount --bind pod kubelet"));
         node.publish("pod", true).await.unwrap();
         assert!(node.mounts().contains(&"pod".into()));
         node.sh("umount kubelet; rm -d kubelet");
@@ -280,7 +284,8 @@ async fn publishing_read_only_succeeds_on_a_target_that_an_older_version_left_wr
 #[ignore = "needs root"]
 async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driver() {
     let mut node = Node::with_blank_disk("ext4");
-    (node.mount, node.mode) = (None, Mode::SingleNodeSingleWriter);
+    node.mount = None;
+    node.mode = Mode::SingleNodeSingleWriter;
     node.stage().await.unwrap();
     node.sh("ln -s disk old; ln -s disk running; touch kubelet; mount --bind disk kubelet");
     node.unpublish("old").await.unwrap();
@@ -295,7 +300,12 @@ async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driv
 #[ignore = "needs root"]
 async fn release_device_gets_the_staged_disk_even_if_find_returns_none() {
     /// A driver whose `find` always returns `None`, and whose first release fails.
-    struct StorageThatFindsNothing(PathBuf, Arc<Mutex<Vec<Option<PathBuf>>>>);
+    struct StorageThatFindsNothing {
+        /// A file that makes the next release fail. That release removes the file.
+        failure_marker: PathBuf,
+        /// The device path that each call of `release_device` has received.
+        released_devices: Arc<Mutex<Vec<Option<PathBuf>>>>,
+    }
     #[tonic::async_trait]
     impl Storage for StorageThatFindsNothing {
         async fn find(&self, _: &str) -> Result<Option<Source>, Status> {
@@ -303,17 +313,24 @@ async fn release_device_gets_the_staged_disk_even_if_find_returns_none() {
         }
 
         async fn release_device(&self, _: &str, device: Option<&Path>) -> Result<(), Status> {
-            self.1.lock().push(device.map(Path::to_owned));
-            fs::remove_file(&self.0).map_or(Ok(()), |()| Err(Status::internal("logout fails")))
+            self.released_devices.lock().push(device.map(Path::to_owned));
+            if fs::remove_file(&self.failure_marker).is_ok() {
+                return Err(Status::internal("logout fails"));
+            }
+            Ok(())
         }
     }
 
-    let (node, released) = (Node::with_filled_disk("ext4").await, Arc::default());
+    let node = Node::with_filled_disk("ext4").await;
+    let released = Arc::default();
     node.stage().await.unwrap();
     node.sh("touch fails");
-    let service =
-        NodeService::new(StorageThatFindsNothing(node.path("fails"), Arc::clone(&released)));
-    let (volume_id, staging_target_path) = ("volume".into(), node.path_string("staging"));
+    let service = NodeService::new(StorageThatFindsNothing {
+        failure_marker: node.path("fails"),
+        released_devices: Arc::clone(&released),
+    });
+    let volume_id = "volume".into();
+    let staging_target_path = node.path_string("staging");
     let request = NodeUnstageVolumeRequest { volume_id, staging_target_path };
     assert_fails(service.unstage(request.clone()).await, Code::Internal, "logout fails");
     for _ in 0..2 {

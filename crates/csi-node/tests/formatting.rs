@@ -75,10 +75,10 @@ async fn a_used_filesystem_is_not_formatted_even_if_its_record_says_blank() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_raw_disk_with_data_is_not_formatted_when_staged_as_a_filesystem() {
-    let table =
+    let partition_table =
         [&[0, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8][..], &[0; 50], b"\x55\xaa"].concat();
-    for (offset, bytes, found, signature) in [
-        (446, &table[..], "got a partition table", Some("dos")),
+    for (offset, bytes, expected_message, signature) in [
+        (446, &partition_table[..], "got a partition table", Some("dos")),
         (0, b"LUKS\xba\xbe\0\x01", "got LUKS", Some("crypto_LUKS")),
         (500_000, b"x", "got zeros", None),
         ((300 << 20) - 1, b"x", "got zeros", None),
@@ -92,7 +92,7 @@ async fn a_raw_disk_with_data_is_not_formatted_when_staged_as_a_filesystem() {
         let before = node.sh("cksum image");
 
         node.mount = mount;
-        assert_fails(node.stage().await, Code::FailedPrecondition, found);
+        assert_fails(node.stage().await, Code::FailedPrecondition, expected_message);
         node.storage.records.lock().push(Record::Blank);
         assert_fails(node.stage().await, Code::FailedPrecondition, signature.unwrap_or("has data"));
         if let Some(signature) = signature {
@@ -186,8 +186,9 @@ async fn a_disk_with_an_unknown_record_is_not_formatted_without_a_matching_seria
 async fn publishing_does_not_format_a_previously_staged_disk_that_reads_as_zeros() {
     let mut node = node_with_unknown_record("ext4");
     node.stage().await.unwrap();
-    // A reboot, after which the backend is half up. The zeros are on another device, because the
-    // container of another test may keep the file system, which then writes its superblock later.
+    // This simulates a reboot, after which a partly available backend returns zeros. The zeros are
+    // on another device, because the container of another test may keep the filesystem mounted.
+    // That filesystem would write its superblock later.
     node.sh("umount staging; mkdir zeros; truncate --size=300M zeros/image");
     node.attach_loop_device("zeros/image");
     for _ in 0..2 {

@@ -30,7 +30,8 @@ async fn assert_stays_small(node: &Node, reason: &str) {
     node.start_pod("pod").await;
     node.assert_data("pod");
     assert!(node.total_bytes("pod").await.unwrap() < 32 << 20);
-    let (entries, log) = (node.health("pod").await, take_log());
+    let entries = node.health("pod").await;
+    let log = take_log();
     assert!(entries.len() == 1 && entries[0].starts_with("FileSystemTooSmall: "), "{entries:?}");
     assert!(log.contains(reason), "{log}");
 }
@@ -38,7 +39,7 @@ async fn assert_stays_small(node: &Node, reason: &str) {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn staging_without_cap_sys_resource_grows_ext4_offline_and_only_once() {
-    // The last MiB is too small for a group of blocks.
+    // The last MiB is too small for a block group.
     let node = small_ext4("257M").await;
     for is_first in [true, false] {
         node.start_pod("pod").await;
@@ -63,12 +64,12 @@ async fn ext4_is_not_resized_offline_while_it_is_mounted_elsewhere() {
     node.stop_pod("pod").await;
 
     let script = "mkdir own; mount disk own; touch mounted; exec sleep 60";
-    let mut other = Command::new("unshare");
-    let mut other =
-        other.args(["--mount", "sh", "-ec", script]).current_dir(&node.dir).spawn().unwrap();
+    let mut unshare = Command::new("unshare");
+    let mut container =
+        unshare.args(["--mount", "sh", "-ec", script]).current_dir(&node.dir).spawn().unwrap();
     wait_for("another container has it", || node.path("mounted").exists());
     assert_stays_small(&node, "is still in use by").await;
-    other.kill().and_then(|()| other.wait()).unwrap();
+    container.kill().and_then(|()| container.wait()).unwrap();
     node.unpublish("pod").await.unwrap();
     node.start_pod("pod").await;
     assert!(node.total_bytes("pod").await.unwrap() > 220 << 20);

@@ -5,12 +5,12 @@ use super::*;
 #[tokio::test]
 #[ignore = "needs root"]
 async fn health_reports_a_failed_filesystem_and_leaves_it_mounted() {
-    for (fs_type, options, fault) in FILESYSTEM_FAILURES {
+    for (fs_type, options, failure_command) in FILESYSTEM_FAILURES {
         let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
         node.start_pod("pod").await;
         assert_eq!(node.health("pod").await, [""; 0]);
-        node.sh(fault);
+        node.sh(failure_command);
         let entries = node.health("pod").await;
         assert!(entries.len() == 1 && entries[0].contains("the filesystem has"), "{entries:?}");
         assert_eq!(node.mounts(), ["staging", "pod"].map(Path::new));

@@ -35,7 +35,7 @@ async fn unstaging_removes_the_copy_of_the_mount_from_an_unrelated_container() {
     node.stop_pod("pod").await;
     assert!(!Path::new(&file).exists());
 
-    // Its copy would also keep a file system that has failed.
+    // The container's copy of the mount would also keep a failed filesystem alive.
     node.stage().await.unwrap();
     let _container = Container::start(&node, "xfs_io -x -c shutdown staging");
     node.assert_intact().await;
@@ -44,7 +44,7 @@ async fn unstaging_removes_the_copy_of_the_mount_from_an_unrelated_container() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn unstaging_fails_and_names_the_process_that_still_uses_the_disk() {
-    for (fs_type, script, what) in [
+    for (fs_type, script, expected_use) in [
         ("ext4", "mkdir kept; mount --bind staging kept", "it mounted at"),
         ("xfs", "exec 3<staging/file", "/file open"),
     ] {
@@ -52,13 +52,13 @@ async fn unstaging_fails_and_names_the_process_that_still_uses_the_disk() {
         node.stage().await.unwrap();
         let container = Container::start(&node, script);
         let release_count = *node.storage.release_count.lock();
-        let holder = format!("process {} (sleep), which has {what}", container.0.id());
+        let holder = format!("process {} (sleep), which has {expected_use}", container.0.id());
         // The second call finds nothing mounted.
         for _ in 0..2 {
             assert_fails(node.unstage().await, Code::Unavailable, &holder);
         }
         assert_eq!(*node.storage.release_count.lock(), release_count);
-        // This node can go on using it.
+        // New pods on this node can still use the volume.
         node.start_pod("pod").await;
         fs::write(node.path("pod/new"), "text").unwrap();
         drop(container);
@@ -76,7 +76,7 @@ async fn a_disk_in_use_is_not_released_after_its_device_symlink_was_removed() {
     node.sh("mv disk gone");
     for _ in 0..2 {
         assert_fails(node.unstage().await, Code::Unavailable, "/file open");
-        // So the second call sees what it would after a kill.
+        // Nothing is mounted, so the second call starts in the same state as after a crash.
         assert!(node.mounts().is_empty());
     }
     node.attach_loop_device("image");
@@ -97,7 +97,8 @@ async fn a_disk_in_use_is_not_released_after_its_device_symlink_was_removed() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_disk_remembered_before_a_reboot_is_not_confused_with_a_new_disk_of_the_same_name() {
-    let (node, other) = (Node::with_filled_disk("ext4").await, Node::with_blank_disk("ext4"));
+    let node = Node::with_filled_disk("ext4").await;
+    let other = Node::with_blank_disk("ext4");
     other.stage().await.unwrap();
     node.sh(&format!("ln -s {}/earlier-boot-1 staging.csi-node-disk", other.devices[0]));
     node.assert_intact().await;

@@ -83,12 +83,12 @@ async fn a_partly_filled_inline_volume_is_discarded_and_never_published() {
     assert_fails(publish(&node, "pod", 2 << 20, false).await, Code::ResourceExhausted, "data");
     assert_eq!((node.mounts().len(), node.sh("ls -A")), (0, String::new()));
 
-    let kill =
+    let leave_partly_filled_volume =
         "mkdir pod.csi-node; mount -t tmpfs tmpfs pod.csi-node; echo half >pod.csi-node/name";
-    node.sh(kill);
+    node.sh(leave_partly_filled_volume);
     publish(&node, "pod", 0, false).await.unwrap();
     assert_eq!(node.sh("cat pod/name"), "pod");
-    node.sh(kill);
+    node.sh(leave_partly_filled_volume);
     unpublish(&node, "pod").await;
     assert_eq!((node.mounts().len(), node.sh("ls -A")), (0, String::new()));
 }
@@ -105,9 +105,11 @@ async fn no_inline_mount_leaks_if_the_driver_keeps_a_file_open_and_the_target_is
         }
     }
 
-    let (node, service) = (inline_node(), InlineService::new(DriverWithOpenFile(Mutex::default())));
+    let node = inline_node();
+    let service = InlineService::new(DriverWithOpenFile(Mutex::default()));
     node.sh("mkdir other; ln -s other pod");
-    let (target_path, volume_capability) = (node.path_string("pod"), node.capability());
+    let target_path = node.path_string("pod");
+    let volume_capability = node.capability();
     let request = NodePublishVolumeRequest { target_path, volume_capability, ..Default::default() };
     service.node_publish_volume(Request::new(request)).await.unwrap();
     assert_eq!(node.mounts(), [Path::new("pod")]);

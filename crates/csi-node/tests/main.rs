@@ -117,17 +117,20 @@ impl Node {
     /// as blank.
     fn new(source: fn(&Path) -> Source) -> Self {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (dir, records) = (temp_dir.path().to_owned(), Arc::new(vec![Record::Blank].into()));
-        let (refused_record, release_count, mkfs_options) = Default::default();
-        let storage =
-            TestStorage { dir, source, records, refused_record, release_count, mkfs_options };
-        let (mount, timeout) = (Some(MountVolume::default()), Duration::from_secs(30));
+        let storage = TestStorage {
+            dir: temp_dir.path().to_owned(),
+            source,
+            records: Arc::new(Mutex::new(vec![Record::Blank])),
+            refused_record: None,
+            release_count: Arc::default(),
+            mkfs_options: "",
+        };
         Self {
             dir: temp_dir,
             storage,
-            mount,
+            mount: Some(MountVolume::default()),
             mode: Mode::SingleNodeWriter,
-            timeout,
+            timeout: Duration::from_secs(30),
             devices: Vec::new(),
         }
     }
@@ -253,12 +256,14 @@ impl Node {
     }
 
     async fn unpublish(&self, pod: &str) -> Result<(), Status> {
-        let (volume_id, target_path) = ("volume".into(), self.path_string(pod));
+        let volume_id = "volume".into();
+        let target_path = self.path_string(pod);
         self.service().unpublish(NodeUnpublishVolumeRequest { volume_id, target_path }).await
     }
 
     async fn unstage(&self) -> Result<(), Status> {
-        let (volume_id, staging_target_path) = ("volume".into(), self.path_string("staging"));
+        let volume_id = "volume".into();
+        let staging_target_path = self.path_string("staging");
         self.service().unstage(NodeUnstageVolumeRequest { volume_id, staging_target_path }).await
     }
 
@@ -280,12 +285,13 @@ impl Node {
             staging_target_path: self.path_string("staging"),
         };
         let entries = self.service().health(request).await.health_statuses;
-        entries.iter().map(|it| format!("{}: {}", it.reason, it.message)).collect()
+        entries.iter().map(|entry| format!("{}: {}", entry.reason, entry.message)).collect()
     }
 
     /// Returns the size of the volume that NodeGetVolumeStats reports for `pod`.
     async fn total_bytes(&self, pod: &str) -> Result<i64, Status> {
-        let (volume_id, volume_path) = ("volume".into(), self.path_string(pod));
+        let volume_id = "volume".into();
+        let volume_path = self.path_string(pod);
         let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
         Ok(self.service().stats(request).await?[0].total)
     }
@@ -336,10 +342,10 @@ fn assert_fails<T>(result: Result<T, Status>, code: Code, text: &str) {
 }
 
 /// Polls until `is_done` returns true. Panics with `description` after 30 seconds.
-fn wait_for(what: &str, is_done: impl Fn() -> bool) {
+fn wait_for(description: &str, is_done: impl Fn() -> bool) {
     let start = Instant::now();
     while !is_done() {
-        assert!(start.elapsed() < Duration::from_secs(30), "timed out: {what}");
+        assert!(start.elapsed() < Duration::from_secs(30), "timed out: {description}");
         thread::sleep(Duration::from_millis(5));
     }
 }

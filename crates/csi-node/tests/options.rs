@@ -39,7 +39,7 @@ async fn read_only_many_accepts_journal_and_quota_options_and_never_writes_to_th
         node.mode = Mode::MultiNodeReaderOnly;
         node.set_options(options);
         node.assert_intact().await;
-        // Nor does the search for a wrong option write to the disk.
+        // The search for a wrong option must not write to the disk either.
         node.set_options(&format!("{options},sunit=3,sb=7"));
         assert_eq!(node.stage().await.unwrap_err().code(), Code::InvalidArgument);
         node.set_options(if fs_type == "xfs" { "sunit=8" } else { "sb=7" });

@@ -50,7 +50,8 @@ async fn a_directory_volume_is_bind_mounted_with_its_mount_flags() {
 async fn stats_of_an_unknown_volume_return_not_found() {
     let node = Node::new(|_| Source::directory("/proc"));
     node.total_bytes("/proc").await.unwrap();
-    let (volume_id, volume_path) = ("unknown".into(), "/proc".into());
+    let volume_id = "unknown".into();
+    let volume_path = "/proc".into();
     let request = NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
     assert_fails(node.service().stats(request).await, Code::NotFound, "unknown is not mounted");
 }
@@ -69,7 +70,7 @@ async fn repeated_calls_on_a_hung_mount_time_out_without_leaking_threads() {
         );
     }
     assert!(node.health("pod").await[0].starts_with("NotAnswering: "));
-    // Other tests have some too.
+    // The limit is generous, because other tests run threads in this process too.
     assert!(fs::read_dir("/proc/self/task").unwrap().count() < 100);
     assert_fails(node.publish("new", false).await, Code::DeadlineExceeded, "has not responded");
     Node::with_filled_disk("ext4").await.assert_intact().await;
@@ -146,7 +147,8 @@ async fn a_hung_disk_does_not_block_another_volume_that_reuses_its_mount_id() {
     server.sh("mkfs.ext4 -q export/image 16M");
     let mut node = Node::new(|dir| Disk::at(dir.join("disk")).into());
     node.storage.records.lock().push(Record::Used);
-    (node.mode, node.timeout) = (Mode::MultiNodeReaderOnly, server.timeout);
+    node.mode = Mode::MultiNodeReaderOnly;
+    node.timeout = server.timeout;
     node.attach_loop_device(&format!("--direct-io=on {}", server.path_string("pod/image")));
     node.stage().await.unwrap();
     let other = Node::new(|dir| Source::directory(dir.join("volume")));
@@ -154,7 +156,7 @@ async fn a_hung_disk_does_not_block_another_volume_that_reuses_its_mount_id() {
 
     server.sh("kill -STOP $(cat pid)");
     let published = node.publish("pod", true).await;
-    // The next mount gets the number of this one.
+    // The kernel gives the ID of this mount to the next mount.
     let _ = unmount(node.path("staging"), UnmountFlags::DETACH);
     let staged = other.stage().await;
     server.sh("kill -CONT $(cat pid)");
@@ -168,7 +170,8 @@ fn getters_of_volume_and_source_return_the_values_they_were_built_from() {
     node.mount = Some(MountVolume { fs_type: "xfs".into(), ..Default::default() });
     node.set_options("noatime, discard");
     node.mode = Mode::MultiNodeReaderOnly;
-    let (staging_target_path, volume_capability) = ("/staging".into(), node.capability());
+    let staging_target_path = "/staging".into();
+    let volume_capability = node.capability();
     let request =
         NodeStageVolumeRequest { staging_target_path, volume_capability, ..Default::default() };
     let volume = Volume::try_from(request).unwrap();

@@ -22,33 +22,23 @@ pub(crate) async fn expand(
     request: NodeExpandVolumeRequest,
     timeout: Duration,
 ) -> Result<u64, Status> {
-    let (id, path) = (&request.volume_id, Path::new(&request.volume_path));
-    let is_block = match request.volume_capability.and_then(|it| it.access_type) {
-        // The kubelet follows links in this path, so it may be missing in our container.
+    let id = &request.volume_id;
+    let volume_path = Path::new(&request.volume_path);
+    let is_block = match request.volume_capability.and_then(|capability| capability.access_type) {
+        // The kubelet resolves symlinks in the path of a raw block volume, so the path may not
+        // exist in the driver's container.
         Some(AccessType::Block(_)) => true,
-        // The capability is optional.
-        _ => is_block_device_at(id, path, timeout)?,
+        // The capability is optional, so the file at the path decides.
+        _ => is_block_device_at(id, volume_path, timeout)?,
     };
-    let size = storage.expand(id, request.capacity_range.unwrap_or_default()).await?;
+    let new_size = storage.expand(id, request.capacity_range.unwrap_or_default()).await?;
     let Some(Source { kind: SourceKind::Disk(disk), .. }) = storage.find(id).await? else {
-        return Ok(size);
+        return Ok(new_size);
     };
     let device = disk.open(timeout)?;
-    if device.size()? < size {
-        // Only SCSI disks have this file, and need it.
-        let _ = fs::write(device.sysfs_dir().join("device/rescan"), "1");
-    }
-    // The tools would succeed, and nothing would grow.
-    if !wait_until(timeout, || Ok(device.size()? >= size))? {
-        let reason =
-            format!("{device} has not grown: expected {size} bytes, got {}", device.size()?);
-        if device.sysfs_dir().join("partition").exists() {
-            let advice = "the device is a partition, which the driver has to grow itself";
-            return Err(error_that_lets_pods_start(&format!("{reason}; {advice}")));
-        }
-        return Err(Status::unavailable(reason));
-    }
-    // What is on a raw block volume belongs to its user, also if that has mounted it.
+    // On a disk that still has its old size, the resize tools would succeed and grow nothing.
+    wait_for_disk_size(&device, new_size, timeout)?;
+    // The content of a raw block volume belongs to its user, even if the user has mounted it.
     if !is_block {
         grow_if_mounted(&device, timeout)
             .map_err(|error| error_that_lets_pods_start(error.message()))?;
@@ -60,15 +50,32 @@ pub(crate) async fn expand(
 /// a writable mount of the filesystem.
 pub(crate) fn grow_mounted_filesystem(
     device: &BlockDevice,
-    path: &Path,
+    mount_path: &Path,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let found = Superblock::read(device)?;
-    if found.is_too_small_for(device.size()?) {
-        found.fs.grow(device, path, timeout)
-    } else {
-        Ok(())
+    let superblock = Superblock::read(device)?;
+    if !superblock.is_too_small_for(device.size()?) {
+        return Ok(());
     }
+    superblock.fs.grow(device, mount_path, timeout)
+}
+
+/// Waits until the kernel reports at least `size` bytes for a disk, and fails if that takes too
+/// long.
+fn wait_for_disk_size(device: &BlockDevice, size: u64, timeout: Duration) -> Result<(), Status> {
+    if device.size()? < size {
+        // Only SCSI disks have this file, and only they need a rescan.
+        let _ = fs::write(device.sysfs_dir().join("device/rescan"), "1");
+    }
+    if wait_until(timeout, || Ok(device.size()? >= size))? {
+        return Ok(());
+    }
+    let reason = format!("{device} has not grown: expected {size} bytes, got {}", device.size()?);
+    if device.sysfs_dir().join("partition").exists() {
+        let advice = "the device is a partition, which the driver has to grow itself";
+        return Err(error_that_lets_pods_start(&format!("{reason}; {advice}")));
+    }
+    Err(Status::unavailable(reason))
 }
 
 /// Returns whether the volume is published at `path` as a block device. Fails with NOT_FOUND if
@@ -76,7 +83,7 @@ pub(crate) fn grow_mounted_filesystem(
 fn is_block_device_at(id: &str, path: &Path, timeout: Duration) -> Result<bool, Status> {
     let is_device = |path: &Path| Some(fs::metadata(path).ok()?.file_type().is_block_device());
     match MountPoint::at(path)? {
-        Some(point) => Ok(call_on_mount(&point, timeout, is_device)? == Some(true)),
+        Some(mount_point) => Ok(call_on_mount(&mount_point, timeout, is_device)? == Some(true)),
         None => is_device(path).ok_or_else(|| {
             Status::not_found(format!("{id} is not published at {}", path.display()))
         }),
@@ -87,11 +94,15 @@ fn is_block_device_at(id: &str, path: &Path, timeout: Duration) -> Result<bool, 
 /// staged.
 fn grow_if_mounted(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     let mounts = read_mount_table()?;
-    let own = mounts.iter().filter(|it| it.device == device.number && it.root.parent().is_none());
-    let visible = own.filter(|mount| mounts.at(&mount.point) == Some(mount));
-    // The mount of the pod in the request may be read-only.
-    let mount = visible.min_by_key(|mount| mount.has_option("ro"));
-    mount.map_or(Ok(()), |mount| grow_mounted_filesystem(device, &mount.point, timeout))
+    let visible_mounts = mounts
+        .iter()
+        .filter(|mount| mount.device == device.number && mount.root.parent().is_none())
+        .filter(|mount| mounts.at(&mount.point) == Some(mount));
+    // A writable mount is preferred, because the mount in the request may be read-only.
+    match visible_mounts.min_by_key(|mount| mount.has_option("ro")) {
+        Some(mount) => grow_mounted_filesystem(device, &mount.point, timeout),
+        None => Ok(()),
+    }
 }
 
 /// Returns a FAILED_PRECONDITION error for a failed expansion, so that pods can start with the old

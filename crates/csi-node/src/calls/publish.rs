@@ -43,15 +43,18 @@ pub(crate) async fn publish(
     target: &PublishTarget<'_>,
     timeout: Duration,
 ) -> Result<(), Status> {
-    // Another driver may have published it as a link.
-    let was_mounted = MountPoint::at(target.path)?.is_some() || target.path.is_symlink();
-    let ready = ensure_staged(storage, volume, target.is_read_only, timeout).await;
-    match ready.and_then(|ready| mount_for_pod(ready, volume, target, timeout)) {
-        // A pod may be using it.
-        Err(error) if was_mounted => Err(with_cleanup_code(error)),
-        Err(error) => Err(error_after_undo(error, unpublish(target.path, timeout))),
-        Ok(()) => Ok(()),
+    // Another driver may have published the volume as a symlink.
+    let was_published = MountPoint::at(target.path)?.is_some() || target.path.is_symlink();
+    let staged = ensure_staged(storage, volume, target.is_read_only, timeout).await;
+    let Err(error) = staged.and_then(|staged| mount_for_pod(staged, volume, target, timeout))
+    else {
+        return Ok(());
+    };
+    if was_published {
+        // A running pod may be using the target, so the target must stay.
+        return Err(with_cleanup_code(error));
     }
+    Err(error_after_undo(error, unpublish(target.path, timeout)))
 }
 
 /// Handles NodeUnpublishVolume: unmounts the target path of a pod, and removes the mount point.
@@ -67,40 +70,42 @@ pub(crate) fn unpublish(target: &Path, timeout: Duration) -> Result<(), Status> 
 async fn ensure_staged(
     storage: &dyn Storage,
     volume: &NodeVolume,
-    is_reader: bool,
+    is_pod_read_only: bool,
     timeout: Duration,
 ) -> Result<StagedVolume, Status> {
-    let (id, path) = (&volume.id, &volume.staging_path);
-    let mut is_working = false;
+    let id = &volume.id;
+    let staging_path = &volume.staging_path;
+    let mut has_working_mount = false;
     if let Some(found) = storage.find(id).await?
         && let options = combined_mount_options(volume, &found)?
         && let Ok(source) = found.kind.open(Duration::ZERO)
     {
-        match StagingState::read(&source, path, options.is_read_only(), timeout)? {
-            StagingState::Working(view) if !volume.is_block => {
-                if !view.is_read_only() || options.is_read_only() || is_reader {
-                    return Ok(StagedVolume { source, options, view: Some(view) });
+        match StagingState::read(&source, staging_path, options.is_read_only(), timeout)? {
+            StagingState::Working(stat) if !volume.is_block => {
+                if !stat.is_read_only() || options.is_read_only() || is_pod_read_only {
+                    return Ok(StagedVolume { source, options, staging_stat: Some(stat) });
                 }
-                // That is right if `attach` asks for it.
-                is_working = true;
+                // The mount is read-only although the pod wants to write. That is correct if
+                // `Storage::attach` adds the option `ro`, which only staging can find out.
+                has_working_mount = true;
             }
             StagingState::NotMounted
                 if volume.is_block && matches!(source, SourceKind::Disk(_)) =>
             {
-                return Ok(StagedVolume { source, options, view: None });
+                return Ok(StagedVolume { source, options, staging_stat: None });
             }
             _ => {}
         }
     }
-    // A caller that has not even made the directory would never unstage the volume.
-    if MountPoint::at(path)?.is_none() && !path.exists() {
+    // A caller that has not even created the staging directory would never unstage the volume.
+    if MountPoint::at(staging_path)?.is_none() && !staging_path.exists() {
         return Err(Status::failed_precondition(format!("{id} is not staged")));
     }
-    if !is_working {
+    if !has_working_mount {
         tracing::warn!(volume = id, "volume is no longer staged; staging it again");
     }
     stage_again(storage, volume, timeout).await.map_err(|error| match error.code() {
-        // Here, that code would be about the target.
+        // In NodePublishVolume, ALREADY_EXISTS would describe the target and not the staging path.
         Code::AlreadyExists => Status::failed_precondition(error.message()),
         _ => error,
     })
@@ -108,20 +113,20 @@ async fn ensure_staged(
 
 /// Bind-mounts a staged volume at the target path, unless the target already has the right mount.
 fn mount_for_pod(
-    ready: StagedVolume,
+    staged: StagedVolume,
     volume: &NodeVolume,
     target: &PublishTarget,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let (id, path) = (&volume.id, target.path);
-    let options = if target.is_read_only { ready.options.with("ro") } else { ready.options };
-    let (from, view) = match (&ready.source, ready.view) {
-        (_, Some(view)) => (&*volume.staging_path, view),
+    let id = &volume.id;
+    let options = if target.is_read_only { staged.options.with("ro") } else { staged.options };
+    let (source_path, source_stat) = match (&staged.source, staged.staging_stat) {
+        (_, Some(stat)) => (&*volume.staging_path, stat),
         (SourceKind::Disk(device), None)
             if options.is_read_only() || !device.is_write_protected() =>
         {
-            let file = device.path()?;
-            (file, PathStat::at(file).at(file)?)
+            let device_path = device.path()?;
+            (device_path, PathStat::at(device_path).at(device_path)?)
         }
         _ => {
             let reason = format!("{id} is write-protected; set readOnly for the pod's volume");
@@ -129,52 +134,64 @@ fn mount_for_pod(
         }
     };
     // The kernel ignores `ro` for device files, so the container runtime has to refuse writes.
-    let wanted = PathStat { flags: options.flags().apply(view.flags), ..view };
+    let wanted = PathStat { flags: options.flags().apply(source_stat.flags), ..source_stat };
 
-    remove_temporary_mount(path, timeout)?;
-    let old = MountPoint::at(path)?
-        .and_then(|point| Some((inspect::stat_mount(&point, timeout).ok()?.ok()?, point)));
-    match old.filter(|(old, _)| old.is_same_file(&view)) {
-        Some((old, _)) if old.is_read_only() && !wanted.is_read_only() => {
+    remove_temporary_mount(target.path, timeout)?;
+    if let Some(mount_point) = MountPoint::at(target.path)?
+        && let Ok(Ok(existing)) = inspect::stat_mount(&mount_point, timeout)
+        && existing.is_same_file(&source_stat)
+    {
+        if existing.is_read_only() && !wanted.is_read_only() {
             return Err(Status::already_exists(format!("{id} is published read-only")));
         }
-        Some((old, point)) if old == wanted || volume.is_block => {
-            return target.caller.check_sees_mount(&point, old, timeout);
+        if existing == wanted || volume.is_block {
+            return target.caller.check_sees_mount(&mount_point, existing, timeout);
         }
-        // Earlier versions have set flags only in their own container. The pod has to keep running, so
-        // it gets a new mount and not an error.
-        Some(_) => {}
-        // The kubelet has a mount of the device for a pod that runs already.
-        None if volume.mode == Mode::SingleNodeSingleWriter && !path.is_symlink() => {
-            check_no_other_pod(&ready.source, volume, path)?;
-        }
-        None => {}
+        // The flags differ, because earlier versions set the flags only in the driver's container.
+        // The pod has to keep running, so it gets a new mount and not an error.
+    } else if volume.mode == Mode::SingleNodeSingleWriter && !target.path.is_symlink() {
+        // A symlink belongs to a pod that already runs. The check would find the kubelet's own
+        // mount of that pod's device.
+        check_no_other_pod(&staged.source, volume, target.path)?;
     }
-    if matches!(ready.source, SourceKind::Directory(_))
-        && wanted.is_read_only()
-        && !target.is_read_only
-    {
+    let is_directory = matches!(staged.source, SourceKind::Directory(_));
+    if is_directory && wanted.is_read_only() && !target.is_read_only {
         let advice =
             "newer container runtimes let the pod write; set readOnly for the pod's volume";
         tracing::warn!(volume = id, "a pod mounts a read-only directory for writing, and {advice}");
     }
-    // It may be left from a volume that had the same name.
-    unmount_all(path, timeout)?;
-    bind(from, &view, path, wanted.flags, timeout)?;
+    // The target may still have a mount of an earlier volume with the same name.
+    unmount_all(target.path, timeout)?;
+    bind(source_path, &source_stat, target.path, wanted.flags, timeout)?;
+    verify_published_mount(id, target, wanted, timeout)
+}
 
-    let wrong = |what: &str| {
-        Status::unavailable(format!("cannot publish {id} at {}: {what}", path.display()))
+/// Checks that the target now has the `wanted` file and mount flags, and that the kubelet sees
+/// the mount.
+fn verify_published_mount(
+    id: &str,
+    target: &PublishTarget,
+    wanted: PathStat,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let publish_error = |reason: &str| {
+        Status::unavailable(format!("cannot publish {id} at {}: {reason}", target.path.display()))
     };
-    let point = MountPoint::at(path)?.ok_or_else(|| wrong("nothing is mounted there"))?;
-    let found = inspect::stat_mount(&point, timeout)?.map_err(|reason| wrong(&reason))?;
-    if !found.is_same_file(&view) {
-        return Err(wrong("the volume was just unmounted from its staging path"));
+    let mount_point =
+        MountPoint::at(target.path)?.ok_or_else(|| publish_error("nothing is mounted there"))?;
+    let found =
+        inspect::stat_mount(&mount_point, timeout)?.map_err(|reason| publish_error(&reason))?;
+    if !found.is_same_file(&wanted) {
+        return Err(publish_error("the volume was just unmounted from its staging path"));
     }
     if found != wanted {
-        let [wanted, found] = [wanted, found].map(|view| mount_flags::option_names(view.flags));
-        return Err(wrong(&format!("expected the flags {wanted}, got {found}")));
+        let wanted_flags = mount_flags::option_names(wanted.flags);
+        let found_flags = mount_flags::option_names(found.flags);
+        return Err(publish_error(&format!(
+            "expected the flags {wanted_flags}, got {found_flags}"
+        )));
     }
-    target.caller.check_sees_mount(&point, wanted, timeout)
+    target.caller.check_sees_mount(&mount_point, wanted, timeout)
 }
 
 /// Fails if the volume is mounted for another pod. This enforces ReadWriteOncePod.
@@ -183,19 +200,20 @@ fn check_no_other_pod(
     volume: &NodeVolume,
     target: &Path,
 ) -> Result<(), Status> {
-    let (mounts, staging_path) = (read_mount_table()?, &*volume.staging_path);
-    let staged =
-        MountPoint::at(staging_path)?.and_then(|it| mounts.iter().find(|mount| mount.id == it.id));
-    // A directory or device file can be a mount point itself.
-    let origin = match source {
+    let mounts = read_mount_table()?;
+    let staging_path = &*volume.staging_path;
+    let staged_mount = MountPoint::at(staging_path)?
+        .and_then(|mount_point| mounts.iter().find(|mount| mount.id == mount_point.id));
+    // The source directory or device file can be a mount point itself.
+    let source_path = match source {
         SourceKind::Disk(device) => device.path()?,
         SourceKind::Directory(dir) => dir,
         SourceKind::Share { .. } => staging_path,
     };
-    check_not_mounted_elsewhere(&mounts, &[staging_path, origin, target], |mount: &Mount| {
-        match source {
-            SourceKind::Disk(device) if volume.is_block => device.is_bound_by(mount),
-            _ => staged.is_some_and(|it| it.device == mount.device && it.root == mount.root),
-        }
-    })
+    let is_mount_of_volume = |mount: &Mount| match source {
+        SourceKind::Disk(device) if volume.is_block => device.is_bound_by(mount),
+        _ => staged_mount
+            .is_some_and(|staged| staged.device == mount.device && staged.root == mount.root),
+    };
+    check_not_mounted_elsewhere(&mounts, &[staging_path, source_path, target], is_mount_of_volume)
 }

@@ -40,8 +40,8 @@ pub(crate) struct StagedVolume {
     pub(crate) source: SourceKind,
     /// The mount options of the driver, followed by the mount options of the volume.
     pub(crate) options: MountOptions,
-    /// Its staging path. None for a raw block volume.
-    pub(crate) view: Option<PathStat>,
+    /// The device, inode and flags of the mount at the staging path. `None` for a raw block volume.
+    pub(crate) staging_stat: Option<PathStat>,
 }
 
 /// Handles NodeStageVolume: attaches a volume and mounts it at its staging path.
@@ -52,8 +52,8 @@ pub(crate) async fn stage(
     volume: &NodeVolume,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let path = &volume.staging_path;
-    if MountPoint::at(path)?.is_some() {
+    let staging_path = &volume.staging_path;
+    if MountPoint::at(staging_path)?.is_some() {
         return stage_again(storage, volume, timeout).await.map(drop);
     }
     let mut source = storage.attach(volume).await?;
@@ -63,14 +63,15 @@ pub(crate) async fn stage(
         None => error,
     };
     let is_raw_disk = volume.is_block && matches!(source.kind, SourceKind::Disk(_));
-    match set_up_staging_path(storage, volume, source, false, timeout).await.map_err(add_advice) {
-        Ok(_) => Ok(()),
-        // Its staging path does not show whether pods have it.
-        Err(error) if is_raw_disk => Err(with_cleanup_code(error)),
-        Err(error) => {
-            Err(error_after_undo(error, unstage(storage, &volume.id, path, timeout).await))
-        }
+    let was_staged = false;
+    let result = set_up_staging_path(storage, volume, source, was_staged, timeout).await;
+    let Err(error) = result.map(drop).map_err(add_advice) else { return Ok(()) };
+    if is_raw_disk {
+        // The staging path of a raw block volume does not show whether pods use the volume, so
+        // releasing the volume would not be safe.
+        return Err(with_cleanup_code(error));
     }
+    Err(error_after_undo(error, unstage(storage, &volume.id, staging_path, timeout).await))
 }
 
 /// Stages a volume that was staged before. Pods may be using the volume, so a failure does not
@@ -81,7 +82,10 @@ pub(crate) async fn stage_again(
     timeout: Duration,
 ) -> Result<StagedVolume, Status> {
     let source = storage.attach(volume).await.map_err(with_cleanup_code)?;
-    set_up_staging_path(storage, volume, source, true, timeout).await.map_err(with_cleanup_code)
+    let was_staged = true;
+    set_up_staging_path(storage, volume, source, was_staged, timeout)
+        .await
+        .map_err(with_cleanup_code)
 }
 
 /// Returns the mount options of the driver, followed by the mount options of the volume.
@@ -112,97 +116,99 @@ async fn set_up_staging_path(
     was_staged: bool,
     timeout: Duration,
 ) -> Result<StagedVolume, Status> {
-    let (id, path) = (&volume.id, &*volume.staging_path);
+    let id = &volume.id;
+    let staging_path = &*volume.staging_path;
     check_access_is_supported(volume, &source)?;
     let options = combined_mount_options(volume, &source)?;
-    let (has_serial, is_local) = match &source.kind {
-        SourceKind::Disk(disk) => (disk.serial.is_some(), disk.is_local),
-        _ => (false, false),
-    };
+    let has_serial = source.as_disk().is_some_and(|disk| disk.serial.is_some());
+    let is_local = source.as_disk().is_some_and(|disk| disk.is_local);
     let source = source.kind.open(timeout)?;
     let disk = if let SourceKind::Disk(device) = &source { Some(device) } else { None };
 
-    let staged = StagingState::read(&source, path, options.is_read_only(), timeout)?;
-    if let StagingState::Unusable(reason) = &staged {
-        unmount_and_wait_for_disk(path, disk, timeout).map_err(|error| {
+    let state = StagingState::read(&source, staging_path, options.is_read_only(), timeout)?;
+    if let StagingState::Unusable(reason) = &state {
+        unmount_and_wait_for_disk(staging_path, disk, timeout).map_err(|error| {
             Status::unavailable(format!("cannot stage {id} again: {reason}; {}", error.message()))
         })?;
         tracing::warn!(volume = id, reason, "unusable mount removed from the staging path");
     }
-    let mount_and_check = || {
+    let mount_and_verify = || {
         mount_source(&source, volume, &options, is_local, timeout)?;
-        // A mount that is not as it should be must not count as staged in the next call.
+        // A wrong mount is removed, so that the next call does not take the volume for staged.
         verify_staged_mount(&source, volume, &options, timeout)
-            .map_err(|error| error_after_undo(error, unmount_all(path, timeout)))
+            .map_err(|error| error_after_undo(error, unmount_all(staging_path, timeout)))
     };
-    let mut view = match staged {
-        StagingState::Working(_) if volume.is_block => {
-            return Err(Status::already_exists(format!("{id} is staged as a filesystem")));
+    let mut staging_stat = match state {
+        StagingState::Working(stat) => {
+            if volume.is_block {
+                return Err(Status::already_exists(format!("{id} is staged as a filesystem")));
+            }
+            if stat.is_read_only() && !options.is_read_only() {
+                return Err(Status::already_exists(format!("{id} is staged read-only")));
+            }
+            stat
         }
-        StagingState::Working(view) if view.is_read_only() && !options.is_read_only() => {
-            return Err(Status::already_exists(format!("{id} is staged read-only")));
-        }
-        StagingState::Working(view) => view,
         StagingState::NotMounted | StagingState::Unusable(_) => {
-            // It may be the same disk under an earlier name.
-            lost_disk::wait_and_forget(path, disk, timeout)?;
+            // A disk that was unmounted earlier may be this same disk under its previous name.
+            lost_disk::wait_and_forget(staging_path, disk, timeout)?;
             if let Some(device) = disk {
                 format::format_if_blank(storage, volume, device, has_serial, was_staged, timeout)
                     .await?;
             }
             if volume.is_block {
-                return Ok(StagedVolume { source, options, view: None });
+                return Ok(StagedVolume { source, options, staging_stat: None });
             }
-            mount_and_check()?
+            mount_and_verify()?
         }
     };
-    // The copy of a smaller volume, or one whose expansion was interrupted. A filesystem that cannot
-    // grow has data all the same, so it is mounted, and NodeGetVolumeHealth reports it.
-    if let Some(device) = disk.filter(|_| !options.is_read_only())
-        && let Err(error) = grow_mounted_filesystem(device, path, timeout)
+    // The filesystem is too small after a clone of a smaller volume, or after an interrupted
+    // expansion. A filesystem that cannot grow still has data, so it stays staged, and
+    // NodeGetVolumeHealth reports the problem.
+    if let Some(device) = disk
+        && !options.is_read_only()
+        && let Err(error) = grow_mounted_filesystem(device, staging_path, timeout)
     {
         let error = error.message();
         if offline_resize::is_online_resize_refused(error) {
-            match grow_offline(device, path, timeout) {
+            match grow_offline(device, staging_path, timeout) {
                 Ok(()) => tracing::info!(volume = id, "filesystem grown while unmounted"),
-                Err(offline) => {
-                    tracing::warn!(
-                        volume = id,
-                        error,
-                        offline = offline.message(),
-                        "cannot grow the filesystem"
-                    );
+                Err(offline_error) => {
+                    let offline = offline_error.message();
+                    tracing::warn!(volume = id, error, offline, "cannot grow the filesystem");
                 }
             }
-            if MountPoint::at(path)?.is_none() {
-                view = mount_and_check()?;
+            if MountPoint::at(staging_path)?.is_none() {
+                staging_stat = mount_and_verify()?;
             }
         } else {
             tracing::warn!(volume = id, error, "cannot grow the filesystem");
         }
     }
-    Ok(StagedVolume { source, options, view: Some(view) })
+    Ok(StagedVolume { source, options, staging_stat: Some(staging_stat) })
 }
 
 /// Unmounts the staging path and grows the unmounted filesystem. The caller mounts it again.
 ///
 /// Fails before the unmount if the filesystem has another mount.
-fn grow_offline(device: &BlockDevice, path: &Path, timeout: Duration) -> Result<(), Status> {
+fn grow_offline(
+    device: &BlockDevice,
+    staging_path: &Path,
+    timeout: Duration,
+) -> Result<(), Status> {
     offline_resize::check_possible(device)?;
-    check_not_mounted_elsewhere(&read_mount_table()?, &[path], |mount| {
-        mount.device == device.number
-    })?;
-    unmount_all(path, timeout)?;
+    let mounts = read_mount_table()?;
+    check_not_mounted_elsewhere(&mounts, &[staging_path], |mount| mount.device == device.number)?;
+    unmount_all(staging_path, timeout)?;
     wait_until_free(device, timeout)?;
     offline_resize::grow(device, timeout)
 }
 
 /// Fails if this kind of source does not support the volume's access mode or raw block access.
 fn check_access_is_supported(volume: &NodeVolume, source: &Source) -> Result<(), Status> {
-    let has_writer =
+    let is_multi_node_with_writer =
         matches!(volume.mode, Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter);
     let reason = match (&source.kind, volume.is_block) {
-        (SourceKind::Disk(disk), false) if !disk.is_local && has_writer => {
+        (SourceKind::Disk(disk), false) if !disk.is_local && is_multi_node_with_writer => {
             "ext4 and xfs are corrupted if several nodes mount them while one writes; change the accessModes of the volume"
         }
         (SourceKind::Directory(_) | SourceKind::Share { .. }, true) => {
@@ -221,18 +227,19 @@ fn mount_source(
     is_local: bool,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let path = &volume.staging_path;
-    fs::create_dir_all(path).at(path)?;
+    let staging_path = &volume.staging_path;
+    fs::create_dir_all(staging_path).at(staging_path)?;
     match source {
         SourceKind::Disk(device) => mount_disk(device, volume, options, is_local, timeout),
         SourceKind::Directory(dir) => {
-            let view = PathStat::at(dir).at(dir)?;
-            bind(dir, &view, path, options.flags().apply(view.flags), timeout)
+            let dir_stat = PathStat::at(dir).at(dir)?;
+            bind(dir, &dir_stat, staging_path, options.flags().apply(dir_stat.flags), timeout)
         }
         SourceKind::Share { fs_type, from } => {
-            let secrets = volume.secrets.values().map(|it| &**it).chain(secrets_in(from));
-            let secrets: Vec<_> = secrets.collect();
-            mount(fs_type, from.as_ref(), path, options, &secrets, ToolTimeout::Total(timeout))
+            let secrets: Vec<_> =
+                volume.secrets.values().map(String::as_str).chain(secrets_in(from)).collect();
+            let timeout = ToolTimeout::Total(timeout);
+            mount(fs_type, from.as_ref(), staging_path, options, &secrets, timeout)
         }
     }
 }
@@ -248,29 +255,30 @@ fn verify_staged_mount(
     options: &MountOptions,
     timeout: Duration,
 ) -> Result<PathStat, Status> {
-    let (id, path) = (&volume.id, &*volume.staging_path);
-    let failed = |reason: &str| Status::unavailable(format!("cannot stage {id}: {reason}"));
-    let nothing = || failed("mount has succeeded, but nothing is mounted");
-    let view = match StagingState::read(source, path, options.is_read_only(), timeout)? {
-        StagingState::Working(view) => view,
-        StagingState::NotMounted => return Err(nothing()),
-        StagingState::Unusable(reason) => return Err(failed(&reason)),
+    let id = &volume.id;
+    let staging_path = &*volume.staging_path;
+    let stage_error = |reason: &str| Status::unavailable(format!("cannot stage {id}: {reason}"));
+    let not_mounted_error = || stage_error("mount has succeeded, but nothing is mounted");
+    let stat = match StagingState::read(source, staging_path, options.is_read_only(), timeout)? {
+        StagingState::Working(stat) => stat,
+        StagingState::NotMounted => return Err(not_mounted_error()),
+        StagingState::Unusable(reason) => return Err(stage_error(&reason)),
     };
-    if view.is_read_only() && !options.is_read_only() {
+    if stat.is_read_only() && !options.is_read_only() {
         let reason = format!("{id} can only be mounted read-only; add ro to its mountOptions");
         return Err(Status::failed_precondition(reason));
     }
-    // For other sources, it is enough that the mounts of the pods are read-only.
-    if matches!(source, SourceKind::Disk(_)) && options.is_read_only() && !view.is_read_only() {
-        return Err(failed("mount has ignored the option ro"));
+    // For directories and shares, it is enough that the mounts of the pods are read-only.
+    if matches!(source, SourceKind::Disk(_)) && options.is_read_only() && !stat.is_read_only() {
+        return Err(stage_error("mount has ignored the option ro"));
     }
 
-    let mount = MountPoint::at(path)?.ok_or_else(nothing)?.table_entry()?;
+    let mount = MountPoint::at(staging_path)?.ok_or_else(not_mounted_error)?.table_entry()?;
     if let Some(option) = option_checks::find_ignored_selinux_option(&mount, options)? {
         tracing::warn!(volume = id, option, "mount option has no effect without SELinux");
     }
-    // Not an error: a backup tool may have filled a disk block by block, and provisioners give their
-    // default type to directories too.
+    // Another filesystem type is not an error. A backup tool may have filled the disk block by
+    // block, and provisioners give their default type to directories too.
     let wanted = volume.fs_type.to_lowercase();
     if !mount.fs_type.starts_with(&wanted) {
         tracing::warn!(
@@ -280,5 +288,5 @@ fn verify_staged_mount(
             "mounted a filesystem other than fs_type"
         );
     }
-    Ok(view)
+    Ok(stat)
 }

@@ -41,43 +41,55 @@ impl StagingState {
     /// `expects_read_only` says whether the volume is supposed to be mounted read-only.
     pub(crate) fn read(
         source: &SourceKind,
-        path: &Path,
-        is_read_only: bool,
+        staging_path: &Path,
+        expects_read_only: bool,
         timeout: Duration,
     ) -> Result<Self, Status> {
-        let Some(point) = MountPoint::at(path)? else { return Ok(Self::NotMounted) };
-        let other = || {
-            let reason =
-                format!("another {} is mounted at the staging path", point.table_entry()?.fs_type);
-            Ok(Self::Unusable(reason))
-        };
-        let view = match (inspect::stat_mount(&point, timeout), source) {
-            (Ok(Ok(view)), _) => view,
-            (Ok(Err(reason)), _) => return Ok(Self::Unusable(reason)),
-            (Err(_), SourceKind::Disk(disk)) if point.table_entry()?.device != disk.number => {
-                return other();
+        let Some(mount_point) = MountPoint::at(staging_path)? else { return Ok(Self::NotMounted) };
+        let stat = match inspect::stat_mount(&mount_point, timeout) {
+            Ok(Ok(stat)) => stat,
+            Ok(Err(reason)) => return Ok(Self::Unusable(reason)),
+            Err(error) => {
+                if let SourceKind::Disk(device) = source
+                    && mount_point.table_entry()?.device != device.number
+                {
+                    return Self::unrelated_mount(&mount_point);
+                }
+                return Err(error);
             }
-            (Err(error), _) => return Err(error),
         };
-        let (is_ours, is_frozen) = match source {
-            SourceKind::Disk(device) if view.device == device.number => {
-                let found = inspect::call_on_disk(device, timeout, read_superblock_with_retry)??;
-                (view.inode == found.root_inode, found.needs_recovery == Some(false))
+        let mut is_frozen = false;
+        let is_expected_volume = match source {
+            SourceKind::Disk(device) if stat.device == device.number => {
+                let superblock =
+                    inspect::call_on_disk(device, timeout, read_superblock_with_retry)??;
+                is_frozen = superblock.needs_recovery == Some(false);
+                stat.inode == superblock.root_inode
             }
-            SourceKind::Disk(_) => (false, false),
-            SourceKind::Directory(dir) => (PathStat::at(dir).at(dir)?.is_same_file(&view), false),
-            SourceKind::Share { fs_type, .. } => (has_fs_type(&point, &view, fs_type)?, false),
+            SourceKind::Disk(_) => false,
+            SourceKind::Directory(dir) => PathStat::at(dir).at(dir)?.is_same_file(&stat),
+            SourceKind::Share { fs_type, .. } => has_fs_type(&mount_point, &stat, fs_type)?,
         };
-        if !is_ours {
-            return other();
+        if !is_expected_volume {
+            return Self::unrelated_mount(&mount_point);
         }
-        let has_stopped = if view.is_read_only() {
-            // Older kernels make the filesystem read-only, and leave the mount as it is.
-            !is_read_only && point.table_entry()?.has_option("rw")
+        let has_turned_read_only = if stat.is_read_only() {
+            // After an error, older kernels make the filesystem read-only and leave the mount `rw`.
+            !expects_read_only && mount_point.table_entry()?.has_option("rw")
         } else {
-            !is_frozen && inspect::refuses_writes(&point, &view, timeout)?
+            // On a frozen filesystem, this check would block.
+            !is_frozen && inspect::refuses_writes(&mount_point, &stat, timeout)?
         };
-        Ok(if has_stopped { Self::Unusable(TURNED_READ_ONLY.into()) } else { Self::Working(view) })
+        if has_turned_read_only {
+            return Ok(Self::Unusable(TURNED_READ_ONLY.into()));
+        }
+        Ok(Self::Working(stat))
+    }
+
+    /// Returns the `Unusable` state for a mount that is not the expected volume.
+    fn unrelated_mount(mount_point: &MountPoint) -> Result<Self, Status> {
+        let fs_type = mount_point.table_entry()?.fs_type;
+        Ok(Self::Unusable(format!("another {fs_type} is mounted at the staging path")))
     }
 }
 
@@ -86,7 +98,7 @@ impl StagingState {
 /// The read also proves that the disk still responds. The mount would not notice a dead disk until
 /// a pod does I/O.
 fn read_superblock_with_retry(device: &BlockDevice) -> Result<Superblock, Status> {
-    // The first read reports an earlier write that has failed.
+    // The first read can return the error of an earlier write.
     Superblock::read(device).or_else(|_| Superblock::read(device))
 }
 
@@ -94,10 +106,14 @@ fn read_superblock_with_retry(device: &BlockDevice) -> Result<Superblock, Status
 ///
 /// The comparison is loose, because mount helpers rewrite the address, turn `nfs` into `nfs4`, and
 /// have types that the kernel does not know.
-fn has_fs_type(point: &MountPoint, view: &PathStat, fs_type: &str) -> Result<bool, Status> {
-    let name = fs_type.split('.').next().unwrap_or_default();
-    let known = || fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    Ok(SHARE_MAGIC_NUMBERS.contains(&(name, view.magic))
-        || !known().split_whitespace().any(|it| it == name)
-        || point.table_entry()?.fs_type.starts_with(name))
+fn has_fs_type(mount_point: &MountPoint, stat: &PathStat, fs_type: &str) -> Result<bool, Status> {
+    let main_type = fs_type.split('.').next().unwrap_or_default();
+    if SHARE_MAGIC_NUMBERS.contains(&(main_type, stat.magic)) {
+        return Ok(true);
+    }
+    let kernel_types = fs::read_to_string("/proc/filesystems").unwrap_or_default();
+    if !kernel_types.split_whitespace().any(|name| name == main_type) {
+        return Ok(true);
+    }
+    Ok(mount_point.table_entry()?.fs_type.starts_with(main_type))
 }

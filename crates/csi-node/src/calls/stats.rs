@@ -24,8 +24,11 @@ pub(crate) async fn stats(
     timeout: Duration,
 ) -> Result<Vec<VolumeUsage>, Status> {
     let usage = usage_at(id, path, timeout)?;
-    // Last, because the driver may look at storage that hangs, and has no time limit.
-    storage.find(id).await?.map(|_| usage).ok_or_else(|| not_mounted_error(id, path))
+    // `find` comes last, because it has no timeout and may access storage that hangs.
+    if storage.find(id).await?.is_none() {
+        return Err(not_mounted_error(id, path));
+    }
+    Ok(usage)
 }
 
 /// Returns the usage of the mount at `path`, or NOT_FOUND if nothing is mounted there.
@@ -34,8 +37,8 @@ pub(crate) fn usage_at(
     path: &Path,
     timeout: Duration,
 ) -> Result<Vec<VolumeUsage>, Status> {
-    let point = MountPoint::at(path)?.ok_or_else(|| not_mounted_error(id, path))?;
-    call_on_mount(&point, timeout, read_usage)?.at(path)
+    let mount_point = MountPoint::at(path)?.ok_or_else(|| not_mounted_error(id, path))?;
+    call_on_mount(&mount_point, timeout, read_usage)?.at(path)
 }
 
 fn not_mounted_error(id: &str, path: &Path) -> Status {
@@ -45,7 +48,7 @@ fn not_mounted_error(id: &str, path: &Path) -> Status {
 /// Reads the byte and inode usage of a filesystem, or only the total size of a raw block device.
 fn read_usage(path: &Path) -> io::Result<Vec<VolumeUsage>> {
     if fs::metadata(path)?.file_type().is_block_device() {
-        // Only the pod knows what it uses of a raw device.
+        // Only the pod knows how much of a raw device it uses.
         let total = File::open(path)?.seek(SeekFrom::End(0))?.cast_signed();
         return Ok(vec![VolumeUsage { unit: Unit::Bytes.into(), total, ..VolumeUsage::default() }]);
     }
@@ -60,8 +63,8 @@ fn read_usage(path: &Path) -> io::Result<Vec<VolumeUsage>> {
 /// multiplied by `unit_size`.
 ///
 /// The values saturate, because servers without a quota report the largest possible number.
-fn usage_from_counts(unit: Unit, size: u64, counts: [u64; 3]) -> VolumeUsage {
+fn usage_from_counts(unit: Unit, unit_size: u64, counts: [u64; 3]) -> VolumeUsage {
     let [total, free, available] =
-        counts.map(|count| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX));
+        counts.map(|count| i64::try_from(count.saturating_mul(unit_size)).unwrap_or(i64::MAX));
     VolumeUsage { unit: unit.into(), total, used: (total - free).max(0), available }
 }

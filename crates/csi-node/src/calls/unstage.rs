@@ -19,7 +19,7 @@ use crate::mount::bind::{remove_mount_copies, remove_temporary_mount};
 use crate::mount::operations::{
     check_no_nested_mount, check_not_mounted_elsewhere, is_on_disk, unmount_all,
 };
-use crate::source::SourceKind;
+use crate::source::{Source, SourceKind};
 use crate::storage::Storage;
 use crate::tool::{ToolTimeout, run_tool};
 
@@ -28,24 +28,25 @@ use crate::tool::{ToolTimeout, run_tool};
 pub(crate) async fn unstage(
     storage: &dyn Storage,
     id: &str,
-    path: &Path,
+    staging_path: &Path,
     timeout: Duration,
 ) -> Result<(), Status> {
-    remove_temporary_mount(path, timeout)?;
-    // When this call is repeated, only the driver still knows which disk it is about.
-    let disk = match storage.find(id).await.map(|found| Some(found?.kind)) {
-        Ok(Some(SourceKind::Disk(disk))) => disk.open_if_present(),
-        Ok(Some(_)) => unmount_all(path, timeout).map(|()| None),
+    remove_temporary_mount(staging_path, timeout)?;
+    // In a retry, the mount may already be gone, so only the driver still knows the disk.
+    let found_disk = match storage.find(id).await {
+        Ok(Some(Source { kind: SourceKind::Disk(disk), .. })) => disk.open_if_present(),
+        Ok(Some(_)) => unmount_all(staging_path, timeout).map(|()| None),
         Err(error) if error.code() != Code::NotFound => Err(error),
-        _ => Ok(None),
+        Ok(None) | Err(_) => Ok(None),
     };
-    // Also after an error, because the mount may be in the way of a repair.
-    let lost =
-        unmount_and_wait_for_disk(path, disk.as_ref().ok().and_then(Option::as_ref), timeout)?;
-    // Both are closed here, because the driver cannot remove an open device.
-    let device = disk?.or(lost).and_then(|device| device.path().ok().map(Path::to_owned));
-    storage.release_device(id, device.as_deref()).await?;
-    lost_disk::forget(path)
+    // The unmount also runs after an error above, because the mount may prevent a repair.
+    let known_disk = found_disk.as_ref().ok().and_then(Option::as_ref);
+    let remembered_disk = unmount_and_wait_for_disk(staging_path, known_disk, timeout)?;
+    // This statement closes both devices, because the driver cannot remove an open device.
+    let device_path =
+        found_disk?.or(remembered_disk).and_then(|device| device.path().ok().map(Path::to_owned));
+    storage.release_device(id, device_path.as_deref()).await?;
+    lost_disk::forget(staging_path)
 }
 
 /// Unmounts a staging path, and waits until the kernel no longer uses the volume's disk.
@@ -53,35 +54,48 @@ pub(crate) async fn unstage(
 /// `disk` is the disk that the driver finds. If another disk was mounted, the function waits for
 /// that disk too, and returns it.
 pub(crate) fn unmount_and_wait_for_disk(
-    path: &Path,
+    staging_path: &Path,
     disk: Option<&BlockDevice>,
     timeout: Duration,
 ) -> Result<Option<BlockDevice>, Status> {
-    let (point, mounts) = (MountPoint::at(path)?, read_mount_table()?);
-    let staged = point.and_then(|point| mounts.iter().find(|mount| mount.id == point.id));
-    let staged = staged.filter(|it| is_on_disk(it) && it.root.parent().is_none());
-    check_not_mounted_elsewhere(&mounts, &[path], |mount| {
-        staged.as_ref().is_some_and(|staged| mount.device == staged.device)
+    let mount_point = MountPoint::at(staging_path)?;
+    let mounts = read_mount_table()?;
+    // A bind mount of a subdirectory does not count, because its disk is not the volume.
+    let staged_disk_mount = mount_point
+        .and_then(|mount_point| mounts.iter().find(|mount| mount.id == mount_point.id))
+        .filter(|mount| is_on_disk(mount) && mount.root.parent().is_none());
+    check_not_mounted_elsewhere(&mounts, &[staging_path], |mount| {
+        staged_disk_mount.is_some_and(|staged| mount.device == staged.device)
             || disk.is_some_and(|disk| mount.device == disk.number || disk.is_bound_by(mount))
     })?;
-    if let Some(mount) = &staged {
+    if let Some(mount) = staged_disk_mount {
         if disk.is_none_or(|disk| disk.number != mount.device) {
-            lost_disk::remember(path, mount, timeout)?;
+            lost_disk::remember(staging_path, mount, timeout)?;
         }
-        // Fails before the thaw: the mounts inside may belong to a backup that has frozen it.
+        // This check comes before the thaw, because a nested mount may belong to a backup that has
+        // frozen the filesystem.
         check_no_nested_mount(mount, &mounts)?;
-        // A frozen filesystem outlives its last mount, and then nothing can thaw it.
-        let mut thaw = Command::new("fsfreeze");
-        if run_tool(thaw.arg("--unfreeze").arg(path), ToolTimeout::Idle(timeout)).is_ok() {
-            tracing::warn!(path = %path.display(), "frozen filesystem thawed to unmount it");
-        }
-        // Without a time limit, because it writes all that is cached. A failure is handled below.
-        let _ = unmount(path, UnmountFlags::NOFOLLOW);
+        thaw_if_frozen(staging_path, timeout);
+        // This unmount has no timeout, because it writes all cached data. If it fails,
+        // `unmount_all` reports the reason.
+        let _ = unmount(staging_path, UnmountFlags::NOFOLLOW);
     }
-    unmount_all(path, timeout)?;
-    // If this fails, the copies are named as holders.
-    let _ = remove_mount_copies(path);
-    let lost = lost_disk::wait_and_keep_link(path, timeout)?;
-    disk.map_or(Ok(()), |disk| wait_until_free(disk, timeout))?;
-    Ok(lost)
+    unmount_all(staging_path, timeout)?;
+    // If copies of the mount remain, the waits below fail and name the processes that have them.
+    let _ = remove_mount_copies(staging_path);
+    let remembered_disk = lost_disk::wait_and_keep_link(staging_path, timeout)?;
+    if let Some(disk) = disk {
+        wait_until_free(disk, timeout)?;
+    }
+    Ok(remembered_disk)
+}
+
+/// Thaws the filesystem at `path` if it is frozen.
+///
+/// A frozen filesystem outlives its last mount, and then nothing can thaw it.
+fn thaw_if_frozen(path: &Path, timeout: Duration) {
+    let mut fsfreeze = Command::new("fsfreeze");
+    if run_tool(fsfreeze.arg("--unfreeze").arg(path), ToolTimeout::Idle(timeout)).is_ok() {
+        tracing::warn!(path = %path.display(), "frozen filesystem thawed to unmount it");
+    }
 }

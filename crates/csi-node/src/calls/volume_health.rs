@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use csi_identity::Fault;
+use csi_identity::proto::csi::v1::VolumeHealthErrorType::{Degraded, Inaccessible};
 use csi_identity::proto::csi::v1::volume_health::VolumeHealthEntry;
 use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthErrorType};
 use rustix::fs::statvfs;
@@ -38,7 +39,6 @@ pub(crate) async fn volume_health(
     request: &NodeGetVolumeHealthRequest,
     timeout: Duration,
 ) -> Vec<VolumeHealthEntry> {
-    use VolumeHealthErrorType::{Degraded, Inaccessible};
     let mut entries = Vec::new();
     match storage.fault(&request.volume_id).await {
         None => {}
@@ -49,29 +49,36 @@ pub(crate) async fn volume_health(
             return vec![health_entry(Inaccessible, "StorageUnreachable", fault.reason())];
         }
     }
-    let mounts = || find_mount_points(request).ok().map(|points| points.map(|it| Some(it?.id)));
-    let before = mounts();
-    entries.extend(match find_problem(storage, request, timeout.min(MAX_CHECK_TIMEOUT)).await {
-        Ok(None) => None,
-        // No lock keeps a pod from ending meanwhile.
-        _ if mounts() != before => None,
-        Ok(Some(it)) if it == TURNED_READ_ONLY => {
-            Some(health_entry(Degraded, "TurnedReadOnly", &it))
-        }
-        Ok(Some(it)) if it.starts_with(FILESYSTEM_TOO_SMALL) => {
-            Some(health_entry(Degraded, "FileSystemTooSmall", &it))
-        }
-        Ok(Some(reason)) => Some(health_entry(Inaccessible, "MountUnusable", &reason)),
-        Err(error) => {
-            let reason = match error.code() {
-                Code::DeadlineExceeded => "NotAnswering",
-                Code::NotFound => "NotFound",
-                _ => "CheckFailed",
-            };
-            Some(health_entry(Inaccessible, reason, error.message()))
-        }
-    });
+    let mounts_before = VolumeMounts::find(request).ok();
+    let problem_entry = match find_problem(storage, request, timeout.min(MAX_CHECK_TIMEOUT)).await {
+        Ok(None) => return entries,
+        Ok(Some(problem)) => entry_for_problem(&problem),
+        Err(error) => entry_for_failed_check(&error),
+    };
+    // This call holds no lock, so a pod may have terminated during the check. The problem is
+    // real only if the mounts have not changed.
+    if VolumeMounts::find(request).ok() == mounts_before {
+        entries.push(problem_entry);
+    }
     entries
+}
+
+/// The mounts at the two paths of a NodeGetVolumeHealth request.
+#[derive(PartialEq)]
+struct VolumeMounts {
+    published: Option<MountPoint>,
+    staged: Option<MountPoint>,
+}
+
+impl VolumeMounts {
+    fn find(request: &NodeGetVolumeHealthRequest) -> Result<Self, Status> {
+        let mount_at =
+            |path: &str| if path.is_empty() { Ok(None) } else { MountPoint::at(Path::new(path)) };
+        Ok(Self {
+            published: mount_at(&request.volume_publish_path)?,
+            staged: mount_at(&request.staging_target_path)?,
+        })
+    }
 }
 
 /// Checks the mounts and the disk of a volume, and describes the first problem.
@@ -82,73 +89,96 @@ async fn find_problem(
     request: &NodeGetVolumeHealthRequest,
     timeout: Duration,
 ) -> Result<Option<String>, Status> {
-    let [published, staged] = find_mount_points(request)?;
-    for point in published.iter().chain(&staged) {
-        if let Err(reason) = stat_mount(point, timeout)? {
+    let VolumeMounts { published, staged } = VolumeMounts::find(request)?;
+    for mount_point in published.iter().chain(&staged) {
+        if let Err(reason) = stat_mount(mount_point, timeout)? {
             return Ok(Some(reason));
         }
     }
-    // After the mounts, because the driver may look at storage that hangs, and has no time limit.
+    // `find` comes after the mounts, because it has no timeout and may access storage that hangs.
     let source = storage.find(&request.volume_id).await?;
-    // For a raw block volume, the kubelet names no mount.
+    // For a raw block volume, the request names no mount.
     let is_mounted = published.is_some() || staged.is_some();
-    let gone = || {
-        Ok(is_mounted.then(|| "the volume is mounted, but no longer attached to this node".into()))
-    };
-    let source = match source.map(|it| it.kind) {
-        None => return gone(),
+    let problem_if_detached =
+        is_mounted.then_some("the volume is mounted, but no longer attached to this node");
+    let source = match source.map(|source| source.kind) {
+        None => return Ok(problem_if_detached.map(String::from)),
         Some(SourceKind::Disk(disk)) => match disk.open_if_present()? {
             Some(device) => SourceKind::Disk(device),
-            None => return gone(),
+            None => return Ok(problem_if_detached.map(String::from)),
         },
-        Some(_) if !is_mounted => return Ok(None),
-        Some(other) => other.open(timeout)?,
-    };
-    match (staged, &source) {
-        (Some(point), _) => {
-            match (StagingState::read(&source, &point.path, false, timeout)?, &source) {
-                (StagingState::Unusable(reason), _) => Ok(Some(reason)),
-                (StagingState::Working(view), SourceKind::Disk(device)) if !view.is_read_only() => {
-                    describe_missing_growth(device, &point, timeout)
-                }
-                _ => Ok(None),
+        Some(directory_or_share) => {
+            if !is_mounted {
+                return Ok(None);
             }
+            directory_or_share.open(timeout)?
         }
-        // The first read reports an earlier write that has failed.
-        (None, SourceKind::Disk(device)) => call_on_disk(device, timeout, |it| {
-            it.read(0, IO_BLOCK_SIZE).or_else(|_| it.read(0, IO_BLOCK_SIZE))
-        })?
-        .map(|_| None),
-        (None, _) => Ok(None),
+    };
+    let Some(staged) = staged else {
+        if let SourceKind::Disk(device) = &source {
+            call_on_disk(device, timeout, check_disk_is_readable)??;
+        }
+        return Ok(None);
+    };
+    let expects_read_only = false;
+    match (StagingState::read(&source, &staged.path, expects_read_only, timeout)?, &source) {
+        (StagingState::Unusable(reason), _) => Ok(Some(reason)),
+        (StagingState::Working(stat), SourceKind::Disk(device)) if !stat.is_read_only() => {
+            describe_missing_growth(device, &staged, timeout)
+        }
+        _ => Ok(None),
     }
+}
+
+/// Fails if the first block of a disk cannot be read.
+fn check_disk_is_readable(device: &BlockDevice) -> Result<(), Status> {
+    // The first read can return the error of an earlier write.
+    device.read(0, IO_BLOCK_SIZE).or_else(|_| device.read(0, IO_BLOCK_SIZE)).map(drop)
 }
 
 /// Returns a message with both sizes if a filesystem is smaller than its disk, and otherwise
 /// `None`.
 fn describe_missing_growth(
     device: &BlockDevice,
-    point: &MountPoint,
+    mount_point: &MountPoint,
     timeout: Duration,
 ) -> Result<Option<String>, Status> {
-    let (mut found, expected) = (call_on_disk(device, timeout, Superblock::read)??, device.size()?);
-    if found.is_too_small_for(expected) {
-        // XFS writes its new size to the disk late.
-        let mounted = call_on_mount(point, timeout, |path| statvfs(path))?.at(&point.path)?;
-        found.size = found.size.max(mounted.f_blocks * mounted.f_frsize + found.log_size);
+    let mut superblock = call_on_disk(device, timeout, Superblock::read)??;
+    let disk_size = device.size()?;
+    if superblock.is_too_small_for(disk_size) {
+        // XFS writes its new size to the disk late, so the mount may already report more.
+        let usage =
+            call_on_mount(mount_point, timeout, |path| statvfs(path))?.at(&mount_point.path)?;
+        let mounted_size = usage.f_blocks * usage.f_frsize + superblock.log_size;
+        superblock.size = superblock.size.max(mounted_size);
     }
-    Ok(found.is_too_small_for(expected).then(|| {
-        let advice = "if this persists, the driver's log has the reason";
-        format!("{FILESYSTEM_TOO_SMALL}: expected {expected} bytes, got {}; {advice}", found.size)
-    }))
+    if !superblock.is_too_small_for(disk_size) {
+        return Ok(None);
+    }
+    let advice = "if this persists, the driver's log has the reason";
+    let fs_size = superblock.size;
+    Ok(Some(format!("{FILESYSTEM_TOO_SMALL}: expected {disk_size} bytes, got {fs_size}; {advice}")))
 }
 
-/// The mounts at the publish path and at the staging path.
-fn find_mount_points(
-    request: &NodeGetVolumeHealthRequest,
-) -> Result<[Option<MountPoint>; 2], Status> {
-    let point =
-        |path: &str| if path.is_empty() { Ok(None) } else { MountPoint::at(Path::new(path)) };
-    Ok([point(&request.volume_publish_path)?, point(&request.staging_target_path)?])
+/// Converts a problem that [`find_problem`] has described to an entry of the health response.
+fn entry_for_problem(problem: &str) -> VolumeHealthEntry {
+    if problem == TURNED_READ_ONLY {
+        health_entry(Degraded, "TurnedReadOnly", problem)
+    } else if problem.starts_with(FILESYSTEM_TOO_SMALL) {
+        health_entry(Degraded, "FileSystemTooSmall", problem)
+    } else {
+        health_entry(Inaccessible, "MountUnusable", problem)
+    }
+}
+
+/// Converts the error of a failed health check to an entry of the health response.
+fn entry_for_failed_check(error: &Status) -> VolumeHealthEntry {
+    let reason = match error.code() {
+        Code::DeadlineExceeded => "NotAnswering",
+        Code::NotFound => "NotFound",
+        _ => "CheckFailed",
+    };
+    health_entry(Inaccessible, reason, error.message())
 }
 
 /// Builds an entry of the health response, and truncates its message to [`MAX_MESSAGE_BYTES`].

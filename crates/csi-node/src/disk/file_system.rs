@@ -42,17 +42,20 @@ impl FileSystem {
     pub(crate) fn format(
         self,
         device: &BlockDevice,
-        more: &[String],
+        driver_arguments: &[String],
         timeout: Duration,
     ) -> Result<(), Status> {
-        // A blank disk has nothing to discard, and that can take minutes.
-        let options = match self {
+        // A blank disk has nothing to discard, and discarding can take minutes.
+        let default_arguments = match self {
             Self::Ext4 => &["-q", "-F", "-m0", "-Enodiscard"][..],
             Self::Xfs => &["-q", "-f", "-K"],
         };
+        let driver_arguments = match self {
+            Self::Ext4 => without_discard(driver_arguments),
+            Self::Xfs => driver_arguments.to_vec(),
+        };
         let mut mkfs = Command::new(format!("mkfs.{}", self.name()));
-        let more = if self == Self::Ext4 { without_discard(more) } else { more.to_vec() };
-        mkfs.args(options).args(more).arg(device.path()?);
+        mkfs.args(default_arguments).args(driver_arguments).arg(device.path()?);
         match self {
             Self::Ext4 => run_tool(&mut mkfs, ToolTimeout::Idle(timeout))?,
             Self::Xfs => run_with_own_mount_table(&mut mkfs, "", ToolTimeout::Idle(timeout))?,
@@ -69,20 +72,21 @@ impl FileSystem {
         }
         let mut e2fsck = Command::new("e2fsck");
         let output = e2fsck::run(e2fsck.arg("-p").arg(device.path()?), timeout)?;
-        // The exit code is a sum: 1 errors were repaired, 4 errors are left, 8 and more it could not
-        // look, for example because another container still has the filesystem.
+        // The exit code is a sum of bits. 1 means that errors were repaired, and 4 that errors
+        // remain. 8 and above mean that the check did not run, for example because another
+        // container still has the filesystem mounted.
         match output.status.code() {
             Some(0) => {}
             Some(code) if code & 4 != 0 => {
-                let found = String::from_utf8_lossy(&output.stdout);
-                let found = found.split_whitespace().collect::<Vec<_>>().join(" ");
-                return Err(damaged_filesystem_error(&format!("e2fsck: {found}")));
+                let report = String::from_utf8_lossy(&output.stdout);
+                let report = report.split_whitespace().collect::<Vec<_>>().join(" ");
+                return Err(damaged_filesystem_error(&format!("e2fsck: {report}")));
             }
             Some(..4) => tracing::warn!(%device, "filesystem repaired"),
             Some(_) if device.is_busy()? => {
                 tracing::warn!(%device, "filesystem not checked, because the device is in use");
             }
-            // A read has failed, or it was killed in the middle of a repair.
+            // A read has failed, or `e2fsck` was killed in the middle of a repair.
             _ => return Err(tool_error(&e2fsck, &output)),
         }
         Ok(())
@@ -91,30 +95,24 @@ impl FileSystem {
     /// Mounts the filesystem of a block device or an image file at `target`.
     pub(crate) fn mount(
         self,
-        from: &Path,
+        source: &Path,
         target: &Path,
         options: &MountOptions,
         timeout: Duration,
     ) -> Result<(), Status> {
-        let own = match self {
-            // Otherwise the superblock decides, and its author may have chosen a panic of the node.
+        let default_option = match self {
+            // Without this option the superblock decides, and it could make the node panic.
             Self::Ext4 => "errors=remount-ro",
-            // A clone has the UUID of its source.
+            // A clone has the same UUID as its source, and XFS refuses to mount a UUID twice.
             Self::Xfs => "nouuid",
         };
-        let options = MountOptions::default().with(own).followed_by(options);
-        match mount(
-            self.name(),
-            from.as_os_str(),
-            target,
-            &options,
-            &[],
-            ToolTimeout::Idle(timeout),
-        ) {
+        let options = MountOptions::default().with(default_option).followed_by(options);
+        let timeout = ToolTimeout::Idle(timeout);
+        match mount(self.name(), source.as_os_str(), target, &options, &[], timeout) {
             Err(error) if error.message().contains("Structure needs cleaning") => {
                 Err(damaged_filesystem_error(error.message()))
             }
-            mounted => mounted,
+            result => result,
         }
     }
 
@@ -128,51 +126,51 @@ impl FileSystem {
     /// Adds `norecovery`, and drops the journal and quota options that the kernel would then
     /// reject.
     pub(crate) fn without_journal(self, options: &MountOptions) -> MountOptions {
-        let rest = options.without(|option| match (self, option.name()) {
-            (Self::Ext4, name) => {
-                matches!(name, "commit" | "data" | "data_err") || name.contains("journal_")
+        let kept_options = options.without(|option| {
+            let name = option.name();
+            match self {
+                Self::Ext4 => {
+                    matches!(name, "commit" | "data" | "data_err") || name.contains("journal_")
+                }
+                Self::Xfs => name.ends_with("quota") || name.ends_with("qnoenforce"),
             }
-            (Self::Xfs, name) => name.ends_with("quota") || name.ends_with("qnoenforce"),
         });
-        MountOptions::default().with("norecovery").followed_by(&rest)
+        MountOptions::default().with("norecovery").followed_by(&kept_options)
     }
 
     /// Grows the filesystem that is mounted at `mount_path` to the size of its device.
     pub(crate) fn grow(
         self,
         device: &BlockDevice,
-        point: &Path,
+        mount_path: &Path,
         timeout: Duration,
     ) -> Result<(), Status> {
-        let (timeout, device) = (ToolTimeout::Idle(timeout), device.path()?);
-        // Of several mounts, resize2fs would take the first, even if that is read-only.
-        let table = format!(
+        let device_path = device.path()?;
+        // The tool sees only this mount. If it saw several, `resize2fs` would take the first mount,
+        // even a read-only one.
+        let mount_table = format!(
             "{} {} {} rw 0 0\n",
-            escape_for_mount_table(device),
-            escape_for_mount_table(point),
+            escape_for_mount_table(device_path),
+            escape_for_mount_table(mount_path),
             self.name()
         );
+        let run = |command: &mut Command| {
+            run_with_own_mount_table(command, &mount_table, ToolTimeout::Idle(timeout)).map(drop)
+        };
         match self {
-            Self::Ext4 => {
-                run_with_own_mount_table(Command::new("resize2fs").arg(device), &table, timeout)
-            }
-            Self::Xfs => run_with_own_mount_table(
-                Command::new("xfs_growfs").arg("-d").arg(point),
-                &table,
-                timeout,
-            ),
+            Self::Ext4 => run(Command::new("resize2fs").arg(device_path)),
+            Self::Xfs => run(Command::new("xfs_growfs").arg("-d").arg(mount_path)),
         }
-        .map(drop)
     }
 }
 
 /// Returns whether `xfs_logprint` confirms that the XFS log has nothing to replay. The superblock
 /// does not have this information.
 pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Result<bool, Status> {
-    let mut print = Command::new("sh");
-    // After the state, it would print the whole log.
-    print.args(["-c", r#"xfs_logprint -t "$0" | head -c 4096"#]).arg(device.path()?);
-    let log = run_with_own_mount_table(&mut print, "", ToolTimeout::Idle(timeout));
+    let mut logprint = Command::new("sh");
+    // The state comes first. Without `head`, the tool would go on to print the whole log.
+    logprint.args(["-c", r#"xfs_logprint -t "$0" | head -c 4096"#]).arg(device.path()?);
+    let log = run_with_own_mount_table(&mut logprint, "", ToolTimeout::Idle(timeout));
     Ok(log.is_ok_and(|log| log.contains("state: <CLEAN>")))
 }
 
@@ -180,20 +178,29 @@ pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Resu
 ///
 /// `mkfs.ext4` uses only its last `-E`, so a driver's `-E` would cancel the service's own option.
 fn without_discard(arguments: &[String]) -> Vec<String> {
-    let before = [""].into_iter().chain(arguments.iter().map(|it| &**it));
-    let changed = before.zip(arguments).map(|(before, it)| match it.strip_prefix("-E") {
-        _ if before == "-E" => format!("nodiscard,{it}"),
-        Some(options) if !options.is_empty() => format!("-Enodiscard,{options}"),
-        _ => it.clone(),
-    });
-    changed.collect()
+    let mut changed_arguments = Vec::new();
+    let mut previous = "";
+    for argument in arguments {
+        let changed = if previous == "-E" {
+            format!("nodiscard,{argument}")
+        } else if let Some(options) = argument.strip_prefix("-E")
+            && !options.is_empty()
+        {
+            format!("-Enodiscard,{options}")
+        } else {
+            argument.clone()
+        };
+        changed_arguments.push(changed);
+        previous = argument;
+    }
+    changed_arguments
 }
 
 /// Escapes whitespace and backslashes in a path as octal numbers, as `/proc/mounts` does.
 fn escape_for_mount_table(path: &Path) -> String {
-    let escape = |c: char| match c {
-        ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(c)),
-        _ => c.to_string(),
+    let escape = |character: char| match character {
+        ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(character)),
+        _ => character.to_string(),
     };
     path.to_string_lossy().chars().map(escape).collect()
 }

@@ -38,51 +38,53 @@ pub(crate) async fn format_if_blank(
     was_staged: bool,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let failed = |verb: &str, error: Status| {
-        let (id, error) = (&volume.id, error.message());
-        Status::unavailable(format!("cannot {verb} whether {id} ever had data: {error}"))
+    let id = &volume.id;
+    let record_error = |verb: &str, error: Status| {
+        let message = error.message();
+        Status::unavailable(format!("cannot {verb} whether {id} ever had data: {message}"))
     };
-    let record = storage.record(volume).await.map_err(|error| failed("read", error))?;
+    let record = storage.record(volume).await.map_err(|error| record_error("read", error))?;
     let has_record = record != Record::Unknown;
-    let is_used = match record {
-        // The mount says what is wrong if this is not a filesystem.
-        Record::Unknown => {
-            was_staged || volume.is_block || !is_zero(&device.read(0, IO_BLOCK_SIZE)?)
-        }
-        record => record == Record::Used,
+    let is_used = if has_record {
+        record == Record::Used
+    } else {
+        // If the first block has data but no filesystem, the mount reports that later.
+        was_staged || volume.is_block || !is_zero(&device.read(0, IO_BLOCK_SIZE)?)
     };
     if is_used {
         return Ok(());
     }
-    let set_record = async |record| match has_record {
-        true => storage.set_record(volume, record).await.map_err(|error| failed("record", error)),
-        false => Ok(()),
+    let set_record = async |record| {
+        if !has_record {
+            return Ok(());
+        }
+        storage.set_record(volume, record).await.map_err(|error| record_error("record", error))
     };
-    if !volume.is_block {
-        let fs = FileSystem::parse(volume.fs_type().unwrap_or(&volume.default_fs_type))?;
-        if volume.is_read_only {
-            let reason = format!("{} is blank and read-only, so it has no filesystem", volume.id);
-            return Err(Status::failed_precondition(reason));
-        }
-        if !has_serial {
-            let reason =
-                format!("cannot format {}: the driver provides no serial number", volume.id);
-            return Err(Status::failed_precondition(reason));
-        }
-        wait_until_free(device, timeout)?;
-        if let Some(found) = find_unexpected_content(device, record, fs, timeout)? {
-            let claim = if has_record { "is recorded as blank" } else { "has no filesystem" };
-            let advice = if has_record { "" } else { "; erase the disk if it was never used" };
-            return Err(Status::failed_precondition(format!(
-                "{} {claim}, but {device} has {found}; not formatting it{advice}",
-                volume.id
-            )));
-        }
-        let options = storage.mkfs_options(volume).await?;
-        set_record(Record::Formatting).await?;
-        fs.format(device, &options, timeout)?;
-        tracing::info!(volume = volume.id, %device, fs = fs.name(), has_record, "blank disk formatted");
+    if volume.is_block {
+        return set_record(Record::Used).await;
     }
+
+    let fs = FileSystem::parse(volume.fs_type().unwrap_or(&volume.default_fs_type))?;
+    if volume.is_read_only {
+        let reason = format!("{id} is blank and read-only, so it has no filesystem");
+        return Err(Status::failed_precondition(reason));
+    }
+    if !has_serial {
+        let reason = format!("cannot format {id}: the driver provides no serial number");
+        return Err(Status::failed_precondition(reason));
+    }
+    wait_until_free(device, timeout)?;
+    if let Some(content) = find_unexpected_content(device, record, fs, timeout)? {
+        let expectation = if has_record { "is recorded as blank" } else { "has no filesystem" };
+        let advice = if has_record { "" } else { "; erase the disk if it was never used" };
+        return Err(Status::failed_precondition(format!(
+            "{id} {expectation}, but {device} has {content}; not formatting it{advice}"
+        )));
+    }
+    let mkfs_options = storage.mkfs_options(volume).await?;
+    set_record(Record::Formatting).await?;
+    fs.format(device, &mkfs_options, timeout)?;
+    tracing::info!(volume = volume.id, %device, fs = fs.name(), has_record, "blank disk formatted");
     set_record(Record::Used).await
 }
 
@@ -97,36 +99,42 @@ fn find_unexpected_content(
     timeout: Duration,
 ) -> Result<Option<String>, Status> {
     let size = device.size()?;
-    let edge = EDGE_BYTES.min(size);
+    let edge_length = EDGE_BYTES.min(size);
     let mut has_data = false;
-    for offset in [0, size - edge] {
-        has_data |= !is_zero(&device.read(offset, edge as usize)?);
+    for offset in [0, size - edge_length] {
+        has_data |= !is_zero(&device.read(offset, edge_length as usize)?);
     }
     if record == Record::Unknown {
         for offset in sample_offsets(size) {
             has_data |= !is_zero(&device.read(offset, SAMPLE_BYTES as usize)?);
         }
     }
-    if Superblock::parse(&device.read(0, IO_BLOCK_SIZE)?).is_ok_and(|found| found.was_mounted) {
+    let first_block = device.read(0, IO_BLOCK_SIZE)?;
+    if Superblock::parse(&first_block).is_ok_and(|superblock| superblock.was_mounted) {
         return Ok(Some("a filesystem that was in use".into()));
     }
-    // It knows all signatures, but says nothing after a read error. So it can only object.
+    // `wipefs` knows all signatures, but prints nothing after a read error. So its output can
+    // forbid formatting, but cannot prove that the disk is blank.
     let mut wipefs = Command::new("wipefs");
     wipefs.args(["--no-act", "--noheadings", "--output=TYPE"]).arg(device.path()?);
     let signatures = run_tool(&mut wipefs, ToolTimeout::Idle(timeout))?;
-    let is_blank = record != Record::Formatting;
-    let signature = signatures.split_whitespace().find(|name| is_blank || *name != fs.name());
-    let signature = signature.map(|name| format!("the signature of {name}"));
-    Ok(signature.or_else(|| (is_blank && has_data).then(|| "data".into())))
+    let must_be_empty = record != Record::Formatting;
+    let is_unexpected = |name: &&str| must_be_empty || *name != fs.name();
+    if let Some(name) = signatures.split_whitespace().find(is_unexpected) {
+        return Ok(Some(format!("the signature of {name}")));
+    }
+    if must_be_empty && has_data {
+        return Ok(Some("data".into()));
+    }
+    Ok(None)
 }
 
 /// Returns the offsets at which a disk without a record is sampled for data.
 ///
 /// They include the offsets at which ext4 and XFS keep copies of their superblock by default.
-fn sample_offsets(size: u64) -> impl Iterator<Item = u64> {
-    let parts = (1..32).map(move |part| size / 32 * part / SAMPLE_BYTES * SAMPLE_BYTES);
-    (20..64)
-        .map(|power| 1 << power)
-        .chain(parts)
-        .filter(move |offset| offset + SAMPLE_BYTES <= size)
+fn sample_offsets(disk_size: u64) -> impl Iterator<Item = u64> {
+    let powers_of_two = (20..64).map(|power| 1 << power);
+    let evenly_spaced =
+        (1..32).map(move |part| disk_size / 32 * part / SAMPLE_BYTES * SAMPLE_BYTES);
+    powers_of_two.chain(evenly_spaced).filter(move |offset| offset + SAMPLE_BYTES <= disk_size)
 }

@@ -38,13 +38,18 @@ pub(crate) fn replay(device: &BlockDevice, timeout: Duration) -> Result<(), Stat
             optional_checks::JOURNAL.log_skipped();
             Ok(())
         }
-        // These codes prove damage, which only `e2fsck` can repair. Others may mean full storage.
+        // These two codes prove damage, which only `e2fsck` can repair. Other codes may mean that
+        // the storage is full.
         Some(Err(Errno::UCLEAN | Errno::BADMSG)) => Ok(()),
-        Some(Err(_)) if !is_pending(device)? => Ok(()),
-        Some(Err(error)) => Err(Status::unavailable(format!(
-            "cannot replay the journal of {device}: {error}; free space if its storage is full, and \
-             otherwise back the volume up and run e2fsck"
-        ))),
+        Some(Err(error)) => {
+            if !is_pending(device)? {
+                return Ok(());
+            }
+            Err(Status::unavailable(format!(
+                "cannot replay the journal of {device}: {error}; free space if its storage is \
+                 full, and otherwise back the volume up and run e2fsck"
+            )))
+        }
     }
 }
 

@@ -22,14 +22,20 @@ use crate::kernel::device::BlockDevice;
 use crate::kernel::holders::wait_until_free;
 
 /// Records the disk of `mount` in a symlink next to the staging path. Call this before the unmount.
-pub(crate) fn remember(path: &Path, mount: &Mount, timeout: Duration) -> Result<(), Status> {
-    let device = BlockDevice::open(&mount.source).ok().flatten();
-    let Some(device) = device.filter(|it| it.number == mount.device) else { return Ok(()) };
-    wait_and_forget(path, Some(&device), timeout)?;
-    let link = link_path(path);
+pub(crate) fn remember(
+    staging_path: &Path,
+    mount: &Mount,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let Ok(Some(device)) = BlockDevice::open(&mount.source) else { return Ok(()) };
+    if device.number != mount.device {
+        return Ok(());
+    }
+    wait_and_forget(staging_path, Some(&device), timeout)?;
+    let link = link_path(staging_path);
     match symlink(link_target(&device), &link) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        made => made.at(link),
+        result => result.at(link),
     }
 }
 
@@ -37,52 +43,60 @@ pub(crate) fn remember(path: &Path, mount: &Mount, timeout: Duration) -> Result<
 ///
 /// Fails if the disk stays in use. Does nothing if the remembered disk is `current_disk`.
 pub(crate) fn wait_and_forget(
-    path: &Path,
-    known: Option<&BlockDevice>,
+    staging_path: &Path,
+    current_disk: Option<&BlockDevice>,
     timeout: Duration,
 ) -> Result<(), Status> {
-    match open_remembered_disk(path)? {
-        Some(device) if known.is_some_and(|known| known.number == device.number) => return Ok(()),
-        Some(device) => wait_until_free(&device, timeout)?,
-        None => {}
+    if let Some(remembered) = open_remembered_disk(staging_path)? {
+        if current_disk.is_some_and(|current| current.number == remembered.number) {
+            return Ok(());
+        }
+        wait_until_free(&remembered, timeout)?;
     }
-    forget(path)
+    forget(staging_path)
 }
 
 /// Waits until the disk that is remembered for a staging path is unused, and returns the disk.
 ///
 /// Fails if the disk stays in use. The symlink stays, so that a retried call finds the disk again.
 pub(crate) fn wait_and_keep_link(
-    path: &Path,
+    staging_path: &Path,
     timeout: Duration,
 ) -> Result<Option<BlockDevice>, Status> {
-    let Some(device) = open_remembered_disk(path)? else { return forget(path).map(|()| None) };
+    let Some(device) = open_remembered_disk(staging_path)? else {
+        forget(staging_path)?;
+        return Ok(None);
+    };
     wait_until_free(&device, timeout)?;
-    // Before Linux 5.15, the note would fit the next disk with this name too.
+    // Linux before 5.15 has no `diskseq`, so the symlink would also match the next disk that gets
+    // this name.
     if !device.sysfs_dir().join("diskseq").exists() {
-        forget(path)?;
+        forget(staging_path)?;
     }
     Ok(Some(device))
 }
 
 /// Removes the symlink that remembers a disk for this staging path, if the symlink exists.
-pub(crate) fn forget(path: &Path) -> Result<(), Status> {
-    if !link_path(path).is_symlink() {
+pub(crate) fn forget(staging_path: &Path) -> Result<(), Status> {
+    let link = link_path(staging_path);
+    if !link.is_symlink() {
         return Ok(());
     }
-    fs::remove_file(link_path(path)).at(link_path(path))
+    fs::remove_file(&link).at(&link)
 }
 
 /// Opens the disk that is remembered for a staging path.
 ///
 /// Returns `None` if no disk is remembered, if the disk is gone, or if another disk has its name.
-fn open_remembered_disk(path: &Path) -> Result<Option<BlockDevice>, Status> {
-    let note = match fs::read_link(link_path(path)) {
+fn open_remembered_disk(staging_path: &Path) -> Result<Option<BlockDevice>, Status> {
+    let link = link_path(staging_path);
+    let stored_target = match fs::read_link(&link) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        note => note.at(link_path(path))?,
+        result => result.at(&link)?,
     };
-    let device = note.parent().map(BlockDevice::open).transpose()?.flatten();
-    Ok(device.filter(|device| link_target(device) == note))
+    let Some(device_path) = stored_target.parent() else { return Ok(None) };
+    let device = BlockDevice::open(device_path)?;
+    Ok(device.filter(|device| link_target(device) == stored_target))
 }
 
 /// Returns the path of the symlink that remembers a disk for this staging path.
@@ -95,7 +109,7 @@ fn link_path(staging_path: &Path) -> PathBuf {
 /// The device path is not enough, because another disk can get that path after a reboot or a
 /// detach.
 fn link_target(device: &BlockDevice) -> PathBuf {
-    let files = ["/proc/sys/kernel/random/boot_id".into(), device.sysfs_dir().join("diskseq")];
-    let [boot, sequence] = files.map(|file| fs::read_to_string(file).unwrap_or_default());
-    format!("{device}/{}-{}", boot.trim(), sequence.trim()).into()
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let diskseq = fs::read_to_string(device.sysfs_dir().join("diskseq")).unwrap_or_default();
+    format!("{device}/{}-{}", boot_id.trim(), diskseq.trim()).into()
 }

@@ -23,42 +23,37 @@ pub(crate) fn mount_disk(
     is_local: bool,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let found = Superblock::read(device)?;
-    let (fs, path, is_protected) = (found.fs, &volume.staging_path, device.is_write_protected());
+    let superblock = Superblock::read(device)?;
+    let fs = superblock.fs;
+    let staging_path = &volume.staging_path;
+    let is_write_protected = device.is_write_protected();
     if !options.is_read_only() {
-        if is_protected {
+        if is_write_protected {
             return Err(Status::failed_precondition(format!(
                 "{} can only be mounted read-only, because {device} is write-protected; add ro to \
                  its mountOptions",
                 volume.id
             )));
         }
-        if fs == FileSystem::Ext4 {
-            offline_resize::recover(device, timeout)?;
-        }
-        // Another container may still have the filesystem mounted.
-        if found.needs_recovery == Some(true) && device.is_busy()? {
-            tracing::warn!(%device, "filesystem not checked, because the device is in use");
-        } else {
-            journal::replay(device, timeout)?;
-            fs.repair(device, timeout)?;
-        }
+        repair_before_writable_mount(device, &superblock, timeout)?;
     }
-    // Each node would replay the journal, also for a read-only mount.
+    // Even a read-only mount replays the journal, so all nodes would write to a shared disk.
     let is_shared = !is_local && volume.mode == Mode::MultiNodeReaderOnly;
-    let options = if is_shared || is_protected { &fs.without_journal(options) } else { options };
-    let lacks_changes = options.iter().any(|option| fs.skips_journal(option))
+    let options =
+        if is_shared || is_write_protected { &fs.without_journal(options) } else { options };
+    let skips_pending_changes = options.iter().any(|option| fs.skips_journal(option))
         && match fs {
-            FileSystem::Ext4 => found.needs_recovery == Some(true),
+            FileSystem::Ext4 => superblock.needs_recovery == Some(true),
             FileSystem::Xfs => !has_clean_xfs_log(device, timeout)?,
         };
-    if let Err(error) = fs.mount(device.path()?, path, options, timeout) {
+    if let Err(error) = fs.mount(device.path()?, staging_path, options, timeout) {
         if error.code() == Code::Internal {
-            option_checks::check_by_mounting(fs, device.path()?, path, options, timeout)?;
+            // If a mount option is the cause, this check returns a better error that names it.
+            option_checks::check_by_mounting(fs, device.path()?, staging_path, options, timeout)?;
         }
         return Err(error);
     }
-    if lacks_changes {
+    if skips_pending_changes {
         tracing::warn!(
             volume = volume.id,
             "mounted without replaying its journal, so the last changes may be missing; mount it \
@@ -66,4 +61,22 @@ pub(crate) fn mount_disk(
         );
     }
     Ok(())
+}
+
+/// Recovers from an interrupted offline resize, replays the journal, and runs the filesystem check.
+fn repair_before_writable_mount(
+    device: &BlockDevice,
+    superblock: &Superblock,
+    timeout: Duration,
+) -> Result<(), Status> {
+    if superblock.fs == FileSystem::Ext4 {
+        offline_resize::recover(device, timeout)?;
+    }
+    // Another container may still have the filesystem mounted.
+    if superblock.needs_recovery == Some(true) && device.is_busy()? {
+        tracing::warn!(%device, "filesystem not checked, because the device is in use");
+        return Ok(());
+    }
+    journal::replay(device, timeout)?;
+    superblock.fs.repair(device, timeout)
 }

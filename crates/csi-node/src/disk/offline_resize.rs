@@ -31,8 +31,9 @@ const SUPERBLOCK: Range<usize> = 1024..2048;
 /// The length in bytes of the marker that shows that an offline resize has started.
 const MARKER_LENGTH: usize = 64;
 /// The unused bytes of a superblock. The backup leaves them out to make space for the marker.
-const PADDING: Range<usize> = CHECKSUM - MARKER_LENGTH..CHECKSUM;
-const CHECKSUM: usize = 1020;
+const PADDING: Range<usize> = CHECKSUM_OFFSET - MARKER_LENGTH..CHECKSUM_OFFSET;
+/// The offset of the checksum within an ext4 superblock.
+const CHECKSUM_OFFSET: usize = 1020;
 /// The start of the resize marker on the disk. The time of the filesystem's last mount follows.
 const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
 
@@ -40,19 +41,19 @@ const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
 ///
 /// Only then can an offline resize help. After an I/O error, an offline resize would fail too.
 pub(crate) fn is_online_resize_refused(error: &str) -> bool {
-    ["Permission denied to resize", "does not support online resizing"]
-        .iter()
-        .any(|it| error.contains(it))
+    error.contains("Permission denied to resize")
+        || error.contains("does not support online resizing")
 }
 
 /// Fails if an interrupted offline resize of this disk could lose data. This check also works while
 /// the filesystem is mounted.
 pub(crate) fn check_possible(device: &BlockDevice) -> Result<(), Status> {
-    let found = Superblock::read(device)?;
-    let reason = if found.fs != FileSystem::Ext4 || found.max_size_in_place == 0 {
+    let superblock = Superblock::read(device)?;
+    let max_size = superblock.max_size_in_place;
+    let reason = if superblock.fs != FileSystem::Ext4 || max_size == 0 {
         "the filesystem has a feature that makes an offline resize unsafe".to_owned()
-    } else if device.size()? > found.max_size_in_place {
-        format!("beyond {} bytes, resize2fs would have to move data", found.max_size_in_place)
+    } else if device.size()? > max_size {
+        format!("beyond {max_size} bytes, resize2fs would have to move data")
     } else if !is_zero(&device.read(0, IO_BLOCK_SIZE)?[..SUPERBLOCK.start]) {
         "the boot sectors of the disk are in use".to_owned()
     } else {
@@ -71,70 +72,83 @@ pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status
             "the unmount could not empty the journal; is the storage full?",
         ));
     }
-    let (path, timeout) = (device.path()?, ToolTimeout::Idle(timeout));
-    // A check that writes could mark the filesystem as damaged, and then it would not be mounted.
-    run_with_own_mount_table(Command::new("e2fsck").args(["-f", "-n"]).arg(path), "", timeout)
-        .map_err(|error| {
-            Status::new(
-                error.code(),
-                format!("the filesystem fails its check: {}", error.message()),
-            )
-        })?;
-    let mut copy = device.read(0, IO_BLOCK_SIZE)?[SUPERBLOCK].to_vec();
-    copy.drain(PADDING);
-    // In this order, so that the copy is never there without the marker.
+    let device_path = device.path()?;
+    let timeout = ToolTimeout::Idle(timeout);
+    // The check is read-only. A check that writes could mark the filesystem as damaged, and then
+    // the filesystem would not be mounted.
+    let mut e2fsck = Command::new("e2fsck");
+    e2fsck.args(["-f", "-n"]).arg(device_path);
+    if let Err(error) = run_with_own_mount_table(&mut e2fsck, "", timeout) {
+        let reason = format!("the filesystem fails its check: {}", error.message());
+        return Err(Status::new(error.code(), reason));
+    }
+    let mut backup = device.read(0, IO_BLOCK_SIZE)?[SUPERBLOCK].to_vec();
+    backup.drain(PADDING);
+    // The marker is written first, so that the backup is never on the disk without the marker.
     device.write(0, &marker(device)?)?;
-    device.write(MARKER_LENGTH as u64, &copy)?;
-    // Without -f, it asks for a check that writes. It still refuses a disk that is in use.
-    run_with_own_mount_table(Command::new("resize2fs").arg("-f").arg(path), "", timeout)?;
+    device.write(MARKER_LENGTH as u64, &backup)?;
+    // Without -f, `resize2fs` demands a check that writes. It still refuses a disk that is in use.
+    run_with_own_mount_table(Command::new("resize2fs").arg("-f").arg(device_path), "", timeout)?;
     device.sync()?;
     remove_marker(device)
 }
 
 /// Repairs the filesystem if the marker shows that [`grow`] has failed or was interrupted.
 pub(crate) fn recover(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
-    let head = device.read(0, IO_BLOCK_SIZE)?;
-    if !head.starts_with(MARKER_TEXT.as_bytes()) {
+    let first_block = device.read(0, IO_BLOCK_SIZE)?;
+    if !first_block.starts_with(MARKER_TEXT.as_bytes()) {
         return Ok(());
     }
-    // After a mount by other software, errors may have another cause.
-    if head.starts_with(&marker(device)?) {
-        let (current, mut copy) =
-            (&head[SUPERBLOCK], head[MARKER_LENGTH..SUPERBLOCK.start].to_vec());
-        copy.splice(PADDING.start..PADDING.start, current[PADDING].iter().copied());
-        if !has_valid_checksum(current) && has_valid_checksum(&copy) {
-            device.write(SUPERBLOCK.start as u64, &copy)?;
-        }
+    // If the mount time differs from the marker, other software has mounted the filesystem since
+    // the resize. Errors may then have another cause, so `e2fsck -y` is not safe.
+    if first_block.starts_with(&marker(device)?) {
+        restore_superblock_if_damaged(device, &first_block)?;
         journal::replay(device, timeout)?;
-        // With -y, e2fsck overwrites a block that it cannot read.
-        let mut trial = Command::new("e2fsck");
-        trial.args(["-f", "-n"]).env("LC_ALL", "C").arg(device.path()?);
-        if has_read_error(&output(&mut trial, ToolTimeout::Idle(timeout))?) {
-            let reason =
-                format!("{device} returns read errors; not repairing an unfinished resize");
-            return Err(Status::unavailable(reason));
-        }
-        let mut e2fsck = Command::new("e2fsck");
-        // It may be interrupted too, so it must not rewrite the metadata of files.
-        e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).env("LC_ALL", "C").arg(device.path()?);
-        let output = e2fsck::run(&mut e2fsck, timeout)?;
-        match output.status.code() {
-            _ if has_read_error(&output) => {
-                return Err(damaged_filesystem_error("e2fsck reported a read error"));
-            }
-            Some(..4) => tracing::warn!(%device, "filesystem checked after an unfinished resize"),
-            Some(4..8) => {
-                return Err(damaged_filesystem_error("e2fsck cannot repair an unfinished resize"));
-            }
-            _ => return Err(tool_error(&e2fsck, &output)),
-        }
+        repair_unfinished_resize(device, timeout)?;
         device.sync()?;
     }
     remove_marker(device)
 }
 
-fn has_read_error(e2fsck: &Output) -> bool {
-    String::from_utf8_lossy(&e2fsck.stdout).contains("Error reading block")
+/// Writes the backup over the superblock, if only the backup has a valid checksum.
+fn restore_superblock_if_damaged(device: &BlockDevice, first_block: &[u8]) -> Result<(), Status> {
+    let current = &first_block[SUPERBLOCK];
+    let mut backup = first_block[MARKER_LENGTH..SUPERBLOCK.start].to_vec();
+    backup.splice(PADDING.start..PADDING.start, current[PADDING].iter().copied());
+    if !has_valid_checksum(current) && has_valid_checksum(&backup) {
+        device.write(SUPERBLOCK.start as u64, &backup)?;
+    }
+    Ok(())
+}
+
+/// Runs `e2fsck -y` on a filesystem whose resize was interrupted, unless the disk has read errors.
+fn repair_unfinished_resize(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
+    // A dry run comes first, because `e2fsck -y` overwrites any block that it cannot read.
+    let mut dry_run = Command::new("e2fsck");
+    dry_run.args(["-f", "-n"]).env("LC_ALL", "C").arg(device.path()?);
+    if has_read_error(&output(&mut dry_run, ToolTimeout::Idle(timeout))?) {
+        let reason = format!("{device} returns read errors; not repairing an unfinished resize");
+        return Err(Status::unavailable(reason));
+    }
+    let mut e2fsck = Command::new("e2fsck");
+    // The repair may be interrupted too, so it must not rewrite the metadata of files.
+    e2fsck.args(["-f", "-y", "-Eno_optimize_extents"]).env("LC_ALL", "C").arg(device.path()?);
+    let output = e2fsck::run(&mut e2fsck, timeout)?;
+    if has_read_error(&output) {
+        return Err(damaged_filesystem_error("e2fsck reported a read error"));
+    }
+    match output.status.code() {
+        Some(..4) => {
+            tracing::warn!(%device, "filesystem checked after an unfinished resize");
+            Ok(())
+        }
+        Some(4..8) => Err(damaged_filesystem_error("e2fsck cannot repair an unfinished resize")),
+        _ => Err(tool_error(&e2fsck, &output)),
+    }
+}
+
+fn has_read_error(e2fsck_output: &Output) -> bool {
+    String::from_utf8_lossy(&e2fsck_output.stdout).contains("Error reading block")
 }
 
 /// Returns the bytes of the resize marker, which include the time of the filesystem's last mount.
@@ -153,7 +167,13 @@ fn remove_marker(device: &BlockDevice) -> Result<(), Status> {
 /// Returns whether an ext4 superblock matches its checksum, which is a CRC-32C without the final
 /// inversion. Returns false if the filesystem lacks the feature `metadata_csum`.
 fn has_valid_checksum(superblock: &[u8]) -> bool {
-    let shift = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
-    let add = |crc: u32, byte: &u8| (0..8).fold(crc ^ u32::from(*byte), shift);
-    superblock[..CHECKSUM].iter().fold(!0, add).to_le_bytes() == superblock[CHECKSUM..]
+    const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut crc = u32::MAX;
+    for &byte in &superblock[..CHECKSUM_OFFSET] {
+        crc ^= u32::from(byte);
+        for _ in 0..8 {
+            crc = (crc >> 1) ^ ((crc & 1) * CRC32C_POLYNOMIAL);
+        }
+    }
+    crc.to_le_bytes() == superblock[CHECKSUM_OFFSET..]
 }

@@ -58,7 +58,7 @@ const UNSUPPORTED_OPTIONS: [&str; 2] = ["abort", "X-mount.subdir"];
 ///
 /// INVALID_ARGUMENT for an unknown or invalid option, or for another `fs_type`.
 pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Status> {
-    check(FileSystem::parse(fs_type)?, &MountOptions::parse(options)?)
+    check_names_and_values(FileSystem::parse(fs_type)?, &MountOptions::parse(options)?)
 }
 
 /// Checks mount options by mounting the ext4 or XFS in an image file. If the process may not mount,
@@ -73,21 +73,24 @@ pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Stat
 /// INVALID_ARGUMENT for an option with which the image does not mount on this machine, and
 /// FAILED_PRECONDITION if the image has neither ext4 nor XFS.
 pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status> {
-    let (fs, options) = (Superblock::read_from_image(image)?.fs, MountOptions::parse(options)?);
+    let fs = Superblock::read_from_image(image)?.fs;
+    let options = MountOptions::parse(options)?;
     let dir = image.parent().unwrap_or(image);
     check_by_mounting(fs, image, dir, &options, DEFAULT_TIMEOUT)?;
-    if !SELINUX_OPTIONS.iter().any(|context| options.has(context)) {
+    if !SELINUX_OPTIONS.iter().any(|name| options.has(name)) {
         return Ok(());
     }
-    let describe = || {
+    let mount_and_read_table_entry = || {
         fs.mount(image, dir, &options, DEFAULT_TIMEOUT).ok()?;
-        let mount = MountPoint::at(dir).ok()??.table_entry().ok();
-        unmount(dir, UnmountFlags::empty()).ok().and(mount)
+        let Ok(Some(mount_point)) = MountPoint::at(dir) else { return None };
+        let table_entry = mount_point.table_entry().ok();
+        unmount(dir, UnmountFlags::empty()).ok()?;
+        table_entry
     };
-    match namespace::run_in_private_namespace(describe).ok().flatten() {
-        Some(mount) => find_ignored_selinux_option(&mount, &options).map(drop),
-        None => Ok(()),
+    if let Ok(Some(mount)) = namespace::run_in_private_namespace(mount_and_read_table_entry) {
+        find_ignored_selinux_option(&mount, &options)?;
     }
+    Ok(())
 }
 
 /// Returns the name of an SELinux option that is in `options`, but that `mount` has dropped.
@@ -97,21 +100,23 @@ pub(crate) fn find_ignored_selinux_option(
     mount: &Mount,
     options: &MountOptions,
 ) -> Result<Option<&'static str>, Status> {
-    match SELINUX_OPTIONS.into_iter().find(|it| options.has(it) && !mount.has_fs_value(it)) {
-        Some(option) if read_mount_table()?.iter().any(|mount| mount.has_fs_option("seclabel")) => {
-            Err(Status::invalid_argument(format!(
-                "mount ignores the option {option:?}; for SELinux, the driver's container needs \
-                 /etc/selinux and /sys/fs/selinux of the node"
-            )))
-        }
-        ignored => Ok(ignored),
+    let is_ignored = |name: &&str| options.has(name) && !mount.has_fs_value(name);
+    let Some(option) = SELINUX_OPTIONS.into_iter().find(is_ignored) else { return Ok(None) };
+    let node_has_selinux = read_mount_table()?.iter().any(|mount| mount.has_fs_option("seclabel"));
+    if node_has_selinux {
+        return Err(Status::invalid_argument(format!(
+            "mount ignores the option {option:?}; for SELinux, the driver's container needs \
+             /etc/selinux and /sys/fs/selinux of the node"
+        )));
     }
+    Ok(Some(option))
 }
 
 /// Fails if an option is not a mount flag, because the kernel would ignore it for a bind mount.
 pub(crate) fn check_bind_options(options: &MountOptions) -> Result<(), Status> {
     let Some(option) = options.iter().find(|option| !option.is_flag()) else { return Ok(()) };
-    let (label, known) = (option.label(), mount_flags::option_names(MountFlags::all()));
+    let label = option.label();
+    let known = mount_flags::option_names(MountFlags::all());
     let reason = format!("unknown mount option {label} for a directory; expected {known}");
     Err(Status::invalid_argument(reason))
 }
@@ -122,72 +127,92 @@ pub(crate) fn check_bind_options(options: &MountOptions) -> Result<(), Status> {
 /// mounts are in a private mount namespace, so `mount_dir` can be any directory.
 pub(crate) fn check_by_mounting(
     fs: FileSystem,
-    from: &Path,
-    point: &Path,
+    source: &Path,
+    mount_dir: &Path,
     options: &MountOptions,
     timeout: Duration,
 ) -> Result<(), Status> {
-    check(fs, options)?;
+    check_names_and_values(fs, options)?;
     if fs == FileSystem::Xfs && options.has("norecovery") && !options.is_read_only() {
         return Err(Status::invalid_argument("mount option \"norecovery\" for xfs needs ro"));
     }
-    // No attempt may write more than the real mount would.
-    let is_fixed = |option: &MountOption| option.is_flag() || fs.skips_journal(option);
-    let suspects: Vec<_> = options.iter().filter(|option| !is_fixed(option)).collect();
+    // All trials keep `ro` and `norecovery`, so that no trial writes more than the real mount
+    // would.
+    let is_always_kept = |option: &MountOption| option.is_flag() || fs.skips_journal(option);
+    let suspects: Vec<_> = options.iter().filter(|option| !is_always_kept(option)).collect();
     let mounts_without = |is_dropped: &dyn Fn(&str) -> bool| {
-        let options = options.without(|option| !is_fixed(option) && is_dropped(option.name()));
-        let attempt = || {
-            let is_mounted = fs.mount(from, point, &options, timeout).is_ok();
-            // After `nofail`, there may be no mount.
-            is_mounted && unmount(point, UnmountFlags::empty()).is_ok()
+        let options =
+            options.without(|option| !is_always_kept(option) && is_dropped(option.name()));
+        let trial = || {
+            let is_mounted = fs.mount(source, mount_dir, &options, timeout).is_ok();
+            // With `nofail`, `mount` can succeed without a mount. The unmount then fails.
+            is_mounted && unmount(mount_dir, UnmountFlags::empty()).is_ok()
         };
-        namespace::run_in_private_namespace(attempt).unwrap_or(false)
+        namespace::run_in_private_namespace(trial).unwrap_or(false)
     };
-    let works = || mounts_without(&|_| false);
-    // The first failure may have had a reason that has passed.
-    if suspects.is_empty() || works() || !mounts_without(&|_| true) || works() {
+    let mounts_with_all_suspects = || mounts_without(&|_| false);
+    let mounts_with_no_suspect = || mounts_without(&|_| true);
+    if suspects.is_empty() || mounts_with_all_suspects() || !mounts_with_no_suspect() {
         return Ok(());
     }
-    let labels = |is_wrong: &dyn Fn(&str) -> bool| {
-        let wrong = suspects.iter().filter(|option| is_wrong(option.name()));
-        Some(wrong.map(|it| it.label()).collect::<Vec<_>>().join(", ")).filter(|it| !it.is_empty())
+    // The trial is repeated, because its first failure may have been transient.
+    if mounts_with_all_suspects() {
+        return Ok(());
+    }
+
+    let labels_of_suspects = |is_wrong: &dyn Fn(&str) -> bool| -> Vec<String> {
+        let wrong_options = suspects.iter().filter(|option| is_wrong(option.name()));
+        wrong_options.map(|option| option.label()).collect()
     };
-    // If two are wrong, it does not help to leave out one.
-    let wrong = labels(&|name| mounts_without(&|it| it == name))
-        .or_else(|| labels(&|name| !mounts_without(&|it| it != name)))
-        .or_else(|| labels(&|_| true));
+    let mut labels = labels_of_suspects(&|suspect| mounts_without(&|name| name == suspect));
+    if labels.is_empty() {
+        // If two options are wrong, dropping one does not help. So each option is tried alone.
+        labels = labels_of_suspects(&|suspect| !mounts_without(&|name| name != suspect));
+    }
+    if labels.is_empty() {
+        labels = labels_of_suspects(&|_| true);
+    }
     Err(Status::invalid_argument(format!(
         "{} does not mount with the mount option {} on this node; dmesg has the reason",
         fs.name(),
-        wrong.unwrap_or_default()
+        labels.join(", ")
     )))
 }
 
-fn check(fs: FileSystem, options: &MountOptions) -> Result<(), Status> {
-    let (name, own) = (fs.name(), if fs == FileSystem::Ext4 { EXT4_OPTIONS } else { XFS_OPTIONS });
+/// Fails if a mount option is unknown or has an invalid value. Mounts nothing.
+///
+/// The kernel decides if it can. Otherwise the lists of known options decide.
+fn check_names_and_values(fs: FileSystem, options: &MountOptions) -> Result<(), Status> {
+    let fs_name = fs.name();
+    let fs_options = if fs == FileSystem::Ext4 { EXT4_OPTIONS } else { XFS_OPTIONS };
     for option in options.iter() {
-        let is_in = |list: &str| list.split(' ').any(|known| known == option.name());
-        // Options for other programs start with x- or X-.
-        let is_foreign = ["x-", "X-"].iter().any(|prefix| option.name().starts_with(prefix));
+        let name = option.name();
         let label = option.label();
-        let reason = if UNSUPPORTED_OPTIONS.contains(&option.name()) {
-            format!("mount option {label} does not work for a volume")
-        } else if option.is_flag() || is_foreign || is_in(COMMON_OPTIONS) {
+        if UNSUPPORTED_OPTIONS.contains(&name) {
+            let reason = format!("mount option {label} does not work for a volume");
+            return Err(Status::invalid_argument(reason));
+        }
+        let is_listed_in = |list: &str| list.split(' ').any(|known| known == name);
+        let is_for_other_program = name.starts_with("x-") || name.starts_with("X-");
+        if option.is_flag() || is_for_other_program || is_listed_in(COMMON_OPTIONS) {
             continue;
+        }
+        let is_known = is_listed_in(fs_options);
+        if is_accepted_by_kernel(fs, option).unwrap_or(is_known) {
+            continue;
+        }
+        let reason = if !is_known {
+            let flags = mount_flags::option_names(MountFlags::all()).replace(',', " ");
+            format!(
+                "unknown mount option {label} for {fs_name}; expected {fs_options} \
+                 {COMMON_OPTIONS} {flags}"
+            )
+        } else if option.value().is_some() {
+            format!("invalid value of the mount option {label} for {fs_name}")
         } else {
-            match (is_accepted_by_kernel(fs, option), is_in(own)) {
-                (Some(true), _) | (None, true) => continue,
-                (Some(false), true) if option.value().is_some() => {
-                    format!("invalid value of the mount option {label} for {name}")
-                }
-                (Some(false), true) => format!(
-                    "mount option {label} for {name} needs a value, or this kernel does not have it"
-                ),
-                (_, false) => format!(
-                    "unknown mount option {label} for {name}; expected {own} {COMMON_OPTIONS} {}",
-                    mount_flags::option_names(MountFlags::all()).replace(',', " ")
-                ),
-            }
+            format!(
+                "mount option {label} for {fs_name} needs a value, or this kernel does not have it"
+            )
         };
         return Err(Status::invalid_argument(reason));
     }
@@ -197,19 +222,20 @@ fn check(fs: FileSystem, options: &MountOptions) -> Result<(), Status> {
 /// Returns whether the kernel accepts a mount option, or `None` if the kernel cannot check it.
 fn is_accepted_by_kernel(fs: FileSystem, option: &MountOption) -> Option<bool> {
     let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC).ok();
-    // Before Linux 5.17, ext4 accepts anything here.
+    // Before Linux 5.17, ext4 accepts any option here, even an invented one.
     let context = context.filter(|context| fsconfig_set_flag(context, "no-such-option").is_err());
     let Some(context) = context else {
         optional_checks::OPTION_VALUES.log_skipped();
         return None;
     };
-    let answer = match option.value() {
-        // It clears a setting, as in `usrjquota=`, and kernels differ in how they want that.
+    let result = match option.value() {
+        // An empty value clears a setting, as in `usrjquota=`. Kernels differ in how `fsconfig`
+        // must pass that.
         Some("") => return None,
         Some(value) => fsconfig_set_string(&context, option.name(), value),
         None => fsconfig_set_flag(&context, option.name()),
     };
-    match answer {
+    match result {
         Ok(()) => Some(true),
         Err(Errno::INVAL | Errno::RANGE) => Some(false),
         Err(_) => None,

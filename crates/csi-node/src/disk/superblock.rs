@@ -82,27 +82,34 @@ impl Superblock {
     /// Reads the superblock through `read_head`, which returns the given number of bytes from the
     /// start of a disk. If there is no superblock, the error says what the disk has instead.
     fn read_with(
-        disk: impl Display,
-        read: impl Fn(usize) -> Result<Vec<u8>, Status>,
+        disk_name: impl Display,
+        read_head: impl Fn(usize) -> Result<Vec<u8>, Status>,
     ) -> Result<Self, Status> {
-        Self::parse(&read(IO_BLOCK_SIZE)?).map_err(|found| {
-            // The word "zeros" invites somebody to format it.
-            let more = if found == "zeros" { read(BTRFS_SUPERBLOCK_OFFSET + IO_BLOCK_SIZE).ok() } else { None };
-            let found = match more {
-                Some(more) if more[BTRFS_SUPERBLOCK_OFFSET + 64..].starts_with(b"_BHRfS_M") => "Btrfs",
-                Some(more) if !is_zero(&more) => "unknown data",
-                _ => found,
-            };
-            Status::failed_precondition(format!(
-                "{disk}: expected ext4 or xfs, got {found}; not formatting it, because it may have data"
-            ))
-        })
+        let mut content = match Self::parse(&read_head(IO_BLOCK_SIZE)?) {
+            Ok(superblock) => return Ok(superblock),
+            Err(content) => content,
+        };
+        // The word "zeros" invites an operator to format the disk, so more of the disk is checked.
+        if content == "zeros"
+            && let Ok(head) = read_head(BTRFS_SUPERBLOCK_OFFSET + IO_BLOCK_SIZE)
+        {
+            if head[BTRFS_SUPERBLOCK_OFFSET + 64..].starts_with(b"_BHRfS_M") {
+                content = "Btrfs";
+            } else if !is_zero(&head) {
+                content = "unknown data";
+            }
+        }
+        Err(Status::failed_precondition(format!(
+            "{disk_name}: expected ext4 or xfs, got {content}; not formatting it, because it may \
+             have data"
+        )))
     }
 
     /// Parses the superblock in the first [`IO_BLOCK_SIZE`] bytes of a disk. The error names what
     /// the disk has instead, such as `LUKS` or `zeros`.
     pub(crate) fn parse(head: &[u8]) -> Result<Self, &'static str> {
-        // These can leave an older superblock in place.
+        // LUKS, LVM and partition tables come first, because they can leave an old superblock
+        // intact.
         if head.starts_with(b"LUKS\xba\xbe") {
             return Err("LUKS");
         }
@@ -112,48 +119,74 @@ impl Superblock {
         if has_partitions(head) {
             return Err("a partition table");
         }
-        // An ext4 does not use the first sector, so a restore can leave that of an XFS.
-        let found = Self::parse_ext4(&head[1024..]).or_else(|| Self::parse_xfs(head));
-        found.ok_or(if is_zero(head) { "zeros" } else { "unknown data" })
+        // ext4 comes before XFS. It does not use the first sector, so a restored ext4 can still
+        // have the superblock of an earlier XFS there.
+        let superblock = Self::parse_ext4(&head[1024..]).or_else(|| Self::parse_xfs(head));
+        superblock.ok_or(if is_zero(head) { "zeros" } else { "unknown data" })
     }
 
     /// Parses an ext4 superblock, or returns `None` if `block` is something else.
     ///
     /// ext2 and ext3 count as ext4, because the kernel's ext4 driver mounts them.
     fn parse_ext4(block: &[u8]) -> Option<Self> {
-        let (block_shift, mount_time, magic) = (block[24], &block[44..48], &block[56..58]);
-        // An XFS with small sectors has inode numbers here, which pods can influence.
-        let is_ext4 = magic == [0x53, 0xef] && !block.starts_with(b"XAG");
-        let number = |at: usize, length| big_endian(block[at..at + length].iter().rev());
-        let (has_journal, needs_recovery, has_64_bits) =
-            (block[92] & 4 != 0, block[96] & 4 != 0, block[96] & 0x80 != 0);
-        let blocks = number(4, 4) | if has_64_bits { number(336, 4) << 32 } else { 0 };
-        let block_size: u64 = 1024 << block_shift.min(6);
-        let (first_block, group_blocks) = (number(20, 4), number(32, 4).max(1));
-        let (has_sparse_super2, has_bigalloc) = (block[93] & 2 != 0, block[101] & 2 != 0);
-        let descriptor_size = if has_64_bits { number(254, 2).clamp(32, 1024) } else { 32 };
-        // How many blocks one block of group descriptors covers, and how many of these are set aside
-        let covered = block_size / descriptor_size * group_blocks;
-        let descriptor_blocks =
-            blocks.saturating_sub(first_block).div_ceil(covered).saturating_add(number(206, 2));
-        // resize2fs rounds down to pages and clusters. It adds a group only if that has space for two
-        // bitmaps, a superblock, the descriptors, its inode table and 50 more blocks.
-        let mut unusable_tail: u64 = 1024 << block[28].clamp(6, 30);
-        if blocks.saturating_sub(first_block) % group_blocks == 0 {
-            let inode_table = (number(40, 4) * number(88, 2).max(128)).div_ceil(block_size);
-            let overhead = descriptor_blocks.saturating_add(3 + inode_table + 50);
-            unusable_tail = unusable_tail.saturating_add(overhead.saturating_mul(block_size));
+        // On XFS with small sectors, these bytes are inode numbers, which pods can influence.
+        let has_ext4_magic = block[56..58] == [0x53, 0xef];
+        if !has_ext4_magic || block.starts_with(b"XAG") {
+            return None;
         }
-        let in_place = descriptor_blocks.saturating_mul(covered).saturating_mul(block_size);
-        is_ext4.then(|| Self {
+        let little_endian =
+            |offset: usize, length: usize| big_endian(block[offset..offset + length].iter().rev());
+
+        let has_journal = block[92] & 4 != 0;
+        let has_sparse_super2 = block[93] & 2 != 0;
+        let needs_recovery = block[96] & 4 != 0;
+        let has_64_bits = block[96] & 0x80 != 0;
+        let has_bigalloc = block[101] & 2 != 0;
+
+        let block_shift = block[24];
+        let block_size: u64 = 1024 << block_shift.min(6);
+        let cluster_shift = block[28];
+        let block_count_high = if has_64_bits { little_endian(336, 4) } else { 0 };
+        let block_count = little_endian(4, 4) | (block_count_high << 32);
+        let first_data_block = little_endian(20, 4);
+        let blocks_per_group = little_endian(32, 4).max(1);
+        let inodes_per_group = little_endian(40, 4);
+        let mount_time = little_endian(44, 4);
+        let inode_size = little_endian(88, 2).max(128);
+        let reserved_descriptor_blocks = little_endian(206, 2);
+        let descriptor_size = if has_64_bits { little_endian(254, 2).clamp(32, 1024) } else { 32 };
+
+        // The filesystem can grow in place until its blocks for group descriptors are full.
+        let blocks_in_groups = block_count.saturating_sub(first_data_block);
+        let blocks_per_descriptor_block = block_size / descriptor_size * blocks_per_group;
+        let descriptor_blocks = blocks_in_groups
+            .div_ceil(blocks_per_descriptor_block)
+            .saturating_add(reserved_descriptor_blocks);
+        let max_size_in_place = if has_sparse_super2 || has_bigalloc {
+            0
+        } else {
+            descriptor_blocks.saturating_mul(blocks_per_descriptor_block).saturating_mul(block_size)
+        };
+
+        // `resize2fs` rounds down to pages and clusters. It adds a group only if the group has
+        // space for two bitmaps, a superblock, the descriptors, its inode table and 50 more blocks.
+        let mut unusable_tail: u64 = 1024 << cluster_shift.clamp(6, 30);
+        if blocks_in_groups % blocks_per_group == 0 {
+            let inode_table_blocks = (inodes_per_group * inode_size).div_ceil(block_size);
+            let overhead_blocks = descriptor_blocks.saturating_add(3 + inode_table_blocks + 50);
+            unusable_tail =
+                unusable_tail.saturating_add(overhead_blocks.saturating_mul(block_size));
+        }
+
+        Some(Self {
             fs: FileSystem::Ext4,
             sector_size: 1024 << block_shift.min(2),
-            was_mounted: !is_zero(mount_time),
-            size: blocks.saturating_mul(block_size),
+            was_mounted: mount_time != 0,
+            size: block_count.saturating_mul(block_size),
             unusable_tail,
-            max_size_in_place: if has_sparse_super2 || has_bigalloc { 0 } else { in_place },
+            max_size_in_place,
             log_size: 0,
-            mount_time: number(44, 4),
+            mount_time,
             root_inode: 2,
             needs_recovery: has_journal.then_some(needs_recovery),
         })
@@ -161,17 +194,23 @@ impl Superblock {
 
     /// Parses an XFS superblock, or returns `None` if `block` is something else.
     fn parse_xfs(block: &[u8]) -> Option<Self> {
-        let (sector_shift, log_sequence) = (block[121], &block[240..248]);
+        if !block.starts_with(b"XFSB") {
+            return None;
+        }
         let block_size = big_endian(&block[4..8]);
-        block.starts_with(b"XFSB").then(|| Self {
+        let block_count = big_endian(&block[8..16]);
+        let log_blocks = big_endian(&block[96..100]);
+        let sector_shift = block[121];
+        let log_sequence_number = &block[240..248];
+        Some(Self {
             fs: FileSystem::Xfs,
             sector_size: 1 << sector_shift.clamp(9, 12),
-            was_mounted: !is_zero(log_sequence),
-            size: big_endian(&block[8..16]).saturating_mul(block_size),
-            // The kernel adds no allocation group of fewer blocks.
+            was_mounted: !is_zero(log_sequence_number),
+            size: block_count.saturating_mul(block_size),
+            // The kernel adds no allocation group of fewer than 64 blocks.
             unusable_tail: 64 * block_size,
             max_size_in_place: 0,
-            log_size: big_endian(&block[96..100]) * block_size,
+            log_size: log_blocks * block_size,
             mount_time: 0,
             root_inode: big_endian(&block[56..64]),
             needs_recovery: None,
@@ -220,9 +259,12 @@ mod tests {
             let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(300 << 20).unwrap();
             run(Command::new(mkfs).arg(option).arg(image.path())).unwrap();
-            let found = Superblock::read_from_image(image.path()).unwrap();
-            assert_eq!((found.fs, found.sector_size, found.size), (fs, sector_size, 300 << 20));
-            assert!(!found.was_mounted && found.needs_recovery != Some(true));
+            let superblock = Superblock::read_from_image(image.path()).unwrap();
+            assert_eq!(
+                (superblock.fs, superblock.sector_size, superblock.size),
+                (fs, sector_size, 300 << 20)
+            );
+            assert!(!superblock.was_mounted && superblock.needs_recovery != Some(true));
         }
     }
 
@@ -233,7 +275,7 @@ mod tests {
             let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(120 << 20).unwrap();
             run(Command::new("mkfs.ext4").arg(option).arg(image.path())).unwrap();
-            let mut tails = 0;
+            let mut sizes_with_tail = 0;
             for size in (254..280).map(|half_mebibytes| half_mebibytes << 19) {
                 let before = Superblock::read_from_image(image.path()).unwrap();
                 image.as_file().set_len(size).unwrap();
@@ -245,9 +287,9 @@ mod tests {
                     "{option} {size}"
                 );
                 assert!(!after.is_too_small_for(size), "{option} {size}");
-                tails += u32::from(after.size + (1 << 18) < size);
+                sizes_with_tail += u32::from(after.size + (1 << 18) < size);
             }
-            assert!(tails > 0, "{option}: no size has left a tail");
+            assert!(sizes_with_tail > 0, "{option}: no size has left a tail");
         }
     }
 
@@ -268,22 +310,22 @@ mod tests {
 
     #[test]
     fn leftover_signatures_do_not_change_the_detected_disk_content() {
-        let ext4: (usize, &[u8]) = (1080, b"\x53\xef");
+        let ext4_magic: (usize, &[u8]) = (1080, b"\x53\xef");
         for (parts, expected) in [
             (vec![], Err("zeros")),
             (vec![(9, &b"x"[..])], Err("unknown data")),
-            (vec![ext4, (0, b"LUKS\xba\xbe")], Err("LUKS")),
-            (vec![ext4, (512, b"LABELONE")], Err("LVM")),
-            (vec![ext4, (450, b"\x83"), (510, b"\x55\xaa")], Err("a partition table")),
-            (vec![ext4, (446, b"Boot error"), (510, b"\x55\xaa")], Ok(FileSystem::Ext4)),
-            (vec![ext4, (0, b"XFSB")], Ok(FileSystem::Ext4)),
-            (vec![ext4, (0, b"XFSB"), (1024, b"XAGI")], Ok(FileSystem::Xfs)),
+            (vec![ext4_magic, (0, b"LUKS\xba\xbe")], Err("LUKS")),
+            (vec![ext4_magic, (512, b"LABELONE")], Err("LVM")),
+            (vec![ext4_magic, (450, b"\x83"), (510, b"\x55\xaa")], Err("a partition table")),
+            (vec![ext4_magic, (446, b"Boot error"), (510, b"\x55\xaa")], Ok(FileSystem::Ext4)),
+            (vec![ext4_magic, (0, b"XFSB")], Ok(FileSystem::Ext4)),
+            (vec![ext4_magic, (0, b"XFSB"), (1024, b"XAGI")], Ok(FileSystem::Xfs)),
         ] {
             let mut head = [0; IO_BLOCK_SIZE];
             for (offset, bytes) in parts {
                 head[offset..][..bytes.len()].copy_from_slice(bytes);
             }
-            assert_eq!(Superblock::parse(&head).map(|found| found.fs), expected);
+            assert_eq!(Superblock::parse(&head).map(|superblock| superblock.fs), expected);
         }
     }
 
@@ -296,8 +338,8 @@ mod tests {
             fastrand::Rng::with_seed(seed).fill(&mut head);
             let (offset, magic) = if is_xfs { (0, &b"XFSB"[..]) } else { (1080, &b"\x53\xef"[..]) };
             head[offset..][..magic.len()].copy_from_slice(magic);
-            let found = Superblock::parse(&head).unwrap();
-            prop_assert!([512, 1024, 2048, 4096].contains(&found.sector_size));
+            let superblock = Superblock::parse(&head).unwrap();
+            prop_assert!([512, 1024, 2048, 4096].contains(&superblock.sector_size));
         }
     }
 }

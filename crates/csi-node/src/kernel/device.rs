@@ -38,9 +38,12 @@ impl BlockDevice {
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, Status> {
         let device = match open(path, OFlags::CLOEXEC, Mode::empty()) {
             Err(Errno::NOENT | Errno::NXIO | Errno::NODEV | Errno::NOMEDIUM) => return Ok(None),
-            file => Self::new(file.at(path)?.into())?,
+            result => Self::new(result.at(path)?.into())?,
         };
-        Ok((device.size()? > 0).then_some(device))
+        if device.size()? == 0 {
+            return Ok(None);
+        }
+        Ok(Some(device))
     }
 
     /// Wraps an open file, and switches it to direct I/O. Fails if the file is not a block device.
@@ -52,7 +55,7 @@ impl BlockDevice {
             let reason = format!("{} is not a block device", path.display());
             return Err(Status::failed_precondition(reason));
         }
-        // The cache may be from before another node wrote to the disk.
+        // The page cache may be stale, because another node may have written to the disk.
         fcntl_setfl(&file, OFlags::DIRECT).at(&path)?;
         Ok(Self { file, path, number: metadata.rdev() })
     }

@@ -22,17 +22,23 @@ pub(crate) fn wait_until_free(device: &BlockDevice, timeout: Duration) -> Result
     if wait_until(timeout, || Ok(!device.is_busy()?))? {
         return Ok(());
     }
-    let devices = readable_entries(&device.sysfs_dir().join("holders"));
-    let devices = devices.map(|holder| format!("device {}", holder.file_name().display()));
+    let holding_devices = readable_entries(&device.sysfs_dir().join("holders"))
+        .map(|holder| format!("device {}", holder.file_name().display()));
     let is_on_device =
         |file: Statx| makedev(file.stx_dev_major, file.stx_dev_minor) == device.number;
-    let mut namespaces = HashSet::new();
-    let holders = devices.chain(describe_processes(|process| {
-        let is_new = fs::read_link(process.join("ns/mnt")).is_ok_and(|it| namespaces.insert(it));
-        let mount = is_new.then(|| describe_mount(process, device.number)).flatten();
-        mount.or_else(|| describe_open_file(process, is_on_device))
-    }));
-    Err(Status::unavailable(format!("{device} is still in use by {}", join_holders(holders))))
+    let mut checked_namespaces = HashSet::new();
+    let holding_processes = describe_processes(|proc_dir| {
+        // The processes of a mount namespace share their mounts, so only the first is checked.
+        if let Ok(namespace) = fs::read_link(proc_dir.join("ns/mnt"))
+            && checked_namespaces.insert(namespace)
+            && let Some(mount) = describe_mount(proc_dir, device.number)
+        {
+            return Some(mount);
+        }
+        describe_open_file(proc_dir, is_on_device)
+    });
+    let holders = join_holders(holding_devices.chain(holding_processes));
+    Err(Status::unavailable(format!("{device} is still in use by {holders}")))
 }
 
 /// Describes the processes that have files open on a mount, for an error message.
@@ -42,9 +48,8 @@ pub(crate) fn describe_mount_users(mount_id: u64) -> String {
         optional_checks::OPEN_FILES.log_skipped();
         return "a process that the driver cannot identify on Linux before 5.8".into();
     }
-    join_holders(describe_processes(|process| {
-        describe_open_file(process, |file| file.stx_mnt_id == mount_id)
-    }))
+    let is_on_mount = |file: Statx| file.stx_mnt_id == mount_id;
+    join_holders(describe_processes(|proc_dir| describe_open_file(proc_dir, is_on_mount)))
 }
 
 /// Joins the first [`MAX_HOLDERS`] descriptions of processes or devices for an error message.
@@ -60,29 +65,33 @@ fn join_holders(holders: impl Iterator<Item = String>) -> String {
 ///
 /// `describe_use` gets the `/proc/PID` directory of a process, and says what the process uses.
 fn describe_processes(
-    mut holds: impl FnMut(&Path) -> Option<String>,
+    mut describe_use: impl FnMut(&Path) -> Option<String>,
 ) -> impl Iterator<Item = String> {
     readable_entries(Path::new("/proc")).filter_map(move |entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-        let what = (pid != std::process::id()).then(|| holds(&entry.path()))??;
+        if pid == std::process::id() {
+            return None;
+        }
+        let usage = describe_use(&entry.path())?;
         let name = fs::read(entry.path().join("comm")).ok()?;
-        Some(format!("process {pid} ({}), which has {what}", name.trim_ascii().escape_ascii()))
+        Some(format!("process {pid} ({}), which has {usage}", name.trim_ascii().escape_ascii()))
     })
 }
 
 /// Describes where a process has a device mounted, or returns `None` if it has no such mount.
-fn describe_mount(process: &Path, device: u64) -> Option<String> {
-    let mounts = Mounts::parse(&fs::read(process.join("mountinfo")).ok()?);
-    let mount = mounts.iter().find(|mount| mount.device == device)?;
+fn describe_mount(proc_dir: &Path, device_number: u64) -> Option<String> {
+    let mounts = Mounts::parse(&fs::read(proc_dir.join("mountinfo")).ok()?);
+    let mount = mounts.iter().find(|mount| mount.device == device_number)?;
     Some(format!("it mounted at {}", mount.point.display()))
 }
 
 /// Describes the first open file of a process that matches `is_wanted`. The working directory and
 /// the executable count as open files.
-fn describe_open_file(process: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String> {
-    let files = readable_entries(&process.join("fd")).map(|entry| entry.path());
-    let link = files.chain(["cwd", "exe"].map(|name| process.join(name))).find(|link| {
-        // The file may be on a server that does not answer.
+fn describe_open_file(proc_dir: &Path, is_wanted: impl Fn(Statx) -> bool) -> Option<String> {
+    let fd_links = readable_entries(&proc_dir.join("fd")).map(|entry| entry.path());
+    let other_links = ["cwd", "exe"].map(|name| proc_dir.join(name));
+    let link = fd_links.chain(other_links).find(|link| {
+        // STATX_DONT_SYNC avoids a hang if the file is on a server that does not respond.
         statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).is_ok_and(&is_wanted)
     })?;
     Some(format!("{} open", fs::read_link(link).ok()?.display()))

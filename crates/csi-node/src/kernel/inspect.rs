@@ -47,22 +47,23 @@ pub(crate) const TURNED_READ_ONLY: &str = "the filesystem has turned read-only";
 /// The inner error is the reason why the filesystem is dead, so that no pod may use it. The outer
 /// error means that the check has failed, for example for a hung mount that may still recover.
 pub(crate) fn stat_mount(
-    point: &MountPoint,
+    mount_point: &MountPoint,
     timeout: Duration,
 ) -> Result<Result<PathStat, String>, Status> {
-    let answer = call_on_mount(point, timeout, |path| {
-        let view = PathStat::at(path)?;
-        // For an ext4 that is shut down, a cache has answered so far.
+    let result = call_on_mount(mount_point, timeout, |path| {
+        let stat = PathStat::at(path)?;
+        // An ext4 that is shut down still serves the call above from a cache, but not this call.
         match getxattr(path, PROBE_XATTR, &mut [0u8; 0]) {
             Err(error) if DEAD_MOUNT_ERRORS.contains(&error) => Err(error),
-            _ => Ok(view),
+            _ => Ok(stat),
         }
     })?;
-    match answer {
+    match result {
+        Ok(stat) => Ok(Ok(stat)),
         Err(error) if DEAD_MOUNT_ERRORS.contains(&error) => {
             Ok(Err(format!("the filesystem has stopped working: {error}")))
         }
-        view => view.map(Ok).at(&point.path),
+        Err(error) => Err(error).at(&mount_point.path),
     }
 }
 
@@ -71,30 +72,31 @@ pub(crate) fn stat_mount(
 /// Many kernels show that state nowhere, and no kernel shows it before ext4 has noticed that its
 /// journal was aborted. The check changes nothing, but blocks while the filesystem is frozen.
 pub(crate) fn refuses_writes(
-    point: &MountPoint,
-    view: &PathStat,
+    mount_point: &MountPoint,
+    stat: &PathStat,
     timeout: Duration,
 ) -> Result<bool, Status> {
-    if view.magic != EXT4_MAGIC || view.is_read_only() {
+    if stat.magic != EXT4_MAGIC || stat.is_read_only() {
         return Ok(false);
     }
-    let answer = call_on_mount(point, timeout, |path| removexattr(path, PROBE_XATTR))?;
-    Ok(matches!(answer, Err(Errno::ROFS | Errno::IO)))
+    let result = call_on_mount(mount_point, timeout, |path| removexattr(path, PROBE_XATTR))?;
+    Ok(matches!(result, Err(Errno::ROFS | Errno::IO)))
 }
 
 /// Runs `operation` with the path of a mount, and fails with DEADLINE_EXCEEDED after `timeout`.
 ///
 /// A mount that hangs blocks only one thread, however often this function is called for it.
 pub(crate) fn call_on_mount<T: Send + 'static>(
-    point: &MountPoint,
+    mount_point: &MountPoint,
     timeout: Duration,
-    question: impl FnOnce(&Path) -> T + Send + 'static,
+    operation: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let question = move |path: &Path| {
-        let _mount = open(path, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty());
-        question(path)
+    let operation = move |path: &Path| {
+        // While the mount is open, the kernel cannot give its ID to another mount.
+        let _open_mount = open(path, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty());
+        operation(path)
     };
-    call_with_lock(InspectionTarget::Mount(point.id), &point.path, timeout, question)
+    call_with_lock(InspectionTarget::Mount(mount_point.id), &mount_point.path, timeout, operation)
 }
 
 /// Runs `operation` on a disk, and fails with DEADLINE_EXCEEDED after `timeout`.
@@ -103,22 +105,22 @@ pub(crate) fn call_on_mount<T: Send + 'static>(
 pub(crate) fn call_on_disk<T: Send + 'static>(
     device: &BlockDevice,
     timeout: Duration,
-    question: fn(&BlockDevice) -> T,
+    operation: fn(&BlockDevice) -> T,
 ) -> Result<T, Status> {
-    let (copy, path) = (device.try_clone()?, device.to_string());
-    call_with_lock(InspectionTarget::Disk(device.number), path.as_ref(), timeout, move |_| {
-        question(&copy)
-    })
+    let cloned_device = device.try_clone()?;
+    let path = device.to_string();
+    let target = InspectionTarget::Disk(device.number);
+    call_with_lock(target, path.as_ref(), timeout, move |_| operation(&cloned_device))
 }
 
 /// Runs `operation` on a new thread, and returns `None` if it has not finished within `timeout`.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     path: &Path,
     timeout: Duration,
-    calls: impl FnOnce(&Path) -> T + Send + 'static,
+    operation: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Result<Option<T>, Status> {
-    let owned = path.to_owned();
-    match run_with_timeout("ask-mount", timeout, move || calls(&owned)) {
+    let owned_path = path.to_owned();
+    match run_with_timeout("ask-mount", timeout, move || operation(&owned_path)) {
         Err(error) if error.kind() == ErrorKind::TimedOut => Ok(None),
         result => result.map(Some).at(path),
     }
@@ -128,25 +130,25 @@ pub(crate) fn call_with_timeout<T: Send + 'static>(
 ///
 /// Fails with DEADLINE_EXCEEDED if this operation or an earlier operation on `target` hangs.
 fn call_with_lock<T: Send + 'static>(
-    subject: InspectionTarget,
+    target: InspectionTarget,
     path: &Path,
     timeout: Duration,
-    question: impl FnOnce(&Path) -> T + Send + 'static,
+    operation: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let hangs = || {
-        let what =
-            if let InspectionTarget::Mount(_) = subject { "the mount at" } else { "the disk" };
-        Status::deadline_exceeded(format!(
-            "{what} {} has not responded for {timeout:?}",
-            path.display()
-        ))
+    let timeout_error = || {
+        let subject = match target {
+            InspectionTarget::Mount(_) => "the mount at",
+            InspectionTarget::Disk(_) => "the disk",
+        };
+        let path = path.display();
+        Status::deadline_exceeded(format!("{subject} {path} has not responded for {timeout:?}"))
     };
-    let turn = InspectionLock::acquire(subject, timeout).ok_or_else(hangs)?;
-    let question = move |path: &Path| {
-        let _turn = turn;
-        question(path)
+    let lock = InspectionLock::acquire(target, timeout).ok_or_else(timeout_error)?;
+    let operation = move |path: &Path| {
+        let _lock = lock;
+        operation(path)
     };
-    call_with_timeout(path, timeout, question)?.ok_or_else(hangs)
+    call_with_timeout(path, timeout, operation)?.ok_or_else(timeout_error)
 }
 
 /// A mount or a disk that only one thread at a time may inspect.
@@ -164,14 +166,14 @@ struct InspectionLock(InspectionTarget);
 impl InspectionLock {
     /// Waits for the lock of a mount or disk. Returns `None` as soon as the current holder has had
     /// the lock for longer than `timeout`.
-    fn acquire(subject: InspectionTarget, timeout: Duration) -> Option<Self> {
-        let mut asked = LOCKED_SINCE.lock();
-        while let Some(since) = asked.get(&subject) {
-            let left = timeout.checked_sub(since.elapsed())?;
-            LOCK_RELEASED.wait_for(&mut asked, left);
+    fn acquire(target: InspectionTarget, timeout: Duration) -> Option<Self> {
+        let mut locked_since = LOCKED_SINCE.lock();
+        while let Some(since) = locked_since.get(&target) {
+            let remaining = timeout.checked_sub(since.elapsed())?;
+            LOCK_RELEASED.wait_for(&mut locked_since, remaining);
         }
-        asked.insert(subject, Instant::now());
-        Some(Self(subject))
+        locked_since.insert(target, Instant::now());
+        Some(Self(target))
     }
 }
 

@@ -37,24 +37,25 @@ impl FlagChanges {
     /// Returns these changes with one more mount option applied. An option that is not about a
     /// flag changes nothing.
     pub(crate) fn with(self, option: &str) -> Self {
-        let (set, cleared) =
-            match FLAG_OPTIONS.iter().find(|(_, on, off)| [*on, *off].contains(&option)) {
-                Some(&(flag, on, _)) if option == on && ATIME_FLAGS.contains(flag) => {
-                    (flag, ATIME_FLAGS - flag)
-                }
-                Some(&(flag, on, _)) if option == on => (flag, MountFlags::empty()),
-                Some(&(flag, ..)) => (MountFlags::empty(), flag),
-                // `mount` adds these.
-                None if matches!(option, "owner" | "group") => {
-                    (MountFlags::NODEV | MountFlags::NOSUID, MountFlags::empty())
-                }
-                None if matches!(option, "user" | "users") => (
-                    MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOEXEC,
-                    MountFlags::empty(),
-                ),
-                None => return self,
-            };
-        Self { set: (self.set - cleared) | set, cleared: (self.cleared - set) | cleared }
+        for (flag, set_option, clear_option) in FLAG_OPTIONS {
+            if option == set_option && ATIME_FLAGS.contains(flag) {
+                return self.set(flag).clear(ATIME_FLAGS - flag);
+            }
+            if option == set_option {
+                return self.set(flag);
+            }
+            if option == clear_option {
+                return self.clear(flag);
+            }
+        }
+        // `mount` adds these flags implicitly.
+        match option {
+            "owner" | "group" => self.set(MountFlags::NODEV | MountFlags::NOSUID),
+            "user" | "users" => {
+                self.set(MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOEXEC)
+            }
+            _ => self,
+        }
     }
 
     /// Returns whether the mount options set `flag`.
@@ -66,42 +67,58 @@ impl FlagChanges {
     ///
     /// The kernel does not see the order of these options, so `mount` must not get the loser.
     pub(crate) fn overrides(self, option: &str) -> bool {
+        let unset_atime_flags = ATIME_FLAGS - self.set;
         FLAG_OPTIONS
             .iter()
-            .any(|&(flag, on, _)| on == option && (ATIME_FLAGS - self.set).contains(flag))
+            .any(|&(flag, set_option, _)| set_option == option && unset_atime_flags.contains(flag))
     }
 
     /// Returns the flags for a bind mount: the flags of its source mount, with these changes. A
     /// read-only source stays read-only.
-    pub(crate) fn apply(self, present: MountFlags) -> MountFlags {
-        let flags = (present - (self.cleared - MountFlags::RDONLY)) | self.set;
+    pub(crate) fn apply(self, source_flags: MountFlags) -> MountFlags {
+        let cleared = self.cleared - MountFlags::RDONLY;
+        let flags = (source_flags - cleared) | self.set;
         if flags.intersects(ATIME_FLAGS) { flags } else { flags | MountFlags::RELATIME }
+    }
+
+    fn set(self, flags: MountFlags) -> Self {
+        Self { set: self.set | flags, cleared: self.cleared - flags }
+    }
+
+    fn clear(self, flags: MountFlags) -> Self {
+        Self { set: self.set - flags, cleared: self.cleared | flags }
     }
 }
 
 /// Returns whether a mount option only sets or clears a mount flag, or is `defaults`.
 pub(crate) fn is_flag(option: &str) -> bool {
-    option == "defaults" || FLAG_OPTIONS.iter().any(|(_, on, off)| [*on, *off].contains(&option))
+    option == "defaults"
+        || FLAG_OPTIONS
+            .iter()
+            .any(|&(_, set_option, clear_option)| option == set_option || option == clear_option)
 }
 
 /// Returns the mount options that set `flags`, separated by commas, such as `ro,nodev`.
 pub(crate) fn option_names(flags: MountFlags) -> String {
-    let names =
-        FLAG_OPTIONS.iter().filter(|(flag, ..)| flags.contains(*flag)).map(|(_, on, _)| *on);
-    names.collect::<Vec<_>>().join(",")
+    let names: Vec<_> = FLAG_OPTIONS
+        .iter()
+        .filter(|(flag, ..)| flags.contains(*flag))
+        .map(|(_, set_option, _)| *set_option)
+        .collect();
+    names.join(",")
 }
 
 /// Converts the flag bits that `statfs` returns to the flags of `mount`.
 ///
 /// `statfs` uses other bits for `relatime` and `nosymfollow`, and has no bit for `strictatime`.
 pub(crate) fn from_statfs(bits: u32) -> MountFlags {
-    let same = MountFlags::RDONLY
+    let identical_bits = MountFlags::RDONLY
         | MountFlags::NODEV
         | MountFlags::NOEXEC
         | MountFlags::NOSUID
         | MountFlags::NOATIME
         | MountFlags::NODIRATIME;
-    let mut flags = MountFlags::from_bits_retain(bits) & same;
+    let mut flags = MountFlags::from_bits_retain(bits) & identical_bits;
     flags.set(MountFlags::RELATIME, bits & 0x1000 != 0);
     flags.set(MountFlags::NOSYMFOLLOW, bits & 0x2000 != 0);
     flags.set(MountFlags::STRICTATIME, !flags.intersects(ATIME_FLAGS));
@@ -114,7 +131,7 @@ mod tests {
 
     #[test]
     fn the_last_of_two_conflicting_options_decides_the_mount_flag() {
-        for (present, options, expected) in [
+        for (source_flags, options, expected) in [
             (MountFlags::RELATIME, "noexec suid errors=remount-ro exec nosuid", "nosuid,relatime"),
             (MountFlags::RELATIME, "noatime strictatime", "strictatime"),
             (MountFlags::NOATIME | MountFlags::NODEV, "atime", "nodev,relatime"),
@@ -123,7 +140,7 @@ mod tests {
             (MountFlags::RELATIME, "user exec", "nodev,nosuid,relatime"),
         ] {
             let flags = options.split(' ').fold(FlagChanges::default(), FlagChanges::with);
-            assert_eq!(option_names(flags.apply(present)), expected);
+            assert_eq!(option_names(flags.apply(source_flags)), expected);
         }
     }
 }

@@ -29,6 +29,7 @@ pub(crate) const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 ///
 /// Other mounts at the same path may be hidden under this mount, or under a parent directory's
 /// mount.
+#[derive(PartialEq)]
 pub(crate) struct MountPoint {
     pub(crate) path: PathBuf,
     /// The kernel's ID of the mount, as in `/proc/self/mountinfo`.
@@ -39,16 +40,28 @@ impl MountPoint {
     /// Returns the mount at exactly this path, or `None` if the path is not a mount point. This
     /// also works for a mount that does not respond.
     pub(crate) fn at(path: &Path) -> Result<Option<Self>, Status> {
-        let id = match (mount_id(path, OFlags::NOFOLLOW), path.parent(), path.file_name()) {
-            (Err(error), ..) if error.kind() == ErrorKind::NotFound => None,
-            (Ok(id), Some(dir), _) => (id != Self::id_of_mount_containing(dir)?).then_some(id),
-            // NFS refuses even this for a directory that is gone.
-            (Err(_), Some(dir), Some(name)) => read_mount_table()?
-                .at(&dir.canonicalize().at(path)?.join(name))
-                .map(|mount| mount.id),
-            (id, ..) => Some(id.at(path)?),
-        };
-        Ok(id.map(|id| Self { path: path.to_owned(), id }))
+        let with_id = |id| Self { path: path.to_owned(), id };
+        match mount_id(path, OFlags::NOFOLLOW) {
+            Ok(id) => {
+                if let Some(parent) = path.parent()
+                    && id == Self::id_of_mount_containing(parent)?
+                {
+                    return Ok(None);
+                }
+                Ok(Some(with_id(id)))
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => {
+                let Some((parent, name)) = path.parent().zip(path.file_name()) else {
+                    return Err(error).at(path);
+                };
+                // NFS refuses even `O_PATH` for a directory that was removed on the server, so only
+                // the mount table can show that mount.
+                let mounts = read_mount_table()?;
+                let resolved_path = parent.canonicalize().at(path)?.join(name);
+                Ok(mounts.at(&resolved_path).map(|mount| with_id(mount.id)))
+            }
+        }
     }
 
     /// Returns the ID of the mount that contains the directory `dir`.
@@ -58,8 +71,9 @@ impl MountPoint {
 
     /// Returns the entry of this mount in the mount table. Fails if the mount no longer exists.
     pub(crate) fn table_entry(&self) -> Result<Mount, Status> {
-        let gone = || Status::unavailable(format!("{} was just unmounted", self.path.display()));
-        find_mount(self.id)?.ok_or_else(gone)
+        find_mount(self.id)?.ok_or_else(|| {
+            Status::unavailable(format!("{} was just unmounted", self.path.display()))
+        })
     }
 }
 
@@ -86,11 +100,11 @@ impl PathStat {
 
     pub(crate) fn from_file(file: impl AsFd) -> Result<Self, Errno> {
         let fs = fstatfs(&file)?;
-        let stat = |fields| statx(&file, "", AtFlags::EMPTY_PATH, fields);
-        let stat = match stat(StatxFlags::INO | StatxFlags::TYPE) {
-            // A FUSE mount of another user tells only its device.
-            Err(Errno::ACCESS) => stat(StatxFlags::empty())?,
-            stat => stat?,
+        let stat_fields = |fields| statx(&file, "", AtFlags::EMPTY_PATH, fields);
+        let stat = match stat_fields(StatxFlags::INO | StatxFlags::TYPE) {
+            // A FUSE mount of another user reveals only its device number.
+            Err(Errno::ACCESS) => stat_fields(StatxFlags::empty())?,
+            result => result?,
         };
         Ok(Self {
             device: makedev(stat.stx_dev_major, stat.stx_dev_minor),
@@ -117,10 +131,11 @@ pub(crate) fn read_mount_table() -> Result<Mounts, Status> {
 
 /// Returns the mount with this ID. Stops reading the mount table as soon as the mount is found.
 pub(crate) fn find_mount(id: u64) -> Result<Option<Mount>, Status> {
-    let start = format!("{id} ");
-    for line in BufReader::new(File::open(MOUNT_TABLE).at(MOUNT_TABLE)?).split(b'\n') {
+    let line_prefix = format!("{id} ");
+    let table = BufReader::new(File::open(MOUNT_TABLE).at(MOUNT_TABLE)?);
+    for line in table.split(b'\n') {
         let line = line.at(MOUNT_TABLE)?;
-        if line.starts_with(start.as_bytes()) {
+        if line.starts_with(line_prefix.as_bytes()) {
             return Ok(Mounts::parse(&line).iter().next().cloned());
         }
     }

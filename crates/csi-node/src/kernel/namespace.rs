@@ -35,10 +35,13 @@ pub(crate) fn run_with_only_root_mount<T: Send>(
     function: impl FnOnce() -> T + Send,
 ) -> io::Result<T> {
     let mounts = Mounts::read()?;
-    let root = mounts.at(Path::new("/")).map(|root| root.id);
+    let root_id = mounts.at(Path::new("/")).map(|root| root.id);
     run_in_private_namespace(|| {
-        let on_root = mounts.iter().filter(|it| Some(it.parent) == root && Some(it.id) != root);
-        for mount in on_root.rev() {
+        let children_of_root = mounts
+            .iter()
+            .filter(|mount| Some(mount.parent) == root_id && Some(mount.id) != root_id);
+        for mount in children_of_root.rev() {
+            // Several mounts can be stacked at one path.
             while unmount(&mount.point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
         }
         function()

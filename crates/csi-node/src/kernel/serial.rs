@@ -9,8 +9,8 @@ use super::device::BlockDevice;
 
 /// Fails unless `expected` is the serial number, the WWID or another identifier of the device.
 pub(crate) fn check_serial_number(device: &BlockDevice, expected: &str) -> Result<(), Status> {
-    let found = read(&device.sysfs_dir());
-    if found.iter().any(|found| is_same_identifier(found, expected)) {
+    let found = read_identifiers(&device.sysfs_dir());
+    if found.iter().any(|identifier| is_same_identifier(identifier, expected)) {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
@@ -18,18 +18,29 @@ pub(crate) fn check_serial_number(device: &BlockDevice, expected: &str) -> Resul
     )))
 }
 
-/// All that identifies a disk. Each kind of disk has other files.
-fn read(sysfs: &Path) -> Vec<String> {
-    let disk = sysfs.join(if sysfs.join("partition").exists() { ".." } else { "." });
-    let text = |file: &str, header: usize| {
-        let bytes = fs::read(disk.join(file)).ok()?;
-        let text = String::from_utf8_lossy(bytes.get(header..)?);
+/// Reads all serial numbers and other identifiers of a disk from sysfs. A partition has the
+/// identifiers of its disk.
+///
+/// Each kind of disk keeps its identifiers in other files.
+fn read_identifiers(sysfs_dir: &Path) -> Vec<String> {
+    let is_partition = sysfs_dir.join("partition").exists();
+    let disk_dir = sysfs_dir.join(if is_partition { ".." } else { "." });
+    let read_text = |file: &str, header_length: usize| {
+        let bytes = fs::read(disk_dir.join(file)).ok()?;
+        let text = String::from_utf8_lossy(bytes.get(header_length..)?);
         Some(text.trim_matches([' ', '\n', '\0']).to_owned())
     };
-    let plain = ["serial", "device/serial", "wwid", "device/wwid", "dm/uuid"].map(|it| text(it, 0));
-    let image = text("loop/backing_file", 0).and_then(|it| Some(it.rsplit('/').next()?.to_owned()));
-    let all = plain.into_iter().chain([text("device/vpd_pg80", 4), image]);
-    all.flatten().filter(|name| !name.is_empty()).collect()
+    let mut identifiers = Vec::new();
+    for file in ["serial", "device/serial", "wwid", "device/wwid", "dm/uuid"] {
+        identifiers.extend(read_text(file, 0));
+    }
+    let backing_file = read_text("loop/backing_file", 0);
+    identifiers.extend(read_text("device/vpd_pg80", 4));
+    if let Some(path) = backing_file {
+        identifiers.extend(path.rsplit('/').next().map(str::to_owned));
+    }
+    identifiers.retain(|identifier| !identifier.is_empty());
+    identifiers
 }
 
 /// Returns whether an identifier from sysfs equals `expected`, in any usual spelling of a WWID.
@@ -37,19 +48,25 @@ fn read(sysfs: &Path) -> Vec<String> {
 /// The kernel writes a WWID as `naa.6001`, storage arrays as `6001`, and udev as `0x6001` or
 /// `36001`.
 fn is_same_identifier(found: &str, expected: &str) -> bool {
-    // A multipath device, or a partition of one, has udev's spelling.
-    let partition = found.strip_prefix("part").and_then(|rest| Some(rest.split_once('-')?.1));
-    if let Some(wwid) = partition.unwrap_or(found).strip_prefix("mpath-") {
-        let kernel = match wwid.split_at_checked(1) {
+    // A multipath device has `mpath-WWID`, and its partition `partN-mpath-WWID`, in udev's
+    // spelling.
+    let without_partition = match found.strip_prefix("part").and_then(|rest| rest.split_once('-')) {
+        Some((_partition_number, rest)) => rest,
+        None => found,
+    };
+    if let Some(wwid) = without_partition.strip_prefix("mpath-") {
+        let kernel_spelling = match wwid.split_at_checked(1) {
             Some(("3", number)) => format!("naa.{number}"),
             Some(("2", number)) => format!("eui.{number}"),
             _ => wwid.to_owned(),
         };
-        return found == expected || is_same_identifier(&kernel, expected);
+        return found == expected || is_same_identifier(&kernel_spelling, expected);
     }
-    let (kind, digit) = if found.starts_with("eui.") { ("eui.", "2") } else { ("naa.", "3") };
-    let Some(number) = found.strip_prefix(kind) else { return found == expected };
-    let spellings = [kind, "", "0x", digit].map(|prefix| format!("{prefix}{number}"));
+    let (kernel_prefix, udev_prefix) =
+        if found.starts_with("eui.") { ("eui.", "2") } else { ("naa.", "3") };
+    let Some(number) = found.strip_prefix(kernel_prefix) else { return found == expected };
+    let spellings =
+        [kernel_prefix, "", "0x", udev_prefix].map(|prefix| format!("{prefix}{number}"));
     spellings.iter().any(|spelling| spelling.eq_ignore_ascii_case(expected))
 }
 
@@ -77,8 +94,8 @@ mod tests {
                 fs::create_dir_all(path.parent().unwrap()).unwrap();
                 fs::write(path, content).unwrap();
             }
-            let found = read(disk.path());
-            assert_eq!(found, read(&disk.path().join("part1")));
+            let found = read_identifiers(disk.path());
+            assert_eq!(found, read_identifiers(&disk.path().join("part1")));
             assert!(
                 is_same_identifier(&found[0], right) && !is_same_identifier(&found[0], wrong),
                 "{found:?}"

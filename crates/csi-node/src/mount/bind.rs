@@ -26,30 +26,31 @@ use crate::kernel::namespace;
 /// If the flags differ from those in `source_stat`, they are set on a temporary mount, which is
 /// then bound to the target. `mount_setattr` would avoid that step, but needs Linux 5.12.
 pub(crate) fn bind(
-    from: &Path,
-    view: &PathStat,
+    source: &Path,
+    source_stat: &PathStat,
     target: &Path,
     flags: MountFlags,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let bind = |from: &Path, to: &Path| {
+    let create_and_bind = |from: &Path, to: &Path| {
         remove_symlink(to)?;
-        if view.is_device {
+        if source_stat.is_device {
             File::options().create(true).append(true).open(to).at(to)?;
         } else {
             fs::create_dir_all(to).at(to)?;
         }
         mount_bind(from, to).at(to)
     };
-    if flags == view.flags {
-        return bind(from, target);
+    if flags == source_stat.flags {
+        return create_and_bind(source, target);
     }
-    let spare = temporary_path(target);
+    let temporary = temporary_path(target);
     remove_temporary_mount(target, timeout)?;
-    let bound = bind(from, &spare)
-        .and_then(|()| mount_remount(&spare, MountFlags::BIND | flags, "").at(&spare))
-        .and_then(|()| bind(&spare, target));
-    bound.and(remove_temporary_mount(target, timeout))
+    let bind_result = create_and_bind(source, &temporary)
+        .and_then(|()| mount_remount(&temporary, MountFlags::BIND | flags, "").at(&temporary))
+        .and_then(|()| create_and_bind(&temporary, target));
+    let cleanup_result = remove_temporary_mount(target, timeout);
+    bind_result.and(cleanup_result)
 }
 
 /// Removes a symlink at `target`, because a mount would follow the symlink.
@@ -69,16 +70,17 @@ pub(crate) fn remove_temporary_mount(target: &Path, timeout: Duration) -> Result
 pub(crate) fn unmount_and_remove(path: &Path, timeout: Duration) -> Result<(), Status> {
     unmount_all(path, timeout)?;
     let unlink = |flags| change_despite_mount_copies(path, |dir, name| unlinkat(dir, name, flags));
-    let removed = match fs::symlink_metadata(path) {
-        Ok(file) if file.is_dir() => unlink(AtFlags::REMOVEDIR),
-        // A device was mounted on an empty file, or another driver has published it as a link.
-        Ok(file) if file.len() > 0 && !file.is_symlink() => {
+    let result = fs::symlink_metadata(path).and_then(|metadata| {
+        if metadata.is_dir() {
+            unlink(AtFlags::REMOVEDIR)
+        } else if metadata.len() == 0 || metadata.is_symlink() {
+            // A device is mounted on an empty file. Another driver may have used a symlink instead.
+            unlink(AtFlags::empty())
+        } else {
             Err(ErrorKind::DirectoryNotEmpty.into())
         }
-        Ok(_) => unlink(AtFlags::empty()),
-        Err(error) => Err(error),
-    };
-    match removed {
+    });
+    match result {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path),
         _ => Ok(()),
     }
@@ -90,14 +92,19 @@ pub(crate) fn unmount_and_remove(path: &Path, timeout: Duration) -> Result<(), S
 /// The kernel removes the copies when their mount point is removed or replaced. The kubelet would
 /// remove the mount point too, but only after unstaging, which the copies prevent.
 pub(crate) fn remove_mount_copies(path: &Path) -> io::Result<()> {
-    let (old, new) = (fs::symlink_metadata(path)?, temporary_path(path));
-    // The kubelet takes a missing directory for a finished unstage, so a kill must not leave none.
-    fs::create_dir_all(&new)?;
-    let new_name = new.file_name().unwrap_or_default();
-    let replaced = fs::set_permissions(&new, old.permissions()).and_then(|()| {
+    let old_metadata = fs::symlink_metadata(path)?;
+    // A rename replaces the directory atomically. The directory must never be missing, even after
+    // a kill, because the kubelet would conclude that unstaging has finished.
+    let new_dir = temporary_path(path);
+    fs::create_dir_all(&new_dir)?;
+    let new_name = new_dir.file_name().unwrap_or_default();
+    let result = fs::set_permissions(&new_dir, old_metadata.permissions()).and_then(|()| {
         change_despite_mount_copies(path, |dir, name| renameat(dir, new_name, dir, name))
     });
-    replaced.or_else(|error| fs::remove_dir(&new).and(Err(error)))
+    if result.is_err() {
+        fs::remove_dir(&new_dir)?;
+    }
+    result
 }
 
 /// Returns the temporary path at which a mount is prepared before it appears at `path`.
@@ -115,10 +122,11 @@ fn change_despite_mount_copies(
     path: &Path,
     change: impl Fn(&OwnedFd, &OsStr) -> Result<(), Errno> + Sync,
 ) -> io::Result<()> {
-    let (dir, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
-    let dir = open(Path::new(".").join(dir), PATH_ONLY, Mode::empty())?;
-    Ok(match change(&dir, name) {
-        Err(Errno::BUSY) => namespace::run_with_only_root_mount(|| change(&dir, name))?,
-        changed => changed,
-    }?)
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
+    let parent = open(Path::new(".").join(parent), PATH_ONLY, Mode::empty())?;
+    let result = match change(&parent, name) {
+        Err(Errno::BUSY) => namespace::run_with_only_root_mount(|| change(&parent, name))?,
+        result => result,
+    };
+    result.map_err(io::Error::from)
 }

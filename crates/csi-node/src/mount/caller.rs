@@ -40,26 +40,28 @@ impl RpcCaller {
     /// For an invisible caller, only the mount propagation of the parent directory is checked.
     pub(crate) fn check_sees_mount(
         self,
-        point: &MountPoint,
-        view: PathStat,
+        mount_point: &MountPoint,
+        expected: PathStat,
         timeout: Duration,
     ) -> Result<(), Status> {
-        let is_wrong = match (self, point.path.parent()) {
+        let is_hidden_from_caller = match (self, mount_point.path.parent()) {
             (Self::Process(pid), _) => {
-                call_on_mount(point, timeout, move |path| process_sees_other_file(pid, path, view))?
-                    == Some(true)
+                let compare = move |path: &Path| process_sees_other_file(pid, path, expected);
+                call_on_mount(mount_point, timeout, compare)? == Some(true)
             }
-            (Self::Invisible, Some(dir)) => find_mount(MountPoint::id_of_mount_containing(dir)?)?
-                .is_some_and(|mount| !mount.is_shared),
+            (Self::Invisible, Some(parent)) => {
+                let parent_mount = find_mount(MountPoint::id_of_mount_containing(parent)?)?;
+                parent_mount.is_some_and(|mount| !mount.is_shared)
+            }
             _ => false,
         };
-        if !is_wrong {
+        if !is_hidden_from_caller {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
             "the kubelet does not see the mount at {}; the driver's container needs the kubelet's \
              directory at the same path, with mountPropagation: Bidirectional",
-            point.path.display()
+            mount_point.path.display()
         )))
     }
 }
@@ -68,17 +70,18 @@ impl RpcCaller {
 ///
 /// Returns `None` if the driver may not inspect the process, or if the process lacks the parent
 /// directory, as a proxy does.
-fn process_sees_other_file(pid: i32, path: &Path, view: PathStat) -> Option<bool> {
+fn process_sees_other_file(pid: i32, path: &Path, expected: PathStat) -> Option<bool> {
     let root = open(format!("/proc/{pid}/root"), PATH_ONLY, Mode::empty()).ok()?;
-    // Links on the way have to stay in its root.
-    let dir = match openat2(root, path.parent()?, PATH_ONLY, Mode::empty(), ResolveFlags::IN_ROOT) {
-        // The seccomp profile of an old container runtime returns EPERM for calls it does not know.
-        Err(Errno::NOSYS | Errno::PERM) => {
-            optional_checks::PROPAGATION.log_skipped();
-            return None;
-        }
-        dir => dir.ok()?,
-    };
-    let file = openat(dir, path.file_name()?, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty());
-    Some(file.and_then(PathStat::from_file) != Ok(view))
+    // Symlinks in the path must be resolved inside the root directory of that process.
+    let parent =
+        match openat2(root, path.parent()?, PATH_ONLY, Mode::empty(), ResolveFlags::IN_ROOT) {
+            // The seccomp profile of an old container runtime returns EPERM for unknown calls.
+            Err(Errno::NOSYS | Errno::PERM) => {
+                optional_checks::PROPAGATION.log_skipped();
+                return None;
+            }
+            result => result.ok()?,
+        };
+    let file = openat(parent, path.file_name()?, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty());
+    Some(file.and_then(PathStat::from_file) != Ok(expected))
 }

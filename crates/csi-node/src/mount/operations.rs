@@ -31,12 +31,12 @@ pub(crate) fn is_on_disk(mount: &Mount) -> bool {
 /// Fails if a volume is mounted anywhere except at `allowed_paths`.
 pub(crate) fn check_not_mounted_elsewhere(
     mounts: &Mounts,
-    allowed: &[&Path],
-    is_of_volume: impl Fn(&Mount) -> bool,
+    allowed_paths: &[&Path],
+    is_mount_of_volume: impl Fn(&Mount) -> bool,
 ) -> Result<(), Status> {
     let is_allowed =
-        |mount: &Mount| allowed.iter().any(|path| is_same_location(&mount.point, path));
-    match mounts.iter().find(|mount| is_of_volume(mount) && !is_allowed(mount)) {
+        |mount: &Mount| allowed_paths.iter().any(|path| is_same_location(&mount.point, path));
+    match mounts.iter().find(|mount| is_mount_of_volume(mount) && !is_allowed(mount)) {
         Some(other) => {
             let reason = format!("the volume is in use at {}", other.point.display());
             Err(Status::failed_precondition(reason))
@@ -47,9 +47,10 @@ pub(crate) fn check_not_mounted_elsewhere(
 
 /// Fails if another filesystem is mounted inside `mount`. The service never removes such a mount.
 pub(crate) fn check_no_nested_mount(mount: &Mount, mounts: &Mounts) -> Result<(), Status> {
-    let Some(inner) = mounts.iter().find(|it| it.parent == mount.id) else { return Ok(()) };
-    let (fs_type, point) = (&inner.fs_type, inner.point.display());
-    let reason = format!("the volume has another mount inside; unmount the {fs_type} at {point}");
+    let Some(nested) = mounts.iter().find(|other| other.parent == mount.id) else { return Ok(()) };
+    let fs_type = &nested.fs_type;
+    let path = nested.point.display();
+    let reason = format!("the volume has another mount inside; unmount the {fs_type} at {path}");
     Err(Status::unavailable(reason))
 }
 
@@ -59,79 +60,90 @@ pub(crate) fn check_no_nested_mount(mount: &Mount, mounts: &Mounts) -> Result<()
 /// Unlike the system call, the command supports mount helpers and options such as `_netdev`.
 pub(crate) fn mount(
     fs_type: &str,
-    from: &OsStr,
+    source: &OsStr,
     target: &Path,
     options: &MountOptions,
     secrets: &[&str],
     timeout: ToolTimeout,
 ) -> Result<(), Status> {
-    let mut mount = Command::new("mount");
-    // It would note some options in /run, which a container may not be able to write. Helpers get the
-    // flag too, and a simple script does not expect it.
+    let mut command = Command::new("mount");
+    // Without -n, `mount` records some options in /run, which may be read-only in a container. The
+    // flag is not always set, because mount helpers get it too, and a simple script may reject it.
     if matches!(fs_type, "ext4" | "xfs") || access("/run", Access::WRITE_OK).is_err() {
-        mount.arg("-n");
+        command.arg("-n");
     }
-    let joined = options.joined();
-    if !joined.is_empty() {
-        mount.args(["-o", &joined]);
+    let joined_options = options.joined();
+    if !joined_options.is_empty() {
+        command.args(["-o", &joined_options]);
     }
-    let mounted = run_tool(mount.args(["-t", fs_type, "--"]).arg(from).arg(target), timeout);
-    // Mount helpers repeat what they do not understand.
-    mounted.map(drop).map_err(|error| {
+    command.args(["-t", fs_type, "--"]).arg(source).arg(target);
+    // Mount helpers print the options that they do not understand, including passwords.
+    run_tool(&mut command, timeout).map(drop).map_err(|error| {
         Status::new(error.code(), options.mask_secrets(error.message(), secrets.iter().copied()))
     })
 }
 
 /// Unmounts all mounts that are stacked at `path`.
 pub(crate) fn unmount_all(path: &Path, timeout: Duration) -> Result<(), Status> {
-    while let Some(point) = MountPoint::at(path)? {
-        if !try_unmount(&point, timeout)? {
-            unmount_busy(&point, timeout)?;
+    while let Some(mount_point) = MountPoint::at(path)? {
+        if !try_unmount(&mount_point, timeout)? {
+            unmount_busy(&mount_point, timeout)?;
         }
     }
     Ok(())
 }
 
 /// Tries once to unmount a mount. Returns true if it is unmounted, and false if it is busy.
-fn try_unmount(point: &MountPoint, timeout: Duration) -> Result<bool, Status> {
-    let path = &point.path;
+fn try_unmount(mount_point: &MountPoint, timeout: Duration) -> Result<bool, Status> {
+    let path = &mount_point.path;
     match inspect::call_with_timeout(path, timeout, |path| unmount(path, UnmountFlags::NOFOLLOW))? {
+        Some(Ok(())) => Ok(true),
         Some(Err(Errno::BUSY)) => Ok(false),
-        Some(unmounted) => unmounted.map(|()| true).at(path),
-        // The last unmount of NFS removes the mount, and then waits for the server.
-        None if MountPoint::at(path)?.is_none_or(|left| left.id != point.id) => {
+        Some(Err(error)) => Err(error).at(path),
+        None => {
+            if MountPoint::at(path)?.is_some_and(|remaining| remaining.id == mount_point.id) {
+                let reason = format!("the unmount of {} hangs", path.display());
+                return Err(Status::deadline_exceeded(reason));
+            }
+            // The last unmount of NFS removes the mount first, and then waits for the server.
             tracing::warn!(path = %path.display(), "volume unmounted, but its server has not responded");
             Ok(true)
         }
-        None => Err(Status::deadline_exceeded(format!("the unmount of {} hangs", path.display()))),
     }
 }
 
 /// Unmounts a mount that was busy: detaches a dead network mount lazily, and otherwise retries for
 /// a few seconds. If the mount stays busy, the error names the processes that use it.
-fn unmount_busy(point: &MountPoint, timeout: Duration) -> Result<(), Status> {
-    let (path, mount) = (&*point.path, point.table_entry()?);
+fn unmount_busy(mount_point: &MountPoint, timeout: Duration) -> Result<(), Status> {
+    let path = &*mount_point.path;
+    let mount = mount_point.table_entry()?;
     check_no_nested_mount(&mount, &read_mount_table()?)?;
-    // Calls that wait for a dead server never end. For a disk, this would only hide its use.
-    if !is_on_disk(&mount) && !matches!(inspect::stat_mount(point, timeout), Ok(Ok(_))) {
+    // System calls that wait for a dead server never return, so its mount would stay busy forever.
+    // For a disk, a lazy unmount would only hide that the disk is in use.
+    if !is_on_disk(&mount) && !matches!(inspect::stat_mount(mount_point, timeout), Ok(Ok(_))) {
         unmount(path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).at(path)?;
         tracing::warn!(path = %path.display(), "dead mount detached lazily");
         return Ok(());
     }
-    // A look at a mount, such as for its stats, keeps it busy for a moment.
-    if wait_until(timeout, || try_unmount(point, timeout))? {
+    // An inspection of the mount, for example for its stats, keeps the mount busy for a moment.
+    if wait_until(timeout, || try_unmount(mount_point, timeout))? {
         return Ok(());
     }
-    let (path, holders) = (path.display(), holders::describe_mount_users(mount.id));
-    Err(Status::unavailable(format!("{path} is still in use by {holders}")))
+    let holders = holders::describe_mount_users(mount.id);
+    Err(Status::unavailable(format!("{} is still in use by {holders}", path.display())))
 }
 
 /// Returns whether two paths name the same directory entry. Different paths can do that if their
 /// parent directory is mounted twice.
-fn is_same_location(a: &Path, b: &Path) -> bool {
-    let folder = |path: &Path| {
-        let folder = fs::metadata(path.parent()?).ok()?;
-        Some((folder.dev(), folder.ino()))
+fn is_same_location(first: &Path, second: &Path) -> bool {
+    if first == second {
+        return true;
+    }
+    let parent_id = |path: &Path| {
+        let parent = fs::metadata(path.parent()?).ok()?;
+        Some((parent.dev(), parent.ino()))
     };
-    a == b || (a.file_name() == b.file_name() && folder(a).is_some() && folder(a) == folder(b))
+    first.file_name() == second.file_name()
+        && parent_id(first).is_some()
+        && parent_id(first) == parent_id(second)
 }

@@ -2,6 +2,8 @@
 //!
 //! Any value may be a secret, so messages show only the names of options.
 
+use std::cmp::Reverse;
+
 use rustix::mount::MountFlags;
 use tonic::Status;
 
@@ -32,51 +34,45 @@ impl MountOptions {
     /// Parses the `mountOptions` of a volume. Each entry may have several options, separated by
     /// commas. Fails if a quote is not closed.
     pub(crate) fn parse(entries: &[String]) -> Result<Self, Status> {
-        let (mut items, mut entries) = (Vec::<MountOption>::new(), entries.iter());
+        let mut options = Vec::new();
+        let mut entries = entries.iter();
         while let Some(entry) = entries.next() {
             let mut entry = entry.clone();
-            // YAML splits `[context="a:b:c1,c2"]` at its comma.
+            // YAML splits `[context="a:b:c1,c2"]` at its comma, so the parts are joined again.
             while has_open_quote(&entry)
-                && split_options(&entry).last().is_some_and(|it| it.contains("context=\""))
-                && let Some(rest) = entries.next()
+                && split_options(&entry).last().is_some_and(|text| text.contains("context=\""))
+                && let Some(next_entry) = entries.next()
             {
-                entry = format!("{entry},{rest}");
+                entry = format!("{entry},{next_entry}");
             }
-            let mut follows_secret = false;
-            for text in split_options(&entry) {
-                let is_secret = follows_secret && !is_flag(text);
-                let mut item = MountOption { text: text.into(), is_secret };
-                follows_secret |= item.secret().is_some();
-                if !is_secret {
-                    item.text = if follows_secret { text.trim_start() } else { text.trim() }.into();
-                }
-                items.push(item);
-            }
-            // `mount` would ignore all that follows, also our own `ro`.
-            if let Some(last) = items.last().filter(|_| has_open_quote(&entry)) {
+            options.extend(parse_entry(&entry));
+            // `mount` would ignore everything after an open quote, including the service's `ro`.
+            if has_open_quote(&entry)
+                && let Some(last) = options.last()
+            {
                 let reason =
                     format!("mount option {} has a quote that is not closed", last.label());
                 return Err(Status::invalid_argument(reason));
             }
         }
-        Ok(Self(items))
+        Ok(Self(options))
     }
 
     /// Iterates over the options that are not empty.
     ///
     /// [`joined`](Self::joined) keeps the empty options, because SMB escapes a comma as `,,`.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &MountOption> {
-        self.0.iter().filter(|item| !item.text.is_empty())
+        self.0.iter().filter(|option| !option.text.is_empty())
     }
 
     /// Returns whether the list has an option with this name.
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.iter().any(|item| item.name() == name)
+        self.iter().any(|option| option.name() == name)
     }
 
     /// Returns the mount flags that these options set and clear.
     pub(crate) fn flags(&self) -> FlagChanges {
-        self.iter().fold(FlagChanges::default(), |flags, item| flags.with(&item.text))
+        self.iter().fold(FlagChanges::default(), |flags, option| flags.with(&option.text))
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
@@ -97,13 +93,13 @@ impl MountOptions {
 
     /// Returns a copy of the list without the options for which `is_dropped` returns true.
     pub(crate) fn without(&self, is_dropped: impl Fn(&MountOption) -> bool) -> Self {
-        Self(self.0.iter().filter(|item| !is_dropped(item)).cloned().collect())
+        Self(self.0.iter().filter(|option| !is_dropped(option)).cloned().collect())
     }
 
     /// Joins the options with commas for `mount -o`. Overridden access time options are left out.
     pub(crate) fn joined(&self) -> String {
         let flags = self.flags();
-        let texts = self.0.iter().map(|item| &*item.text);
+        let texts = self.0.iter().map(MountOption::text);
         texts.filter(|text| !flags.overrides(text)).collect::<Vec<_>>().join(",")
     }
 
@@ -114,27 +110,41 @@ impl MountOptions {
         message: &str,
         secrets: impl Iterator<Item = &'a str>,
     ) -> String {
-        let secrets = secrets.flat_map(|secret| secret.split(',').chain([secret]));
-        let mut hidden: Vec<_> = secrets.filter(|it| it.len() >= MIN_MASKED_LENGTH).collect();
-        for item in self.iter() {
-            let value = item.value().filter(|value| value.len() >= MIN_MASKED_LENGTH);
-            hidden.extend(item.secret().or(value).map(|value| value.trim_matches('"')));
-        }
-        // One secret may be a part of another.
-        hidden.sort_by_key(|secret| usize::MAX - secret.len());
         let mut message = message.to_owned();
-        for secret in hidden.into_iter().filter(|secret| !secret.trim().is_empty()) {
-            // The message is on one line, and FUSE takes backslashes out.
-            let secret = secret.split_whitespace().collect::<Vec<_>>().join(" ");
-            for spelling in
-                [secret.replace('\\', ""), secret].iter().rev().filter(|it| !it.is_empty())
-            {
-                message = message.replace(spelling, "***");
+        for secret in self.texts_to_mask(secrets) {
+            // The message has been joined into one line, and FUSE removes backslashes.
+            let on_one_line = secret.split_whitespace().collect::<Vec<_>>().join(" ");
+            let without_backslashes = on_one_line.replace('\\', "");
+            for spelling in [on_one_line, without_backslashes] {
+                if !spelling.is_empty() {
+                    message = message.replace(&spelling, "***");
+                }
             }
         }
-        // The value may be short, or the tool may have changed it.
-        let named = self.iter().filter(|item| item.value().is_some() && !item.is_secret);
-        named.fold(message, |message, item| mask_after(&message, &format!("{}=", item.name())))
+        // A value may be too short for the search above, or the tool may have changed the value.
+        for option in self.iter() {
+            if option.value().is_some() && !option.is_secret {
+                message = mask_after(&message, &format!("{}=", option.name()));
+            }
+        }
+        message
+    }
+
+    /// Returns the secrets and option values that a message must not contain, longest first.
+    fn texts_to_mask<'a>(&'a self, secrets: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+        let mut texts: Vec<_> = secrets
+            .flat_map(|secret| secret.split(',').chain([secret]))
+            .filter(|text| text.len() >= MIN_MASKED_LENGTH)
+            .collect();
+        for option in self.iter() {
+            let long_value = option.value().filter(|value| value.len() >= MIN_MASKED_LENGTH);
+            if let Some(text) = option.secret().or(long_value) {
+                texts.push(text.trim_matches('"'));
+            }
+        }
+        // One secret may be a part of a longer secret.
+        texts.sort_by_key(|text| Reverse(text.len()));
+        texts
     }
 }
 
@@ -167,8 +177,8 @@ impl MountOption {
             return "after a password".into();
         }
         let word = self.first_word();
-        let rest = if word == self.name() { "" } else { "..." };
-        format!("\"{word}{rest}\"")
+        let ellipsis = if word == self.name() { "" } else { "..." };
+        format!("\"{word}{ellipsis}\"")
     }
 
     /// Returns the secret part of the option, such as the value of `password=abc`. Returns `None`
@@ -178,35 +188,63 @@ impl MountOption {
             return Some(&self.text);
         }
         let word = self.first_word();
+        if !SECRET_NAME_PARTS.iter().any(|part| word.to_lowercase().contains(part)) {
+            return None;
+        }
         let mut rest = self.text[word.len()..].chars();
-        let is_named = SECRET_NAME_PARTS.iter().any(|part| word.to_lowercase().contains(part));
-        rest.next().filter(|_| is_named).map(|_| rest.as_str())
+        let _separator = rest.next()?;
+        Some(rest.as_str())
     }
 
     /// Returns the start of the option, up to the first character that cannot be part of a name.
     fn first_word(&self) -> &str {
-        let is_end = |c: char| !c.is_alphanumeric() && !"_-.".contains(c);
-        self.text.split(is_end).next().unwrap_or_default()
+        let is_separator =
+            |character: char| !character.is_alphanumeric() && !"_-.".contains(character);
+        self.text.split(is_separator).next().unwrap_or_default()
     }
 }
 
 /// Returns the password and the query values of a share's address, because they may be secrets. An
 /// example is `https://user:password@server/share?sig=abc`.
 pub(crate) fn secrets_in(address: &str) -> impl Iterator<Item = &str> {
-    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
-    let password = rest.rsplit_once('@').and_then(|(user, _)| Some(user.split_once(':')?.1));
-    let query = rest.split_once('?').map_or("", |(_, query)| query);
-    password.into_iter().chain(query.split('&').map(|it| it.split_once('=').map_or(it, |it| it.1)))
+    let without_scheme = address.split_once("://").map_or(address, |(_, rest)| rest);
+    let password = without_scheme
+        .rsplit_once('@')
+        .and_then(|(user_info, _)| user_info.split_once(':'))
+        .map(|(_, password)| password);
+    let query = without_scheme.split_once('?').map_or("", |(_, query)| query);
+    let query_values = query
+        .split('&')
+        .map(|parameter| parameter.split_once('=').map_or(parameter, |(_, value)| value));
+    password.into_iter().chain(query_values)
+}
+
+/// Splits one entry of `mountOptions` into options, and marks those that may be part of a password.
+fn parse_entry(entry: &str) -> Vec<MountOption> {
+    let mut options = Vec::new();
+    let mut has_found_secret = false;
+    for text in split_options(entry) {
+        let is_secret = has_found_secret && !is_flag(text);
+        let mut option = MountOption { text: text.into(), is_secret };
+        has_found_secret |= option.secret().is_some();
+        if !is_secret {
+            // Spaces at the end of a password belong to the password.
+            option.text = if has_found_secret { text.trim_start() } else { text.trim() }.into();
+        }
+        options.push(option);
+    }
+    options
 }
 
 /// Replaces the word after each occurrence of `prefix` in a message with `***`.
-fn mask_after(message: &str, start: &str) -> String {
-    let mut parts = message.split(start);
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |masked, part| {
-        let end = part.find([' ', ',', '\'']).unwrap_or(part.len());
-        format!("{masked}{start}***{}", &part[end..])
-    })
+fn mask_after(message: &str, prefix: &str) -> String {
+    let mut parts = message.split(prefix);
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let word_end = part.find([' ', ',', '\'']).unwrap_or(part.len());
+        masked = format!("{masked}{prefix}***{}", &part[word_end..]);
+    }
+    masked
 }
 
 fn has_open_quote(options: &str) -> bool {
@@ -216,9 +254,11 @@ fn has_open_quote(options: &str) -> bool {
 /// Splits mount options at each comma outside quotes, as in `context="a:b:c0,c1",noatime`.
 fn split_options(options: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
-    options.split(move |c| {
-        is_quoted ^= c == '"';
-        c == ',' && !is_quoted
+    options.split(move |character| {
+        if character == '"' {
+            is_quoted = !is_quoted;
+        }
+        character == ',' && !is_quoted
     })
 }
 
@@ -232,7 +272,7 @@ mod tests {
     use super::*;
 
     fn parse(entries: &[&str]) -> Result<MountOptions, Status> {
-        MountOptions::parse(&entries.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>())
+        MountOptions::parse(&entries.iter().map(|entry| (*entry).to_owned()).collect::<Vec<_>>())
     }
 
     #[test]

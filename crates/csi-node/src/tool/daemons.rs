@@ -41,14 +41,17 @@ impl OutputFile {
     pub(crate) fn writer(&self) -> io::Result<File> {
         let path = format!("/proc/self/fd/{}", self.0.as_raw_fd());
         let file = File::options().append(true).open(path)?;
-        file.lock().map(|()| file)
+        file.lock()?;
+        Ok(file)
     }
 
     /// Reads the output that has been written so far. It does not read until the end of the file,
     /// because a daemon may write faster than the driver reads.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
+        let length = self.0.metadata()?.len();
         let mut bytes = Vec::new();
-        (&self.0).take(self.0.metadata()?.len()).read_to_end(&mut bytes).map(|_| bytes)
+        (&self.0).take(length).read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
     /// Returns whether any process still has the file open for writing.
@@ -72,35 +75,38 @@ pub(crate) fn set_process_group(command: &mut Command) {
 /// them.
 ///
 /// Starts the cleanup thread if it is not running and there may be anything to clean up.
-pub(crate) fn watch_leftovers(captures: [OutputFile; 2]) {
-    let left: Vec<_> = captures.into_iter().filter(OutputFile::has_writer).collect();
-    let mut all = DAEMON_OUTPUTS.lock();
-    if let Some(all) = &mut *all {
-        all.extend(left);
-    } else if (!left.is_empty() || may_have_orphans())
-        && thread::Builder::new().name("daemons".into()).spawn(clean_up_after_daemons).is_ok()
-    {
-        *all = Some(left);
+pub(crate) fn watch_leftovers(outputs: [OutputFile; 2]) {
+    let open_outputs: Vec<_> = outputs.into_iter().filter(OutputFile::has_writer).collect();
+    let mut daemon_outputs = DAEMON_OUTPUTS.lock();
+    if let Some(watched_outputs) = &mut *daemon_outputs {
+        watched_outputs.extend(open_outputs);
+    } else if !open_outputs.is_empty() || may_have_orphans() {
+        let cleanup_thread = thread::Builder::new().name("daemons".into());
+        if cleanup_thread.spawn(clean_up_after_daemons).is_ok() {
+            *daemon_outputs = Some(open_outputs);
+        }
     }
 }
 
 /// Runs the cleanup thread: reaps dead orphans and discards the output of daemons, until neither is
 /// left.
 fn clean_up_after_daemons() {
-    let mut earlier = Vec::new();
+    let mut found_last_round = Vec::new();
     loop {
         thread::sleep(CLEANUP_INTERVAL);
-        // The second look leaves the driver time for a child that only seems to be an orphan.
-        let (old, new) = dead_orphans().into_iter().partition(|pid| earlier.contains(pid));
-        earlier = new;
-        for pid in old {
+        // A process is reaped only when it is found for the second time. That gives the driver time
+        // to wait for a child of its own that only looks like an orphan.
+        let (found_twice, found_once) =
+            dead_orphans().into_iter().partition(|pid| found_last_round.contains(pid));
+        found_last_round = found_once;
+        for pid in found_twice {
             let _ = waitpid(Some(pid), WaitOptions::NOHANG);
         }
-        let mut all = DAEMON_OUTPUTS.lock();
-        let captures = all.get_or_insert_default();
-        captures.retain(|capture| capture.0.set_len(0).is_ok() && capture.has_writer());
-        if captures.is_empty() && !may_have_orphans() {
-            *all = None;
+        let mut daemon_outputs = DAEMON_OUTPUTS.lock();
+        let outputs = daemon_outputs.get_or_insert_default();
+        outputs.retain(|output| output.0.set_len(0).is_ok() && output.has_writer());
+        if outputs.is_empty() && !may_have_orphans() {
+            *daemon_outputs = None;
             return;
         }
     }
@@ -115,18 +121,27 @@ fn may_have_orphans() -> bool {
 ///
 /// Returns `None` if the driver is not PID 1, or has no children.
 fn has_dead_child() -> Option<bool> {
-    let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    getpid().is_init().then(|| waitid(WaitId::All, peek).ok())?.map(|child| child.is_some())
+    if !getpid().is_init() {
+        return None;
+    }
+    let without_reaping = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    let dead_child = waitid(WaitId::All, without_reaping).ok()?;
+    Some(dead_child.is_some())
 }
 
 /// Returns the PIDs of the zombie processes that the driver has inherited as PID 1.
 fn dead_orphans() -> Vec<Pid> {
-    let own = has_dead_child().filter(|it| *it).and_then(|_| ProcessStat::read("self"));
-    let Some(own) = own else { return Vec::new() };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all = entries.filter_map(|entry| ProcessStat::read(entry.file_name().to_str()?));
-    let orphans = all.filter(|process| process.is_zombie && process.is_orphan_of(&own));
-    orphans.filter_map(|process| Pid::from_raw(process.id)).collect()
+    if has_dead_child() != Some(true) {
+        return Vec::new();
+    }
+    let Some(driver) = ProcessStat::read("self") else { return Vec::new() };
+    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
+    entries
+        .flatten()
+        .filter_map(|entry| ProcessStat::read(entry.file_name().to_str()?))
+        .filter(|process| process.is_zombie && process.is_orphan_of(&driver))
+        .filter_map(|process| Pid::from_raw(process.id))
+        .collect()
 }
 
 /// The fields of `/proc/PID/stat` that are needed to recognize a dead orphan.
@@ -141,16 +156,22 @@ struct ProcessStat {
 
 impl ProcessStat {
     /// Reads `/proc/PID/stat`, where `pid` is a number or `self`.
-    fn read(name: &str) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&fs::read(format!("/proc/{name}/stat")).ok()?))
+    fn read(pid: &str) -> Option<Self> {
+        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        Self::parse(&String::from_utf8_lossy(&stat))
     }
 
     /// Parses the content of `/proc/PID/stat`, such as `7 (a name) Z 1 7 7 ...`.
     fn parse(stat: &str) -> Option<Self> {
-        let (id, mut fields) = (stat.split_once(' ')?.0, stat.rsplit_once(") ")?.1.split(' '));
+        let (id, _) = stat.split_once(' ')?;
+        // The name can contain spaces and parentheses, so its end is searched from the right.
+        let (_, after_name) = stat.rsplit_once(") ")?;
+        let mut fields = after_name.split(' ');
         let is_zombie = fields.next()? == "Z";
-        let mut number = || fields.next()?.parse().ok();
-        let (parent, group, session) = (number()?, number()?, number()?);
+        let mut next_number = || fields.next()?.parse().ok();
+        let parent = next_number()?;
+        let group = next_number()?;
+        let session = next_number()?;
         Some(Self { id: id.parse().ok()?, is_zombie, parent, group, session })
     }
 
@@ -159,8 +180,9 @@ impl ProcessStat {
     /// A child that `init` has started is in the session of `init`. It is also in the process group
     /// of `init`, or leads its own group.
     fn is_orphan_of(&self, init: &Self) -> bool {
-        self.parent == init.id
-            && (self.session != init.session || ![init.group, self.id].contains(&self.group))
+        let is_started_by_init =
+            self.session == init.session && (self.group == init.group || self.group == self.id);
+        self.parent == init.id && !is_started_by_init
     }
 }
 

@@ -27,11 +27,11 @@ impl NfsServer {
         ))
         .unwrap();
         let mut mountd = Command::new("rpc.mountd");
-        // It complains that there is no rpcbind, which NFS 4 does not need.
+        // `rpc.mountd` complains that there is no rpcbind, which NFS 4 does not need.
         mountd.args(["--foreground", "-N3"]).stderr(Stdio::null());
         let server = Self { root, mountd: mountd.spawn().unwrap() };
         sh("rpc.nfsd -N3 --grace-time=10 --lease-time=10 2").unwrap();
-        // Only saves time: no file can be opened during the grace period.
+        // Ending the grace period only saves time. No file can be opened during that period.
         let _ = fs::write("/proc/fs/nfsd/v4_end_grace", "Y");
         server
     }
@@ -81,7 +81,8 @@ fn node_with_nfs_share(directory: &str) -> Node {
 #[ignore = "needs interop/kernels"]
 async fn two_directories_of_one_nfs_export_are_independent_volumes() {
     let server = NfsServer::start("no_root_squash");
-    let (writable, mut read_only) = (node_with_nfs_share("a"), node_with_nfs_share("b"));
+    let writable = node_with_nfs_share("a");
+    let mut read_only = node_with_nfs_share("b");
     read_only.mode = Mode::MultiNodeReaderOnly;
     read_only.start_pod("pod").await;
     writable.start_pod("pod").await;
@@ -143,7 +144,7 @@ async fn unpublish_and_unstage_succeed_during_an_nfs_outage_without_cached_attri
 
 /// Starts a pod on an NFS volume, and asserts that the pod can stop while the server is
 /// unreachable. With `requests_stats`, a NodeGetVolumeStats call times out first.
-async fn stop_pod_during_outage(options: &str, asks_for_stats: bool) {
+async fn stop_pod_during_outage(options: &str, requests_stats: bool) {
     let _server = NfsServer::start("no_root_squash");
     let mut node = node_with_nfs_share("a");
     node.set_options(options);
@@ -152,7 +153,7 @@ async fn stop_pod_during_outage(options: &str, asks_for_stats: bool) {
     write_synced(&node.path("pod/file"));
     node.timeout = Duration::from_secs(3);
     during_outage(async || {
-        if asks_for_stats {
+        if requests_stats {
             assert_fails(
                 node.total_bytes("pod").await,
                 Code::DeadlineExceeded,

@@ -35,7 +35,8 @@ impl ScsiDisk {
 
 impl Drop for ScsiDisk {
     fn drop(&mut self) {
-        // The kernel lets go of a disk a moment after its unmount.
+        // The removal is retried, because the kernel releases a disk only a moment after its
+        // unmount.
         let _ =
             sh("for _ in $(seq 100); do modprobe --remove scsi_debug && break; sleep 0.1; done");
     }
@@ -44,7 +45,7 @@ impl Drop for ScsiDisk {
 /// Waits until the simulated SCSI disk can be opened, and returns its name, such as `sdb`.
 fn find_disk() -> String {
     let name = || sh(&format!("ls {SCSI_DEBUG_DIR}/adapter*/host*/target*/*/block"));
-    // It can be opened a moment after it is listed.
+    // The disk can be opened only a moment after sysfs lists it.
     wait_for("the kernel finds the disk", || {
         name().is_ok_and(|name| !name.is_empty() && File::open(format!("/dev/{name}")).is_ok())
     });

@@ -9,7 +9,7 @@ const WWID: &str = "35000c500a1b2c3d4";
 /// `serial`.
 async fn assert_recognised(device: &str, serial: &str) {
     let other = node_with_disk(device, "other");
-    // An earlier test may have used it.
+    // The disk is erased, because an earlier test may have used it.
     other.sh("blkdiscard --force --zeroout --length=4M disk");
     other.sh("blkdiscard --force --zeroout --offset=1020M disk");
     assert_fails(other.stage().await, Code::FailedPrecondition, "another disk");
