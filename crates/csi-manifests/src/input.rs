@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::Location;
 use crate::objects::{self, entries, label, name, namespace};
-use crate::outline::{self, Node};
+use crate::yaml_outline::{self, Node};
 
 #[derive(Clone, Default)]
 pub struct Input {
@@ -84,15 +84,16 @@ impl Input {
                 places.iter().rev().find_map(|place| path_to(&self.objects[position], *place))?;
             let source = &self.sources[position];
             let document = &self.documents[source.document];
-            let roots =
-                outlines.entry(source.document).or_insert_with(|| outline::read(&document.text));
+            let roots = outlines
+                .entry(source.document)
+                .or_insert_with(|| yaml_outline::read(&document.text));
             let node = roots.get(source.root)?.find(&source.path).find(&path).title();
             Some(document.locate(node, shows_value))
         }
     }
 
     fn add_document(&mut self, document: &Document, values: Vec<Value>) {
-        let roots = outline::read(&document.text);
+        let roots = yaml_outline::read(&document.text);
         let unknown = Node::default();
         for (root, mut value) in values.into_iter().filter(Value::is_object).enumerate() {
             let top = roots.get(root).unwrap_or(&unknown);

@@ -9,7 +9,7 @@ pub mod sidecars;
 pub mod switch;
 
 mod location;
-mod outline;
+mod yaml_outline;
 
 // The model of a deployment, on which csi-testkit builds its rules. Other crates should not use it.
 #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! The RBAC permissions that a sidecar needs, with its version, its flags and its driver.
 
-mod ours;
+mod csi_controllers;
 mod upstream;
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
@@ -78,7 +78,7 @@ pub fn of(
     match sidecar.origin {
         Origin::Upstream(version) => upstream::fill(&mut table, version),
         Origin::Unversioned => upstream::fill_common(&mut table),
-        Origin::StandIn | Origin::Agent | Origin::BuiltIn => ours::fill(&mut table),
+        Origin::StandIn | Origin::Agent | Origin::BuiltIn => csi_controllers::fill(&mut table),
         Origin::Other if sidecar.is_controller() => return None,
         Origin::Other => {}
     }

@@ -1,12 +1,12 @@
 //! The upstream sidecars and their flags, for the `csi-identity` CLI and the rules for manifests.
 
+pub(crate) mod flag_table;
 #[doc(hidden)]
 pub mod go;
-pub(crate) mod table;
 pub(crate) mod translation;
 
+pub use flag_table::Flag;
 pub use go::boolean;
-pub use table::Flag;
 pub use translation::{Translation, Validate};
 
 /// The major, minor and patch number of a release.

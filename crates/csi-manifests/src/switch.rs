@@ -4,7 +4,7 @@
 //! name, so no way of applying the result can leave an old sidecar running next to its replacement.
 //! If the input leaves a doubt whether a sidecar can be replaced, the sidecar stays or [`switch`] fails.
 
-mod apis;
+mod api_versions;
 mod config;
 mod documents;
 mod in_tree;
@@ -15,7 +15,7 @@ mod platform;
 mod pod;
 mod replacement;
 mod summary;
-mod version;
+mod upstream_version;
 
 use std::collections::{BTreeMap, HashMap};
 use std::{io, ptr};

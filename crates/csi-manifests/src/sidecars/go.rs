@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Job;
-use super::table::Flag;
+use super::flag_table::Flag;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::flag_table::Flag;
 use super::go::{self, Argument, Syntax};
-use super::table::Flag;
 use super::{CONTROLLERS, Job};
 
 /// Returns the reason if `agent` rejects an argument such as `--timeout=1`.

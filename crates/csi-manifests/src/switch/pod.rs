@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::replacement::{Obstacle, Replacement};
 use super::summary::Notes;
-use super::{Format, Options, apis, in_tree, platform, version};
+use super::{Format, Options, api_versions, in_tree, platform, upstream_version};
 use crate::installation::Installation;
 use crate::objects::{entries, is_exported};
 use crate::sidecar::{Origin, Sidecar};
@@ -98,7 +98,7 @@ impl<'a> Pod<'a> {
             return Err("--keep names it".into());
         }
         let job = replaceable_job(sidecar)?;
-        let version = version::of(container, sidecar, options)?;
+        let version = upstream_version::of(container, sidecar, options)?;
         platform::check_image(container.image)?;
         if job.is_controller()
             && !options.no_in_tree_volumes
@@ -108,7 +108,7 @@ impl<'a> Pod<'a> {
         }
         // A sidecar that stays for another reason needs no version, so this check comes first.
         let mut replacement = Replacement::new(workload, container, sidecar, options, validate)?;
-        apis::check(installation, workload, container, sidecar, version, options)?;
+        api_versions::check(installation, workload, container, sidecar, version, options)?;
         replacement.keep_defaults(version, &sidecar.flags)?;
         Ok(replacement)
     }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::summary::Notes;
-use super::{Options, prepend, version};
+use super::{Options, prepend, upstream_version};
 use crate::flags::{Flags, HIDDEN, Setting};
 use crate::objects::{entries, text};
 use crate::sidecar::{REPLACES, Sidecar};
@@ -80,23 +80,23 @@ impl<'a> Replacement<'a> {
     ) -> Result<(), Obstacle> {
         let Self { name, job, .. } = *self;
         let Some(version) = version else {
-            return if version::matters(job, flags) {
+            return if upstream_version::matters(job, flags) {
                 Err(Obstacle::NeedsVersion(job))
             } else {
                 Ok(())
             };
         };
-        let mut defaults = version::earlier_defaults(job, version);
+        let mut defaults = upstream_version::earlier_defaults(job, version);
         let mut command = entries(&self.spec["command"]).to_vec();
         let mut arguments =
-            Vec::from_iter(version::arguments(&defaults).into_iter().map(Value::from));
+            Vec::from_iter(upstream_version::arguments(&defaults).into_iter().map(Value::from));
         arguments.retain(|argument| !command.contains(argument));
         command.splice(1..1, arguments);
         self.spec["command"] = command.into();
 
         defaults.retain(|(flag, _)| !flags.sets(flag));
         if !defaults.is_empty() {
-            let arguments = version::arguments(&defaults).join(" ");
+            let arguments = upstream_version::arguments(&defaults).join(" ");
             self.notes
                 .changes
                 .push(format!("{name} keeps the defaults of its version: {arguments}"));
