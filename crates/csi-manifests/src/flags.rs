@@ -147,20 +147,23 @@ mod tests {
 
     use super::*;
 
-    fn parse(line: &str, syntax: Syntax) -> Flags {
+    fn parse_line(line: &str, syntax: Syntax) -> Flags {
         Flags::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), syntax)
     }
 
     #[test]
-    fn a_switch_takes_no_separate_value() {
+    fn a_boolean_flag_does_not_take_the_next_word_as_its_value() {
         let line = "--leader-election false --csi-address=/csi/csi.sock";
-        assert_eq!(parse(line, Syntax::Go).switch("leader-election", false), Some(true));
-        assert_eq!(parse(line, Syntax::Go).get("csi-address"), Setting::Absent);
-        assert_eq!(parse(line, Syntax::Gnu).get("csi-address"), Setting::Given("/csi/csi.sock"));
+        assert_eq!(parse_line(line, Syntax::Go).switch("leader-election", false), Some(true));
+        assert_eq!(parse_line(line, Syntax::Go).get("csi-address"), Setting::Absent);
+        assert_eq!(
+            parse_line(line, Syntax::Gnu).get("csi-address"),
+            Setting::Given("/csi/csi.sock")
+        );
     }
 
     #[test]
-    fn feature_gates_add_up() {
+    fn a_feature_gate_has_its_last_value_and_is_unknown_if_arguments_are_hidden() {
         for (line, expected) in [
             ("--v=2", Some(true)),
             ("--feature-gates=Topology=false --feature-gates=Other=true", Some(false)),
@@ -169,12 +172,12 @@ mod tests {
             ("--feature-gates=AllBeta=false", None),
             ("\0", None),
         ] {
-            assert_eq!(parse(line, Syntax::Go).gate("Topology", true), expected, "{line}");
+            assert_eq!(parse_line(line, Syntax::Go).gate("Topology", true), expected, "{line}");
         }
     }
 
     #[test]
-    fn variables_are_expanded_as_by_the_kubelet() {
+    fn variable_references_are_expanded_by_the_rules_of_the_kubelet() {
         let variables = BTreeMap::from([("A", "x".to_owned())]);
         for (text, expected) in
             [("$(A)/$(A)", "x/x"), ("$$(A)", "$(A)"), ("$(B)", "$(B)"), ("$A $(A", "$A $(A")]
@@ -188,13 +191,13 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn the_last_value_wins_in_every_spelling(
+        fn a_repeated_flag_has_its_last_value_with_any_dashes_and_separator(
             flags in prop::collection::vec(("[abc]", "-[1-9]|[a-z/=é]{1,5}", "--?", "[= ]"), 1..8)
         ) {
             let words = flags.iter().map(|(name, value, dashes, separator)| {
                 format!("{dashes}{name}{separator}{value}")
             });
-            let parsed = parse(&words.collect::<Vec<_>>().join(" "), Syntax::Go);
+            let parsed = parse_line(&words.collect::<Vec<_>>().join(" "), Syntax::Go);
             let last: BTreeMap<_, _> = flags.iter().map(|(name, value, ..)| (name, value)).collect();
             for (name, value) in last {
                 prop_assert_eq!(parsed.get(name), Setting::Given(value));
@@ -202,7 +205,7 @@ mod tests {
         }
 
         #[test]
-        fn escaped_text_is_not_expanded(text in "[$()Aé]{0,12}") {
+        fn doubling_each_dollar_sign_prevents_variable_expansion(text in "[$()Aé]{0,12}") {
             let variables = BTreeMap::from([("A", "x".to_owned())]);
             prop_assert_eq!(expand(&text.replace('$', "$$"), &variables, true), text);
         }

@@ -2,7 +2,7 @@
 
 use crate::sidecars::{Job, Version};
 
-const SEPARATORS: [char; 3] = ['-', '_', '.'];
+const WORD_SEPARATORS: [char; 3] = ['-', '_', '.'];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Image<'a> {
@@ -24,7 +24,7 @@ impl<'a> Image<'a> {
 
     /// Returns the version of the sidecar. The tag of an OpenShift image is the version of OpenShift.
     pub fn version(&self) -> Option<Version> {
-        let mut words = self.name.split(SEPARATORS);
+        let mut words = self.name.split(WORD_SEPARATORS);
         let is_openshift = words.any(|word| ["ose", "origin"].contains(&word));
         parse_version(self.tag).filter(|_| !is_openshift)
     }
@@ -33,7 +33,7 @@ impl<'a> Image<'a> {
     pub fn renamed_job(&self) -> Option<Job> {
         let platforms =
             ["amd64", "arm", "aarch64", "ppc64", "s390x", "linux", "rhel", "ubi", "fips"];
-        let mut words: Vec<_> = self.name.split(SEPARATORS).collect();
+        let mut words: Vec<_> = self.name.split(WORD_SEPARATORS).collect();
         while words.pop_if(|word| platforms.iter().any(|it| word.starts_with(it))).is_some() {}
         (0..words.len()).find_map(|start| job_named(&words[start..].join("-")))
     }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_tags_have_no_version() {
+    fn an_image_tag_without_exactly_three_numbers_gives_no_version() {
         for tag in ["", ":latest", ":canary", ":v4.14", ":v1.2.3.4", ":v1.2.x", "@sha256:12"] {
             let reference = format!("mirror:5000/csi-attacher{tag}");
             let image = Image::parse(&reference);
@@ -103,7 +103,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn mirrors_suffixes_and_digests_hide_nothing(
+        fn sidecar_and_version_are_recognized_in_a_mirrored_image_name(
             registry in "([a-z.]{1,9}(:[0-9]{2,4})?/([a-z]{1,5}/){0,2})?(mirrored-sig-storage-|google_containers_)?",
             platform in "(-linux)?(-arm64|-rhel9)?",
             version in (0..20u32, 0..20u32, 0..20u32),

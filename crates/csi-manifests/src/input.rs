@@ -7,15 +7,15 @@ use serde_json::Value;
 
 use crate::Location;
 use crate::objects::{self, entries, label, name, namespace};
-use crate::yaml_outline::{self, Node};
+use crate::yaml_outline::{self, OutlineNode};
 
 #[derive(Clone, Default)]
 pub struct Input {
     pub objects: Vec<Value>,
     pub losses: Vec<Loss>,
     /// One for each object.
-    sources: Vec<Source>,
-    documents: Vec<Document>,
+    sources: Vec<ObjectSource>,
+    documents: Vec<SourceDocument>,
     /// The position of each object, by its label and namespace.
     positions: HashMap<(String, Option<String>), usize>,
 }
@@ -31,7 +31,7 @@ pub struct Loss {
 }
 
 #[derive(Clone)]
-struct Document {
+struct SourceDocument {
     file: Option<String>,
     template: Option<String>,
     lines_before: usize,
@@ -39,7 +39,7 @@ struct Document {
 }
 
 #[derive(Clone)]
-struct Source {
+struct ObjectSource {
     document: usize,
     /// There are several if `...` separates them.
     root: usize,
@@ -61,7 +61,12 @@ impl Input {
             let template =
                 part.lines().find_map(|line| line.strip_prefix("# Source: ")).map(str::to_owned);
             parsed.push((
-                Document { file: file.map(str::to_owned), template, lines_before, text: part },
+                SourceDocument {
+                    file: file.map(str::to_owned),
+                    template,
+                    lines_before,
+                    text: part,
+                },
                 values?,
             ));
         }
@@ -80,27 +85,30 @@ impl Input {
         let mut outlines = HashMap::new();
         move |places, shows_value| {
             let position = *positions.get(places.first()?)?;
-            let path =
-                places.iter().rev().find_map(|place| path_to(&self.objects[position], *place))?;
+            let path = places
+                .iter()
+                .rev()
+                .find_map(|place| path_to_value(&self.objects[position], *place))?;
             let source = &self.sources[position];
             let document = &self.documents[source.document];
             let roots = outlines
                 .entry(source.document)
-                .or_insert_with(|| yaml_outline::read(&document.text));
-            let node = roots.get(source.root)?.find(&source.path).find(&path).title();
+                .or_insert_with(|| yaml_outline::parse_outline(&document.text));
+            let node =
+                roots.get(source.root)?.descend(&source.path).descend(&path).identifying_field();
             Some(document.locate(node, shows_value))
         }
     }
 
-    fn add_document(&mut self, document: &Document, values: Vec<Value>) {
-        let roots = yaml_outline::read(&document.text);
-        let unknown = Node::default();
+    fn add_document(&mut self, document: &SourceDocument, values: Vec<Value>) {
+        let roots = yaml_outline::parse_outline(&document.text);
+        let unknown = OutlineNode::default();
         for (root, mut value) in values.into_iter().filter(Value::is_object).enumerate() {
             let top = roots.get(root).unwrap_or(&unknown);
             let items: Vec<_> = objects::items(&mut value).iter_mut().map(Value::take).collect();
             let is_list = !value.is_null();
             if is_list {
-                self.note_repeats(document, "List", top, "");
+                self.record_losses_in_node(document, "List", top, "");
             }
             for (index, mut object) in items.into_iter().enumerate() {
                 // The items of a list such as RoleList have no type of their own.
@@ -111,17 +119,20 @@ impl Input {
                 }
                 let path =
                     if is_list { vec!["items".to_owned(), index.to_string()] } else { Vec::new() };
-                let node = top.find(&path);
+                let node = top.descend(&path);
                 if object["kind"].is_string() {
-                    self.note_losses(document, &label(&object), node, "");
+                    self.record_losses_in_tree(document, &label(&object), node, "");
                 }
-                let location = document.locate(node.title(), true);
-                self.add(object, Source { document: self.documents.len(), root, path, location });
+                let location = document.locate(node.identifying_field(), true);
+                self.add_object(
+                    object,
+                    ObjectSource { document: self.documents.len(), root, path, location },
+                );
             }
         }
     }
 
-    fn add(&mut self, object: Value, source: Source) {
+    fn add_object(&mut self, object: Value, source: ObjectSource) {
         let loss = |case, message, is_override| Loss {
             case,
             message,
@@ -141,7 +152,9 @@ impl Input {
             self.objects.push(object);
             return self.sources.push(source);
         }
-        if has_images(&self.objects[position]) && !has_images(&object) {
+        if all_containers_have_images(&self.objects[position])
+            && !all_containers_have_images(&object)
+        {
             let message =
                 format!("{} is only a patch here, which verify does not apply", label(&object));
             return self.losses.push(loss(label(&object), message, true));
@@ -160,20 +173,37 @@ impl Input {
     }
 
     /// `field` is the key of the node or of its list, and is empty for the object itself.
-    fn note_losses(&mut self, document: &Document, object: &str, node: &Node<'_>, field: &str) {
+    fn record_losses_in_tree(
+        &mut self,
+        document: &SourceDocument,
+        object: &str,
+        node: &OutlineNode<'_>,
+        field: &str,
+    ) {
         // Charts often repeat a label. In a malformed Secret, a key can be part of a value.
         let is_secret = object.starts_with("Secret/") && !field.is_empty();
         if is_secret || ["labels", "matchLabels", "selector", "annotations"].contains(&field) {
             return;
         }
-        self.note_repeats(document, object, node, field);
+        self.record_losses_in_node(document, object, node, field);
         for child in node.children.iter().filter(|child| !child.children.is_empty()) {
-            self.note_losses(document, object, child, child.key.as_deref().unwrap_or(field));
+            self.record_losses_in_tree(
+                document,
+                object,
+                child,
+                child.key.as_deref().unwrap_or(field),
+            );
         }
     }
 
-    fn note_repeats(&mut self, document: &Document, object: &str, node: &Node<'_>, field: &str) {
-        let mut add = |node: &Node<'_>, key: &str, message, is_override| {
+    fn record_losses_in_node(
+        &mut self,
+        document: &SourceDocument,
+        object: &str,
+        node: &OutlineNode<'_>,
+        field: &str,
+    ) {
+        let mut add = |node: &OutlineNode<'_>, key: &str, message, is_override| {
             let location = document.locate(node, false);
             self.losses.push(Loss {
                 case: format!("{object}/{key}"),
@@ -182,7 +212,7 @@ impl Input {
                 is_override,
             });
         };
-        for (old, new) in node.replaced() {
+        for (old, new) in node.repeated_keys() {
             let key = new.key.as_deref().unwrap_or_default();
             let missing = match (field, key) {
                 ("", "apiVersion" | "kind" | "metadata" | "items") => " (a --- may be missing)",
@@ -202,7 +232,7 @@ impl Input {
                 break;
             }
         }
-        let is_misread = |child: &&Node<'_>| {
+        let is_misread = |child: &&OutlineNode<'_>| {
             child.key.as_ref().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
         };
         if let Some(child) = node.children.iter().find(is_misread) {
@@ -216,8 +246,8 @@ impl Input {
     }
 }
 
-impl Document {
-    fn locate(&self, node: &Node<'_>, shows_value: bool) -> Location {
+impl SourceDocument {
+    fn locate(&self, node: &OutlineNode<'_>, shows_value: bool) -> Location {
         Location {
             file: self.file.clone(),
             line: self.lines_before + node.line,
@@ -227,14 +257,14 @@ impl Document {
     }
 }
 
-fn has_images(workload: &Value) -> bool {
+fn all_containers_have_images(workload: &Value) -> bool {
     let containers = entries(&workload["spec"]["template"]["spec"]["containers"]);
     !containers.is_empty() && containers.iter().all(|container| container["image"].is_string())
 }
 
-fn path_to(value: &Value, place: *const Value) -> Option<Vec<String>> {
+fn path_to_value(value: &Value, place: *const Value) -> Option<Vec<String>> {
     let through = |step: &dyn ToString, child| {
-        path_to(child, place).map(|rest| [vec![step.to_string()], rest].concat())
+        path_to_value(child, place).map(|rest| [vec![step.to_string()], rest].concat())
     };
     match value {
         _ if ptr::eq(value, place) => Some(Vec::new()),

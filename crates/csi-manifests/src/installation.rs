@@ -143,13 +143,13 @@ impl<'a> Installation<'a> {
     }
 
     pub fn drivers(&'a self) -> impl Iterator<Item = Driver<'a>> {
-        self.names.iter().map(|name| self.driver(name))
+        self.names.iter().map(|name| self.driver_named(name))
     }
 
     /// Returns the driver of a workload. If that is not known, the result has no objects.
     pub fn driver_of(&'a self, workload: &Workload<'_>) -> Driver<'a> {
         match self.owners.get(&ptr::from_ref(workload.object)) {
-            Some(name) => self.driver(name),
+            Some(name) => self.driver_named(name),
             _ => Driver { name: "", object: None, declared: Declared(None), all: self },
         }
     }
@@ -163,7 +163,7 @@ impl<'a> Installation<'a> {
         objects.filter(move |object| object["kind"] == kind)
     }
 
-    fn driver(&'a self, driver: &'a str) -> Driver<'a> {
+    fn driver_named(&'a self, driver: &'a str) -> Driver<'a> {
         let object = self.objects_of(driver, "CSIDriver").next();
         let is_running = self.running.name() == Some(driver);
         let declared = if is_running { self.running } else { Declared(None) };

@@ -27,11 +27,11 @@ const CSI_NODES: &str = "csinodes.storage.k8s.io";
 const STORAGE_CLASSES: &str = "storageclasses.storage.k8s.io";
 const SNAPSHOTS: &str = "volumesnapshots.snapshot.storage.k8s.io";
 const SNAPSHOT_CLASSES: &str = "volumesnapshotclasses.snapshot.storage.k8s.io";
-const CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
-const CONTENT_STATUS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io/status";
-const GROUP_CLASSES: &str = "volumegroupsnapshotclasses.groupsnapshot.storage.k8s.io";
-const GROUP_CONTENTS: &str = "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io";
-const GROUP_CONTENT_STATUS: &str =
+const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
+const SNAPSHOT_CONTENT_STATUS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io/status";
+const GROUP_SNAPSHOT_CLASSES: &str = "volumegroupsnapshotclasses.groupsnapshot.storage.k8s.io";
+const GROUP_SNAPSHOT_CONTENTS: &str = "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io";
+const GROUP_SNAPSHOT_CONTENT_STATUS: &str =
     "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io/status";
 pub const LEASES: &str = "leases.coordination.k8s.io";
 
@@ -74,11 +74,13 @@ pub fn of(
     container: &Container<'_>,
     sidecar: &Sidecar,
 ) -> Option<Vec<Need>> {
-    let mut table = Table { driver, workload, container, sidecar, needs: Vec::new() };
+    let mut table = NeedCollector { driver, workload, container, sidecar, needs: Vec::new() };
     match sidecar.origin {
-        Origin::Upstream(version) => upstream::fill(&mut table, version),
-        Origin::Unversioned => upstream::fill_common(&mut table),
-        Origin::StandIn | Origin::Agent | Origin::BuiltIn => csi_controllers::fill(&mut table),
+        Origin::Upstream(version) => upstream::add_upstream_needs(&mut table, version),
+        Origin::Unversioned => upstream::add_needs_common_to_all_versions(&mut table),
+        Origin::StandIn | Origin::Agent | Origin::BuiltIn => {
+            csi_controllers::add_csi_identity_needs(&mut table);
+        }
         Origin::Other if sidecar.is_controller() => return None,
         Origin::Other => {}
     }
@@ -93,17 +95,18 @@ pub fn of(
 /// configuration file, and classes that are created later.
 pub fn beyond_manifests(sidecar: &Sidecar, publishes: bool, untaints: bool) -> Vec<Need> {
     let with_class = |job, gate| {
-        let is_on = When::known(sidecar.does(job)).and(When::set(sidecar.flags.gate(gate, true)));
+        let is_on = When::from_bool(sidecar.does(job))
+            .and(When::from_setting(sidecar.flags.gate(gate, true)));
         is_on.and(When::Unknown("the cluster has such a class"))
     };
     let groups = with_class(Job::Snapshotter, "CSIVolumeGroupSnapshot")
-        .and(When::set(sidecar.flags.switch("enable-volume-group-snapshots", true)));
-    let registrar = |is_set| When::known(is_set && sidecar.does(Job::Registrar));
+        .and(When::from_setting(sidecar.flags.switch("enable-volume-group-snapshots", true)));
+    let registrar = |is_set| When::from_bool(is_set && sidecar.does(Job::Registrar));
     let rows: [(When, &str, &[&str]); 7] = [
         (with_class(Job::Resizer, "VolumeAttributesClass"), ATTRIBUTES_CLASSES, &["get"]),
-        (groups, GROUP_CLASSES, &["get"]),
-        (groups, GROUP_CONTENTS, &["get", "list", "watch", "patch"]),
-        (groups, GROUP_CONTENT_STATUS, &["patch"]),
+        (groups, GROUP_SNAPSHOT_CLASSES, &["get"]),
+        (groups, GROUP_SNAPSHOT_CONTENTS, &["get", "list", "watch", "patch"]),
+        (groups, GROUP_SNAPSHOT_CONTENT_STATUS, &["patch"]),
         (registrar(publishes), CSI_NODES, &["get", "list", "watch", "patch"]),
         (registrar(untaints), NODES, &["list", "watch", "patch"]),
         (registrar(untaints), CSI_NODES, &["get"]),
@@ -127,18 +130,21 @@ impl When {
         self.max(other)
     }
 
-    fn known(is_so: bool) -> Self {
+    fn from_bool(is_so: bool) -> Self {
         if is_so { Self::Always } else { Self::Never }
     }
 
     /// For a flag or feature gate, whose value may be hidden.
-    fn set(is_on: Option<bool>) -> Self {
-        is_on.map_or(Self::Unknown("flags that the manifests do not show ask for it"), Self::known)
+    fn from_setting(is_on: Option<bool>) -> Self {
+        is_on.map_or(
+            Self::Unknown("flags that the manifests do not show ask for it"),
+            Self::from_bool,
+        )
     }
 }
 
 /// The needs of one container, while they are collected.
-struct Table<'a> {
+struct NeedCollector<'a> {
     driver: Driver<'a>,
     workload: &'a Workload<'a>,
     container: &'a Container<'a>,
@@ -146,7 +152,7 @@ struct Table<'a> {
     needs: Vec<Need>,
 }
 
-impl Table<'_> {
+impl NeedCollector<'_> {
     fn add(&mut self, when: When, harm: Harm, resource: &'static str, verbs: &'static [&str]) {
         self.add_in(Scope::Cluster, when, harm, resource, verbs);
     }
@@ -164,68 +170,68 @@ impl Table<'_> {
         }
     }
 
-    fn switch(&self, flag: &str, default: bool) -> When {
-        When::set(self.sidecar.flags.switch(flag, default))
+    fn flag_is_on(&self, flag: &str, default: bool) -> When {
+        When::from_setting(self.sidecar.flags.switch(flag, default))
     }
 
-    fn gate(&self, gate: &str, default: bool) -> When {
-        When::set(self.sidecar.flags.gate(gate, default))
+    fn gate_is_on(&self, gate: &str, default: bool) -> When {
+        When::from_setting(self.sidecar.flags.gate(gate, default))
     }
 
-    fn gate_in(&self, version: Version, gate: &str) -> When {
-        When::set(self.sidecar.gate_in(version, gate))
+    fn gate_is_on_in(&self, version: Version, gate: &str) -> When {
+        When::from_setting(self.sidecar.gate_in(version, gate))
     }
 
-    fn declares(&self, rpc: Rpc, otherwise: When) -> When {
-        self.driver.declared.controller(rpc).map_or(otherwise, When::known)
+    fn driver_declares(&self, rpc: Rpc, otherwise: When) -> When {
+        self.driver.declared.controller(rpc).map_or(otherwise, When::from_bool)
     }
 
-    fn attaches(&self) -> When {
-        let is_possible = When::known(*self.driver.spec("attachRequired") != false);
+    fn driver_attaches(&self) -> When {
+        let is_possible = When::from_bool(*self.driver.spec("attachRequired") != false);
         let unknown = When::Unknown("the driver declares PUBLISH_UNPUBLISH_VOLUME");
-        self.declares(Rpc::PublishUnpublishVolume, unknown.and(is_possible))
+        self.driver_declares(Rpc::PublishUnpublishVolume, unknown.and(is_possible))
     }
 
-    fn clones(&self) -> When {
-        self.declares(Rpc::CloneVolume, When::Unknown("the driver declares CLONE_VOLUME"))
+    fn driver_clones(&self) -> When {
+        self.driver_declares(Rpc::CloneVolume, When::Unknown("the driver declares CLONE_VOLUME"))
     }
 
-    fn restores(&self) -> When {
-        When::known(
+    fn restores_snapshots(&self) -> When {
+        When::from_bool(
             self.driver.has(Job::Snapshotter) == Ok(true)
                 || self.workload.doing(Job::Snapshotter).count() > 0,
         )
     }
 
-    fn has_topology(&self) -> When {
+    fn uses_topology(&self) -> When {
         let likely =
             When::Likely("the driver declares a topology, because the feature gate Topology is on");
-        let declared = self.driver.declared.topology().map_or(likely, When::known);
-        When::set(self.sidecar.uses_topology()).and(declared)
+        let declared = self.driver.declared.topology().map_or(likely, When::from_bool);
+        When::from_setting(self.sidecar.uses_topology()).and(declared)
     }
 
-    fn is_central(&self) -> When {
-        When::set(self.sidecar.is_per_node().map(|is_per_node| !is_per_node))
+    fn serves_all_nodes(&self) -> When {
+        When::from_setting(self.sidecar.is_per_node().map(|is_per_node| !is_per_node))
     }
 
     /// Returns the namespace that a flag or variable selects, with the pod's namespace as the default.
-    fn namespace(&self, setting: Setting<'_>) -> Option<String> {
+    fn selected_namespace(&self, setting: Setting<'_>) -> Option<String> {
         let own = self.workload.namespace.map_or(Setting::Hidden, Setting::Given);
         setting.or(own).given().filter(|name| !name.contains('$')).map(str::to_owned)
     }
 
     /// csi-lib-utils leaderelection/leader_election.go, and client-go resourcelock/leaselock.go
-    fn leases(&mut self) {
+    fn add_leases(&mut self) {
         let flag = self.sidecar.flags.get("leader-election-namespace");
-        let namespace = self.namespace(flag.or(self.container.variable("POD_NAMESPACE")));
-        let when = When::set(self.sidecar.elects_leader());
+        let namespace = self.selected_namespace(flag.or(self.container.variable("POD_NAMESPACE")));
+        let when = When::from_setting(self.sidecar.elects_leader());
         let lease = Scope::Object(namespace.clone(), None);
         self.add_in(lease, when, Harm::Fails, LEASES, &["get", "update"]);
         self.add_in(Scope::Namespace(namespace), when, Harm::Fails, LEASES, &["create"]);
     }
 
     /// Adds the Secrets that the driver's classes reference for one purpose, such as `provisioner`.
-    fn secrets(&mut self, when: When, kind: &'static str, purpose: &str) {
+    fn add_class_secrets(&mut self, when: When, kind: &'static str, purpose: &str) {
         for class in self.driver.classes(kind) {
             if purpose == "controller-expand" && class["allowVolumeExpansion"] != true {
                 continue;
@@ -249,20 +255,24 @@ impl Table<'_> {
     }
 
     /// Adds the Secrets that the controllers pass to the driver.
-    fn secrets_of(&mut self, job: Job) {
+    fn add_secrets_for_job(&mut self, job: Job) {
         match job {
             // pkg/controller/controller.go getCredentials
-            Job::Provisioner => self.secrets(When::Always, "StorageClass", "provisioner"),
+            Job::Provisioner => self.add_class_secrets(When::Always, "StorageClass", "provisioner"),
             // pkg/controller/csi_handler.go getCredentialsFromPV
-            Job::Attacher => self.secrets(self.attaches(), "StorageClass", "controller-publish"),
+            Job::Attacher => {
+                self.add_class_secrets(self.driver_attaches(), "StorageClass", "controller-publish");
+            }
             // pkg/resizer/csi_resizer.go getCredentials
             Job::Resizer => {
                 let unknown = When::Unknown("the Controller service declares EXPAND_VOLUME");
-                let expands = self.declares(Rpc::ExpandVolume, unknown);
-                self.secrets(expands, "StorageClass", "controller-expand");
+                let expands = self.driver_declares(Rpc::ExpandVolume, unknown);
+                self.add_class_secrets(expands, "StorageClass", "controller-expand");
             }
             // pkg/utils/util.go GetCredentials
-            Job::Snapshotter => self.secrets(When::Always, "VolumeSnapshotClass", "snapshotter"),
+            Job::Snapshotter => {
+                self.add_class_secrets(When::Always, "VolumeSnapshotClass", "snapshotter");
+            }
             Job::Registrar | Job::LivenessProbe => {}
         }
     }

@@ -85,11 +85,16 @@ pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
             Ok(documents) => return Ok(documents),
             Err(error) => error,
         };
-        let Some(offset) = overflowing_number(&text, &error) else {
+        let Some(offset) = offset_of_overflowing_number(&text, &error) else {
             // The parser's message would show the line, which may contain a secret.
             let line = error.location().map(|place| place.line() as usize);
-            let line =
-                line.map(|line| format!(" in line {}{}", lines_before + line, cause(&text, line)));
+            let line = line.map(|line| {
+                format!(
+                    " in line {}{}",
+                    lines_before + line,
+                    misleading_character_hint(&text, line)
+                )
+            });
             return Err(invalid(format!("invalid YAML{}", line.unwrap_or_default())));
         };
         text.to_mut().insert_str(offset, "!!str ");
@@ -97,14 +102,14 @@ pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
 }
 
 /// Finds a value such as the commit hash `1234e56789`, which Kubernetes reads as a string.
-fn overflowing_number(text: &str, error: &Error) -> Option<usize> {
+fn offset_of_overflowing_number(text: &str, error: &Error) -> Option<usize> {
     let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
     let (offset, first) = text.char_indices().nth(location.span().offset().try_into().ok()?)?;
     first.is_ascii_digit().then_some(offset)
 }
 
 /// Names a character that is hard to see. The parser may notice it one line late.
-fn cause(text: &str, line: usize) -> &'static str {
+fn misleading_character_hint(text: &str, line: usize) -> &'static str {
     let lines = text.lines().take(line).skip(line.saturating_sub(2));
     let mut keys = lines.filter_map(|line| line.split('#').next()?.split(": ").next());
     let cause = keys.find_map(|key| match key {

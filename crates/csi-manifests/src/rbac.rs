@@ -6,7 +6,7 @@ use crate::index::{Index, may_be_equal};
 use crate::objects::{entries, label, name, namespace, text};
 
 /// Roles of Kubernetes and OpenShift that charts bind, and that grant nothing that a sidecar needs.
-const IRRELEVANT: [&str; 3] =
+const UNRELATED_BUILT_IN_ROLES: [&str; 3] =
     ["system:auth-delegator", "extension-apiserver-authentication-reader", "system:openshift:scc:"];
 
 /// The objects that a request is about.
@@ -43,14 +43,15 @@ impl<'a> Account<'a> {
         let mut is_bound_in_cluster = false;
         for binding in objects.bindings_for(account) {
             let subjects = entries(&binding["subjects"]).iter();
-            let own: Vec<_> =
-                subjects.filter(|subject| includes(subject, binding, account, home)).collect();
+            let own: Vec<_> = subjects
+                .filter(|subject| subject_includes_account(subject, binding, account, home))
+                .collect();
             if own.is_empty() {
                 continue;
             }
             bindings.push(binding);
             is_bound_in_cluster |= binding["kind"] == "ClusterRoleBinding"
-                && !is_irrelevant(objects, text(&binding["roleRef"]["name"]))
+                && !is_unrelated_cluster_role(objects, text(&binding["roleRef"]["name"]))
                 && own.iter().any(|subject| {
                     subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
                 });
@@ -61,8 +62,8 @@ impl<'a> Account<'a> {
     /// `resource` is written as for kubectl: `volumeattachments.storage.k8s.io/status`.
     pub fn may(&self, verb: &str, resource: &str, scope: &Scope) -> Verdict {
         let mut verdict = Verdict::Denied;
-        for binding in self.bindings_in(scope) {
-            match self.through(binding, verb, resource, scope) {
+        for binding in self.bindings_in_scope(scope) {
+            match self.verdict_of_binding(binding, verb, resource, scope) {
                 Verdict::Allowed => return Verdict::Allowed,
                 Verdict::Denied => {}
                 unknown => verdict = unknown,
@@ -74,7 +75,8 @@ impl<'a> Account<'a> {
     /// Returns the role to which a permission for a container is best added.
     pub fn role_for(&self, container: &str, scope: &Scope) -> Option<&'a Value> {
         // Other users must not get the permission too.
-        let own = self.bindings_in(scope).filter(|binding| is_for_accounts(binding));
+        let own =
+            self.bindings_in_scope(scope).filter(|binding| binds_only_service_accounts(binding));
         let roles = own.flat_map(|binding| self.objects.roles_of(binding));
         let job = container.rsplit('-').next().unwrap_or_default();
         roles
@@ -84,7 +86,7 @@ impl<'a> Account<'a> {
             })
     }
 
-    fn bindings_in(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
+    fn bindings_in_scope(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
         self.bindings.iter().copied().filter(move |binding| match scope {
             _ if binding["kind"] == "ClusterRoleBinding" => true,
             Scope::Cluster => false,
@@ -94,14 +96,22 @@ impl<'a> Account<'a> {
         })
     }
 
-    fn through(&self, binding: &Value, verb: &str, resource: &str, scope: &Scope) -> Verdict {
+    fn verdict_of_binding(
+        &self,
+        binding: &Value,
+        verb: &str,
+        resource: &str,
+        scope: &Scope,
+    ) -> Verdict {
         let kind = text(&binding["roleRef"]["kind"]);
         let wanted = text(&binding["roleRef"]["name"]);
         let mut roles: Vec<_> = self.objects.roles_of(binding).collect();
         let mut verdict = match roles.first() {
             None if wanted == "cluster-admin" => return Verdict::Allowed,
-            None if IRRELEVANT.iter().any(|known| wanted.starts_with(known)) => Verdict::Denied,
-            None => self.through_missing_role(kind, wanted, verb, resource),
+            None if UNRELATED_BUILT_IN_ROLES.iter().any(|known| wanted.starts_with(known)) => {
+                Verdict::Denied
+            }
+            None => self.verdict_of_missing_role(kind, wanted, verb, resource),
             // In a cluster, a controller has filled in the rules.
             Some(role)
                 if role["aggregationRule"].is_object() && entries(&role["rules"]).is_empty() =>
@@ -113,16 +123,22 @@ impl<'a> Account<'a> {
         let mut next = 0;
         while let Some(role) = roles.get(next).copied() {
             next += 1;
-            if allows(role, verb, resource, |names| has_name(names, verb, scope)) {
+            if has_matching_rule(role, verb, resource, |names| {
+                resource_names_cover_request(names, verb, scope)
+            }) {
                 return Verdict::Allowed;
             }
-            if matches!(scope, Scope::Object(_, None)) && allows(role, verb, resource, |_| true) {
+            if matches!(scope, Scope::Object(_, None))
+                && has_matching_rule(role, verb, resource, |_| true)
+            {
                 verdict = Verdict::Unknown(format!("{} limits {resource} by name", label(role)));
             }
             if role["aggregationRule"].is_null() {
                 continue;
             }
-            for part in self.objects.of_kind("ClusterRole").filter(|part| aggregates(role, part)) {
+            for part in
+                self.objects.of_kind("ClusterRole").filter(|part| aggregates_role(role, part))
+            {
                 if !roles.iter().any(|known| std::ptr::eq(*known, part)) {
                     roles.push(part);
                 }
@@ -133,7 +149,13 @@ impl<'a> Account<'a> {
 
     /// Judges a bound role that is not in the input. The role grants nothing if the cluster lacks it, or
     /// if the input has the permission in a role that nothing binds. Otherwise it may exist elsewhere.
-    fn through_missing_role(&self, kind: &str, role: &str, verb: &str, resource: &str) -> Verdict {
+    fn verdict_of_missing_role(
+        &self,
+        kind: &str,
+        role: &str,
+        verb: &str,
+        resource: &str,
+    ) -> Verdict {
         let has_permission =
             |unbound: &&Value| !is_built_in(name(unbound)) && role_allows(unbound, verb, resource);
         let is_absent = self.objects.has_exported(kind)
@@ -146,24 +168,24 @@ impl<'a> Account<'a> {
 }
 
 /// Whether a ClusterRole has another purpose than the sidecars, such as admitting privileged pods.
-fn is_irrelevant(objects: &Index<'_>, wanted: &str) -> bool {
+fn is_unrelated_cluster_role(objects: &Index<'_>, wanted: &str) -> bool {
     let only_admits = |role: &Value| {
         let rules = entries(&role["rules"]);
         !rules.is_empty() && rules.iter().all(|rule| entries(&rule["verbs"]) == ["use"])
     };
-    IRRELEVANT.iter().any(|known| wanted.starts_with(known))
+    UNRELATED_BUILT_IN_ROLES.iter().any(|known| wanted.starts_with(known))
         || objects.named("ClusterRole", wanted, None).any(only_admits)
 }
 
 /// Whether a role allows a request for every object.
 pub fn role_allows(role: &Value, verb: &str, resource: &str) -> bool {
-    allows(role, verb, resource, |_| false)
+    has_matching_rule(role, verb, resource, |_| false)
 }
 
 /// Whether clusters come with a role of this name.
 pub fn is_built_in(role: &str) -> bool {
     let names = ["cluster-admin", "admin", "edit", "view"];
-    role.starts_with("system:") || names.contains(&role) || IRRELEVANT.contains(&role)
+    role.starts_with("system:") || names.contains(&role) || UNRELATED_BUILT_IN_ROLES.contains(&role)
 }
 
 /// Returns the API group, and the resource as a role names it.
@@ -173,11 +195,16 @@ pub fn split_resource(resource: &str) -> (&str, String) {
     (group, format!("{plural}{subresource}"))
 }
 
-fn is_for_accounts(binding: &Value) -> bool {
+fn binds_only_service_accounts(binding: &Value) -> bool {
     entries(&binding["subjects"]).iter().all(|subject| subject["kind"] == "ServiceAccount")
 }
 
-fn includes(subject: &Value, binding: &Value, account: &str, home: Option<&str>) -> bool {
+fn subject_includes_account(
+    subject: &Value,
+    binding: &Value,
+    account: &str,
+    home: Option<&str>,
+) -> bool {
     let subject_name = text(&subject["name"]);
     let parts: Vec<_> = subject_name.split(':').collect();
     match (text(&subject["kind"]), &parts[..]) {
@@ -195,7 +222,12 @@ fn includes(subject: &Value, binding: &Value, account: &str, home: Option<&str>)
     }
 }
 
-fn allows(role: &Value, verb: &str, resource: &str, fits: impl Fn(&[Value]) -> bool) -> bool {
+fn has_matching_rule(
+    role: &Value,
+    verb: &str,
+    resource: &str,
+    fits: impl Fn(&[Value]) -> bool,
+) -> bool {
     let (group, resource) = split_resource(resource);
     let wildcard = format!("*{}", resource.find('/').map_or("", |slash| &resource[slash..]));
     let has = |list: &Value, wanted: &str| {
@@ -211,13 +243,13 @@ fn allows(role: &Value, verb: &str, resource: &str, fits: impl Fn(&[Value]) -> b
     })
 }
 
-fn has_name(names: &[Value], verb: &str, scope: &Scope) -> bool {
+fn resource_names_cover_request(names: &[Value], verb: &str, scope: &Scope) -> bool {
     // A request to create an object has no name yet.
     matches!(scope, Scope::Object(_, Some(name)) if verb != "create" && names.iter().any(|entry| entry == name))
 }
 
 /// Selectors with `matchExpressions` select nothing here, which leaves the verdict unknown.
-fn aggregates(role: &Value, part: &Value) -> bool {
+fn aggregates_role(role: &Value, part: &Value) -> bool {
     entries(&role["aggregationRule"]["clusterRoleSelectors"]).iter().any(|selector| {
         let has_label = |(key, value): (&String, &Value)| part["metadata"]["labels"][key] == *value;
         entries(&selector["matchExpressions"]).is_empty()

@@ -4,7 +4,7 @@ use crate::sidecars::Version;
 
 pub const RESERVED: &str = "csi.storage.k8s.io/";
 
-const ANY: Version = (0, 0, 0);
+const ALL_VERSIONS: Version = (0, 0, 0);
 
 /// The reserved parameters of one kind of class.
 pub struct Reserved {
@@ -17,13 +17,13 @@ pub struct Reserved {
 pub const FOR_VOLUMES: Reserved = Reserved {
     plain: &["fstype"],
     secrets: &[
-        ("", ANY),
-        ("provisioner-", ANY),
-        ("controller-publish-", ANY),
-        ("controller-expand-", ANY),
+        ("", ALL_VERSIONS),
+        ("provisioner-", ALL_VERSIONS),
+        ("controller-publish-", ALL_VERSIONS),
+        ("controller-expand-", ALL_VERSIONS),
         ("controller-modify-", (6, 2, 0)),
-        ("node-stage-", ANY),
-        ("node-publish-", ANY),
+        ("node-stage-", ALL_VERSIONS),
+        ("node-publish-", ALL_VERSIONS),
         ("node-expand-", (3, 3, 0)),
     ],
 };
@@ -32,8 +32,8 @@ pub const FOR_VOLUMES: Reserved = Reserved {
 pub const FOR_SNAPSHOTS: Reserved = Reserved {
     plain: &[],
     secrets: &[
-        ("snapshotter-", ANY),
-        ("snapshotter-list-", ANY),
+        ("snapshotter-", ALL_VERSIONS),
+        ("snapshotter-list-", ALL_VERSIONS),
         ("group-snapshotter-", (8, 0, 0)),
         ("group-snapshotter-get-", (8, 2, 0)),
     ],
@@ -43,7 +43,7 @@ impl Reserved {
     /// Returns the first version that knows a parameter, which is given without [`RESERVED`].
     pub fn known_since(&self, parameter: &str) -> Option<Version> {
         if self.plain.contains(&parameter) {
-            return Some(ANY);
+            return Some(ALL_VERSIONS);
         }
         let purpose =
             parameter.strip_suffix("secret-name").or(parameter.strip_suffix("secret-namespace"))?;

@@ -48,7 +48,7 @@ impl Sidecar {
     ) -> Option<Self> {
         let binary = binary.and_then(|path| path.rsplit(['/', '\\']).next());
         let flags = Flags::parse(arguments, Syntax::Gnu);
-        if let Some(ours) = Self::ours(image, arguments, &flags) {
+        if let Some(ours) = Self::recognize_agent_or_built_in(image, arguments, &flags) {
             return Some(ours);
         }
         let has_address = flags.all("csi-address").next().is_some();
@@ -82,8 +82,8 @@ impl Sidecar {
                 let is_in_name = image.name.contains(job.name()) || container.contains(job.name());
                 job_named(container) == Some(*job)
                     || is_in_script(job)
-                    || (has_address && (is_in_name || controllers(&flags).contains(job)))
-                    || (*job == Job::Registrar && registers(&flags))
+                    || (has_address && (is_in_name || listed_controllers(&flags).contains(job)))
+                    || (*job == Job::Registrar && has_registration_path(&flags))
             })
             .collect();
         if !jobs.is_empty() {
@@ -105,14 +105,19 @@ impl Sidecar {
     }
 
     /// Recognizes `csi-identity agent`, and drivers with our libraries, by their flags.
-    fn ours(image: Image<'_>, arguments: &[String], flags: &Flags) -> Option<Self> {
-        let mut jobs = controllers(flags);
+    fn recognize_agent_or_built_in(
+        image: Image<'_>,
+        arguments: &[String],
+        flags: &Flags,
+    ) -> Option<Self> {
+        let mut jobs = listed_controllers(flags);
         let has = |flag| flags.all(flag).next().is_some();
         let is_agent = arguments.first().is_some_and(|command| command == "agent");
         let has_register = flags.switch("register", false) == Some(true);
         // Other software may have --register or --kubelet-registration-path, but not both.
-        let is_recognized = is_agent || !jobs.is_empty() || (has_register && registers(flags));
-        if is_recognized && (has_register || registers(flags)) {
+        let is_recognized =
+            is_agent || !jobs.is_empty() || (has_register && has_registration_path(flags));
+        if is_recognized && (has_register || has_registration_path(flags)) {
             jobs.push(Job::Registrar);
         }
         let origin = if is_agent { Origin::Agent } else { Origin::BuiltIn };
@@ -189,12 +194,12 @@ impl Sidecar {
     }
 }
 
-fn registers(flags: &Flags) -> bool {
+fn has_registration_path(flags: &Flags) -> bool {
     flags.all("kubelet-registration-path").next().is_some()
 }
 
 /// Reads `--controllers`. Other software has such a flag too, with other values.
-fn controllers(flags: &Flags) -> Vec<Job> {
+fn listed_controllers(flags: &Flags) -> Vec<Job> {
     let names = flags.all("controllers").flat_map(|list| list.split(','));
     let jobs = names.map(|name| CONTROLLERS.into_iter().find(|job| job.name() == name));
     jobs.collect::<Option<_>>().unwrap_or_default()

@@ -24,16 +24,16 @@ use serde_json::Value;
 
 pub use self::config::Config;
 pub use self::documents::Documents;
-use self::metrics::Ports;
-use self::pod::Pod;
-use self::summary::{Notes, Summary};
+use self::metrics::MetricsPorts;
+use self::pod::PodSwitcher;
+use self::summary::{Summary, WorkloadNotes};
 use crate::image::{job_named, parse_version};
 use crate::installation::Installation;
 use crate::objects::{invalid, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
 
-const NO_SIDECARS: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
+const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
     creates the pods, preview them with `kubectl get -n NAMESPACE -o yaml \
     deploy,ds,sts,sa,role,rolebinding,clusterrole,clusterrolebinding,csidriver,sc | csi-identity switch \
     --nodes --image=IMAGE >/dev/null`, and then set our sidecar images in the operator's settings";
@@ -97,38 +97,43 @@ pub fn switch(
     let mut after = before.clone();
     let mut added = Vec::new();
     let mut notes_by_position = Vec::new();
-    let mut ports = Ports::new(&installation, options.metrics_port);
+    let mut ports = MetricsPorts::new(&installation, options.metrics_port);
     for workload in &installation.workloads {
         let position = positions[&ptr::from_ref(workload.object)];
-        let pod = Pod { installation: &installation, workload, options, validate };
-        let mut notes = Notes::default();
-        let config_map = pod.switch(&mut after[position], &mut notes).map_err(about(workload))?;
+        let pod = PodSwitcher { installation: &installation, workload, options, validate };
+        let mut notes = WorkloadNotes::default();
+        let config_map =
+            pod.switch(&mut after[position], &mut notes).map_err(error_about_workload(workload))?;
         added.extend(config_map);
-        if pod::why_left_out(&installation, workload, options).is_none() {
+        if pod::reason_to_skip_workload(&installation, workload, options).is_none() {
             let driver = installation.driver_of(workload).name;
-            ports.add(&mut after[position], driver, &mut notes).map_err(about(workload))?;
+            ports
+                .add_to_workload(&mut after[position], driver, &mut notes)
+                .map_err(error_about_workload(workload))?;
         }
         notes_by_position.push((position, notes));
     }
 
     // The permissions depend on the new containers.
-    let rbac = permissions::lasting(&after);
+    let rbac = permissions::index_lasting_objects(&after);
     let switched = Installation::new(&after, None);
     for (position, mut notes) in notes_by_position {
         let workload = Workload::new(&after[position]);
-        if pod::why_left_out(&switched, &workload, options).is_none() {
+        if pod::reason_to_skip_workload(&switched, &workload, options).is_none() {
             let driver = switched.driver_of(&workload);
-            let roles = permissions::missing(&rbac, driver, &workload, options, &mut notes);
-            added.extend(roles.map_err(about(&workload))?);
+            let roles = permissions::missing_roles_and_bindings(
+                &rbac, driver, &workload, options, &mut notes,
+            );
+            added.extend(roles.map_err(error_about_workload(&workload))?);
         }
-        summary.workloads.push((title(&workload), notes));
+        summary.workloads.push((workload_title(&workload), notes));
     }
 
     match options.format {
         Format::Manifests => documents.update(&after, added)?,
         Format::Kustomize => {
-            let component = kustomize::component(&before, &after, !added.is_empty())?;
-            documents.replace(component, added)?;
+            let component = kustomize::build_component(&before, &after, !added.is_empty())?;
+            documents.replace_all(component, added)?;
         }
     }
     Ok(summary.lines())
@@ -172,7 +177,7 @@ fn check_options(
 ) -> Result<Vec<String>, String> {
     let workloads = &installation.workloads;
     if workloads.is_empty() {
-        return Ok(vec![NO_SIDECARS.to_owned()]);
+        return Ok(vec![NO_SIDECARS_NOTE.to_owned()]);
     }
     let sidecars = || workloads.iter().flat_map(Workload::sidecars);
     for name in &options.keep {
@@ -188,18 +193,18 @@ fn check_options(
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));
         }
     }
-    let has_risk = |workload| in_tree::risk(installation, workload).is_some();
+    let has_risk = |workload| in_tree::in_tree_volume_risk(installation, workload).is_some();
     if options.no_in_tree_volumes && !workloads.iter().any(has_risk) {
         notes.push("--no-in-tree-volumes has no effect on this driver".to_owned());
     }
-    if !options.nodes && options.config.as_ref().is_some_and(Config::is_for_registrar) {
+    if !options.nodes && options.config.as_ref().is_some_and(Config::has_registrar_settings) {
         notes.push("publish_identity and startup_taint have no effect without --nodes".to_owned());
     }
     Ok(notes)
 }
 
 /// Names a workload, with its template if Helm 4 has recorded that, or its namespace in a cluster.
-fn title(workload: &Workload<'_>) -> String {
+fn workload_title(workload: &Workload<'_>) -> String {
     let label = &workload.label;
     let annotations = &workload.object["metadata"]["annotations"];
     if let Some(template) = annotations["postrenderer.helm.sh/postrender-filename"].as_str() {
@@ -211,13 +216,13 @@ fn title(workload: &Workload<'_>) -> String {
     }
 }
 
-fn about(workload: &Workload<'_>) -> impl Fn(String) -> io::Error {
-    |reason| invalid(format!("{}: {reason}", title(workload)))
+fn error_about_workload(workload: &Workload<'_>) -> impl Fn(String) -> io::Error {
+    |reason| invalid(format!("{}: {reason}", workload_title(workload)))
 }
 
 /// Adds an entry to a list that may not exist yet, unless the list has that entry. The entry comes first,
 /// because that is where a kustomize patch puts it.
-fn prepend(list: &mut Value, entry: Value) {
+fn prepend_if_missing(list: &mut Value, entry: Value) {
     match list {
         Value::Array(entries) if entries.contains(&entry) => {}
         Value::Array(entries) => entries.insert(0, entry),

@@ -12,7 +12,7 @@ use crate::objects::{entries, label, name, namespace, text};
 use crate::sidecar::{Job, Origin, REPLACES, Sidecar};
 use crate::sidecars::go::Syntax;
 
-const KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
+const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
 
 /// A Deployment, DaemonSet or similar object.
 #[derive(Debug)]
@@ -44,8 +44,10 @@ pub struct Container<'a> {
 impl<'a> Workload<'a> {
     /// Leaves out the Pods and ReplicaSets that repeat another object, as in `kubectl get all`.
     pub fn all(objects: &'a [Value]) -> Vec<Self> {
-        let workloads: Vec<_> =
-            objects.iter().filter(|object| KINDS.contains(&text(&object["kind"]))).collect();
+        let workloads: Vec<_> = objects
+            .iter()
+            .filter(|object| WORKLOAD_KINDS.contains(&text(&object["kind"])))
+            .collect();
         let present: HashSet<_> =
             workloads.iter().map(|object| (text(&object["kind"]), name(object))).collect();
         let is_copy = |object: &Value| {

@@ -8,9 +8,10 @@ use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use super::Harm::{Degrades, Fails, Informer};
 use super::When::{Always, Likely, Never};
 use super::{
-    ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CONTENT_STATUS, CONTENTS,
-    CSI_NODES, EVENTS, GROUP_CLASSES, GROUP_CONTENT_STATUS, GROUP_CONTENTS, NODES, PVC_STATUS,
-    PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOTS, STORAGE_CLASSES, Table, When,
+    ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CSI_NODES, EVENTS,
+    GROUP_SNAPSHOT_CLASSES, GROUP_SNAPSHOT_CONTENT_STATUS, GROUP_SNAPSHOT_CONTENTS, NODES,
+    NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
+    SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES, When,
 };
 use crate::flags::Setting;
 use crate::rbac::Scope;
@@ -19,28 +20,28 @@ use crate::sidecars::Version;
 
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
-pub(super) fn fill(table: &mut Table<'_>, version: Version) {
+pub(super) fn add_upstream_needs(table: &mut NeedCollector<'_>, version: Version) {
     for job in &table.sidecar.jobs {
         match job {
-            Job::Provisioner => provisioner(table, version),
-            Job::Attacher => attacher(table, version),
-            Job::Resizer => resizer(table, version),
-            Job::Snapshotter => snapshotter(table, version),
+            Job::Provisioner => add_provisioner_needs(table, version),
+            Job::Attacher => add_attacher_needs(table, version),
+            Job::Resizer => add_resizer_needs(table, version),
+            Job::Snapshotter => add_snapshotter_needs(table, version),
             Job::Registrar | Job::LivenessProbe => continue,
         }
-        table.secrets_of(*job);
-        table.leases();
+        table.add_secrets_for_job(*job);
+        table.add_leases();
     }
 }
 
 /// Adds what both the oldest and the newest known version need.
-pub(super) fn fill_common(table: &mut Table<'_>) {
+pub(super) fn add_needs_common_to_all_versions(table: &mut NeedCollector<'_>) {
     let Some((oldest, newest)) = table.sidecar.jobs.first().map(|job| job.known_versions()) else {
         return;
     };
-    fill(table, oldest);
+    add_upstream_needs(table, oldest);
     let earlier = std::mem::take(&mut table.needs);
-    fill(table, newest);
+    add_upstream_needs(table, newest);
     table.needs.retain(|new| {
         earlier
             .iter()
@@ -48,9 +49,9 @@ pub(super) fn fill_common(table: &mut Table<'_>) {
     });
 }
 
-fn provisioner(table: &mut Table<'_>, version: Version) {
-    let since = |first: Version| When::known(version >= first);
-    let before = |first: Version| When::known(version < first);
+fn add_provisioner_needs(table: &mut NeedCollector<'_>, version: Version) {
+    let since = |first: Version| When::from_bool(version >= first);
+    let before = |first: Version| When::from_bool(version < first);
     let informer = Informer { streams: version >= (6, 2, 0) };
 
     // lib controller.go NewProvisionController; Run waits for the informers.
@@ -61,30 +62,30 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
     // lib volume_store.go doSaveVolume, and controller.go deleteVolumeOperation
     table.add(Always, Fails, PVS, &["create", "delete"]);
     // lib controller.go deleteVolumeOperation removes the finalizer of the PV.
-    let finalizer = table.gate_in(version, "HonorPVReclaimPolicy").or(since((6, 2, 0)));
+    let finalizer = table.gate_is_on_in(version, "HonorPVReclaimPolicy").or(since((6, 2, 0)));
     table.add(finalizer.and(since((3, 1, 0))).and(before((5, 0, 0))), Fails, PVS, &["update"]);
     table.add(finalizer.and(since((5, 0, 0))), Fails, PVS, &["patch"]);
     // lib controller.go rescheduleProvisioning
     table.add(Always, Degrades, PVCS, &["update"]);
     table.add(since((6, 4, 0)), Degrades, PVCS, &["get"]);
     // controller.go setCloneFinalizer and getPVCSource
-    table.add(table.clones(), Fails, PVCS, &["update"]);
-    table.add(table.clones(), Fails, PVS, &["get"]);
+    table.add(table.driver_clones(), Fails, PVCS, &["update"]);
+    table.add(table.driver_clones(), Fails, PVS, &["get"]);
     // controller.go getSnapshotSource
-    table.add(table.restores(), Fails, SNAPSHOTS, &["get"]);
-    table.add(table.restores(), Fails, CONTENTS, &["get"]);
+    table.add(table.restores_snapshots(), Fails, SNAPSHOTS, &["get"]);
+    table.add(table.restores_snapshots(), Fails, SNAPSHOT_CONTENTS, &["get"]);
     // controller.go setSnapshotFinalizer continues without the protection.
-    let protects = When::known(version >= (6, 0, 1) && version != (6, 1, 0));
-    table.add(table.restores().and(protects), Degrades, SNAPSHOTS, &["update"]);
+    let protects = When::from_bool(version >= (6, 0, 1) && version != (6, 1, 0));
+    table.add(table.restores_snapshots().and(protects), Degrades, SNAPSHOTS, &["update"]);
     // controller.go prepareProvision
-    let has_attributes = When::known(table.driver.has_class("VolumeAttributesClass"));
-    let gate = table.gate_in(version, "VolumeAttributesClass");
+    let has_attributes = When::from_bool(table.driver.has_class("VolumeAttributesClass"));
+    let gate = table.gate_is_on_in(version, "VolumeAttributesClass");
     table.add(has_attributes.and(gate).and(since((4, 0, 0))), Fails, ATTRIBUTES_CLASSES, &["get"]);
 
     // csi-provisioner.go main, which waits for every informer that it has created
-    table.add(table.attaches(), informer, ATTACHMENTS, LIST_WATCH);
-    let capacity = table.switch("enable-capacity", false).and(since((2, 2, 0)));
-    let watches_nodes = table.has_topology().or(capacity).and(table.is_central());
+    table.add(table.driver_attaches(), informer, ATTACHMENTS, LIST_WATCH);
+    let capacity = table.flag_is_on("enable-capacity", false).and(since((2, 2, 0)));
+    let watches_nodes = table.uses_topology().or(capacity).and(table.serves_all_nodes());
     table.add(watches_nodes, informer, NODES, LIST_WATCH);
     table.add(watches_nodes, informer, CSI_NODES, LIST_WATCH);
     // lib controller.go provisionClaimOperation gets the selected node if it has no lister.
@@ -95,9 +96,10 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
     };
     // csi-provisioner.go main passes the lister to lib only since 2.1.
     let has_no_lister = has_no_lister.or(before((2, 1, 0)));
-    let has_selected_node = When::known(table.driver.waits_for_consumer());
+    let has_selected_node = When::from_bool(table.driver.waits_for_consumer());
     table.add(has_selected_node.and(has_no_lister).and(before((6, 0, 0))), Fails, NODES, &["get"]);
-    let grants = table.gate_in(version, "CrossNamespaceVolumeDataSource").and(since((3, 4, 0)));
+    let grants =
+        table.gate_is_on_in(version, "CrossNamespaceVolumeDataSource").and(since((3, 4, 0)));
     table.add(grants, informer, "referencegrants.gateway.networking.k8s.io", LIST_WATCH);
 
     // capacity.go prepare, syncCapacity and deleteCapacity
@@ -111,14 +113,14 @@ fn provisioner(table: &mut Table<'_>, version: Version) {
         Setting::Absent => Some(1),
         other => other.given().and_then(|level| level.parse::<i32>().ok()),
     };
-    let from_level = |first| capacity.and(When::set(level.map(|level| level >= first)));
+    let from_level = |first| capacity.and(When::from_setting(level.map(|level| level >= first)));
     let one = Scope::Object(namespace, None);
     table.add_in(one.clone(), from_level(0), Fails, "pods", &["get"]);
-    let has_replica_set = When::known(table.workload.object["kind"] == "Deployment");
+    let has_replica_set = When::from_bool(table.workload.object["kind"] == "Deployment");
     table.add_in(one, from_level(2).and(has_replica_set), Fails, "replicasets.apps", &["get"]);
 }
 
-fn attacher(table: &mut Table<'_>, version: Version) {
+fn add_attacher_needs(table: &mut NeedCollector<'_>, version: Version) {
     let informer = Informer { streams: version >= (4, 11, 0) };
     // controller.go Run waits for the informers.
     table.add(Always, informer, ATTACHMENTS, LIST_WATCH);
@@ -126,19 +128,19 @@ fn attacher(table: &mut Table<'_>, version: Version) {
     // util.go markAsAttached
     table.add(Always, Fails, ATTACHMENT_STATUS, &["patch"]);
     // csi_handler.go csiAttach, addPVFinalizer and getNodeID. Other drivers get trivial_handler.go.
-    table.add(table.attaches(), Fails, ATTACHMENTS, &["patch"]);
-    table.add(table.attaches(), Fails, PVS, &["patch"]);
-    table.add(table.attaches(), informer, CSI_NODES, LIST_WATCH);
+    table.add(table.driver_attaches(), Fails, ATTACHMENTS, &["patch"]);
+    table.add(table.driver_attaches(), Fails, PVS, &["patch"]);
+    table.add(table.driver_attaches(), informer, CSI_NODES, LIST_WATCH);
 }
 
-fn resizer(table: &mut Table<'_>, version: Version) {
+fn add_resizer_needs(table: &mut NeedCollector<'_>, version: Version) {
     let informer = Informer { streams: version >= (2, 1, 0) };
     // controller/controller.go NewResizeController; Run waits for the informers.
     table.add(Always, informer, PVS, LIST_WATCH);
     table.add(Always, informer, PVCS, LIST_WATCH);
-    let expands = When::known(table.driver.declared.expansion() != Some(false));
+    let expands = When::from_bool(table.driver.declared.expansion() != Some(false));
     table.add(
-        table.switch("handle-volume-inuse-error", true).and(expands),
+        table.flag_is_on("handle-volume-inuse-error", true).and(expands),
         informer,
         "pods",
         LIST_WATCH,
@@ -149,11 +151,11 @@ fn resizer(table: &mut Table<'_>, version: Version) {
     table.add(Always, Fails, PVC_STATUS, &["patch"]);
 
     // modifycontroller/controller.go NewModifyController. Expansion does not wait for this informer.
-    let gate = table.gate_in(version, "VolumeAttributesClass");
-    let gate = gate.and(When::known(version >= (1, 10, 0)));
-    let has_class = When::known(table.driver.has_class("VolumeAttributesClass"));
+    let gate = table.gate_is_on_in(version, "VolumeAttributesClass");
+    let gate = gate.and(When::from_bool(version >= (1, 10, 0)));
+    let has_class = When::from_bool(table.driver.has_class("VolumeAttributesClass"));
     table.add(
-        gate.and(table.declares(Rpc::ModifyVolume, has_class)),
+        gate.and(table.driver_declares(Rpc::ModifyVolume, has_class)),
         informer,
         ATTRIBUTES_CLASSES,
         LIST_WATCH,
@@ -162,46 +164,47 @@ fn resizer(table: &mut Table<'_>, version: Version) {
     let likely = Likely(
         "the driver declares MODIFY_VOLUME, because the feature gate VolumeAttributesClass is on",
     );
-    let starts = table.declares(Rpc::ModifyVolume, likely).or(When::known(version < (2, 1, 0)));
+    let starts =
+        table.driver_declares(Rpc::ModifyVolume, likely).or(When::from_bool(version < (2, 1, 0)));
     table.add(gate.and(starts), Degrades, ATTRIBUTES_CLASSES, LIST_WATCH);
 }
 
-fn snapshotter(table: &mut Table<'_>, version: Version) {
-    let since = |first: Version| When::known(version >= first);
+fn add_snapshotter_needs(table: &mut NeedCollector<'_>, version: Version) {
+    let since = |first: Version| When::from_bool(version >= first);
     let informer = Informer { streams: version >= (8, 5, 0) };
     // snapshot_controller_base.go Run waits for the informers.
-    table.add(Always, informer, CONTENTS, LIST_WATCH);
+    table.add(Always, informer, SNAPSHOT_CONTENTS, LIST_WATCH);
     table.add(Always, informer, SNAPSHOT_CLASSES, LIST_WATCH);
     table.add(Always, Degrades, EVENTS, &["create", "patch"]);
     // snapshot_controller.go updateSnapshotContentStatus and clearVolumeContentStatus
-    table.add(Always, Fails, CONTENTS, &["get"]);
-    table.add(Always, Fails, CONTENT_STATUS, &["update"]);
-    table.add(since((8, 0, 0)), Fails, CONTENT_STATUS, &["patch"]);
+    table.add(Always, Fails, SNAPSHOT_CONTENTS, &["get"]);
+    table.add(Always, Fails, SNAPSHOT_CONTENT_STATUS, &["update"]);
+    table.add(since((8, 0, 0)), Fails, SNAPSHOT_CONTENT_STATUS, &["patch"]);
     // snapshot_controller.go updateContentErrorStatusWithEvent
-    table.add(since((5, 0, 0)), Degrades, CONTENT_STATUS, &["patch"]);
+    table.add(since((5, 0, 0)), Degrades, SNAPSHOT_CONTENT_STATUS, &["patch"]);
     // snapshot_controller.go setAnnVolumeSnapshotBeingCreated
-    table.add(since((5, 0, 0)), Fails, CONTENTS, &["patch"]);
+    table.add(since((5, 0, 0)), Fails, SNAPSHOT_CONTENTS, &["patch"]);
     // snapshot_controller.go removeContentFinalizer
-    table.add(When::known(version < (6, 3, 3)), Fails, CONTENTS, &["update"]);
+    table.add(When::from_bool(version < (6, 3, 3)), Fails, SNAPSHOT_CONTENTS, &["update"]);
 
     let groups = if version < (8, 2, 0) {
-        table.switch("enable-volume-group-snapshots", false).and(since((7, 0, 0)))
+        table.flag_is_on("enable-volume-group-snapshots", false).and(since((7, 0, 0)))
     } else {
-        table.gate_in(version, "CSIVolumeGroupSnapshot")
+        table.gate_is_on_in(version, "CSIVolumeGroupSnapshot")
     };
-    let has_class = When::known(table.driver.has_class("VolumeGroupSnapshotClass"));
+    let has_class = When::from_bool(table.driver.has_class("VolumeGroupSnapshotClass"));
     // snapshot_controller_base.go Run waits for these too, so that single snapshots are stuck. Since
     // 8.7, main.go ensureVolumeGroupSnapshotCRDsExist turns groups off instead.
-    let waits = groups.and(has_class.or(When::known(version < (8, 7, 0))));
-    table.add(waits, informer, GROUP_CONTENTS, LIST_WATCH);
-    table.add(waits, informer, GROUP_CLASSES, LIST_WATCH);
+    let waits = groups.and(has_class.or(When::from_bool(version < (8, 7, 0))));
+    table.add(waits, informer, GROUP_SNAPSHOT_CONTENTS, LIST_WATCH);
+    table.add(waits, informer, GROUP_SNAPSHOT_CLASSES, LIST_WATCH);
     // groupsnapshot_helper.go setAnnVolumeGroupSnapshotBeingCreated and updateGroupSnapshotContentStatus
-    table.add(groups.and(has_class), Fails, GROUP_CONTENTS, &["get", "patch"]);
-    table.add(groups.and(has_class), Fails, GROUP_CONTENT_STATUS, &["update"]);
+    table.add(groups.and(has_class), Fails, GROUP_SNAPSHOT_CONTENTS, &["get", "patch"]);
+    table.add(groups.and(has_class), Fails, GROUP_SNAPSHOT_CONTENT_STATUS, &["update"]);
     // Before 8.2, groupsnapshot_helper.go createGroupSnapshotWrapper creates the members of a group,
     // and updateGroupSnapshotContentStatus looks for their PVs.
-    let creates_members = groups.and(has_class).and(When::known(version < (8, 2, 0)));
-    table.add(creates_members, Fails, CONTENTS, &["create"]);
+    let creates_members = groups.and(has_class).and(When::from_bool(version < (8, 2, 0)));
+    table.add(creates_members, Fails, SNAPSHOT_CONTENTS, &["create"]);
     table.add(creates_members, Fails, SNAPSHOTS, &["create"]);
     table.add(creates_members.and(since((8, 0, 0))), Fails, PVS, &["list"]);
 }

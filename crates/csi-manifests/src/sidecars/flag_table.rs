@@ -20,7 +20,7 @@ pub struct Flag {
     sidecars: &'static str,
 }
 
-static TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| {
+static FLAG_TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| {
     let mut flags = Vec::new();
     for row in include_str!("flags.txt").lines().filter(|row| !row.starts_with('#')) {
         let columns: Vec<_> = row.split_whitespace().collect();
@@ -42,12 +42,12 @@ static TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| {
 impl Flag {
     /// Returns the flags and feature gates of a sidecar, in any version or in our image.
     pub fn of(job: Job) -> impl Iterator<Item = &'static Self> {
-        TABLE.iter().filter(move |flag| flag.is_for(job))
+        FLAG_TABLE.iter().filter(move |flag| flag.is_for(job))
     }
 
     /// Returns the flags of all sidecars that have this name.
     pub fn named(name: &str) -> impl Iterator<Item = &'static Self> {
-        TABLE.iter().filter(move |flag| flag.name == name && flag.kind != "gate")
+        FLAG_TABLE.iter().filter(move |flag| flag.name == name && flag.kind != "gate")
     }
 
     /// Returns the feature gate of a sidecar that has this name.
@@ -57,28 +57,28 @@ impl Flag {
 
     /// Whether any version of the sidecar, or our image of the sidecar, has this flag.
     pub fn is_for(&self, job: Job) -> bool {
-        self.sidecars.contains([letter(job), letter(job).to_ascii_lowercase()])
+        self.sidecars.contains([job_letter(job), job_letter(job).to_ascii_lowercase()])
     }
 
     /// Whether this version of the upstream sidecar has the flag.
     pub fn exists_upstream(&self, job: Job, version: Version) -> bool {
-        let mut ranges = self.sidecars.split(',').filter_map(|it| it.strip_prefix(letter(job)));
-        ranges.any(|range| contains(range, version))
+        let mut ranges = self.sidecars.split(',').filter_map(|it| it.strip_prefix(job_letter(job)));
+        ranges.any(|range| range_contains(range, version))
     }
 
     /// Returns the default in a version of the upstream sidecar.
     pub fn default_in(&self, version: Version) -> Option<&'static str> {
-        let earlier = self.earlier.filter(|(_, range)| contains(range, version));
+        let earlier = self.earlier.filter(|(_, range)| range_contains(range, version));
         earlier.map(|(value, _)| value).or(self.default)
     }
 }
 
-fn letter(job: Job) -> char {
+fn job_letter(job: Job) -> char {
     char::from(job.name().as_bytes()[0].to_ascii_uppercase())
 }
 
 /// A range such as `6.3-8.2` may lack its start, its end, or both.
-fn contains(range: &str, (major, minor, _): Version) -> bool {
+fn range_contains(range: &str, (major, minor, _): Version) -> bool {
     let has_reached = |limit: &str| {
         let limit = limit.split_once('.')?;
         Some((major, minor) >= (limit.0.parse().ok()?, limit.1.parse().ok()?))

@@ -43,7 +43,9 @@ pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>)
             (Some((name, value)), _) => (name, Some(value)),
             // So `--leader-election false` turns leader election on.
             (None, Some(known)) => (flag, rest.next_if(|_| known.kind != "bool")),
-            _ => (flag, rest.next_if(|next| !next.starts_with('-') || integer(next).is_some())),
+            _ => {
+                (flag, rest.next_if(|next| !next.starts_with('-') || parse_integer(next).is_some()))
+            }
         };
         let value = value.map(str::to_owned);
         flags.push(Argument { name: name.to_owned(), value, follows_word: !words.is_empty() });
@@ -63,11 +65,11 @@ pub fn leading_name(argument: &str) -> &str {
 pub fn normalize(kind: &str, text: &str) -> Option<String> {
     Some(match kind {
         "bool" | "gate" => boolean(text)?.to_string(),
-        "int" => integer(text)?.to_string(),
+        "int" => parse_integer(text)?.to_string(),
         "port" => text.parse::<u16>().ok()?.to_string(),
         "rate" => text.parse::<f64>().ok()?.to_string(),
         "time" if text == "0" => "0s".to_owned(),
-        "time" => humantime::format_duration(duration(text)?).to_string().replace(' ', ""),
+        "time" => humantime::format_duration(parse_duration(text)?).to_string().replace(' ', ""),
         _ => text.to_owned(),
     })
 }
@@ -82,7 +84,7 @@ pub fn boolean(text: &str) -> Option<bool> {
 }
 
 /// Such as `1h30m`, `.5s` or `+300µs`.
-pub(super) fn duration(text: &str) -> Option<Duration> {
+pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
     let (mut rest, mut sum) = (text.strip_prefix('+').unwrap_or(text), Duration::ZERO);
     loop {
@@ -108,7 +110,7 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
 }
 
 /// Such as `1_000`, `0x10` or `010`, which is 8.
-fn integer(text: &str) -> Option<i64> {
+fn parse_integer(text: &str) -> Option<i64> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_lowercase();
     let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
     let (digits, radix) = prefixes.into_iter().find_map(|(prefix, radix)| {
@@ -129,30 +131,30 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn durations(h in 0..999_u64, m in 0..999_u64, ms in 0..999_u64) {
+        fn a_go_duration_is_the_sum_of_its_hours_minutes_and_milliseconds(h in 0..999_u64, m in 0..999_u64, ms in 0..999_u64) {
             let expected = Some(Duration::from_millis(h * 3_600_000 + m * 60_000 + ms));
             for rest in [format!("{ms}ms"), format!(".{ms:03}s"), format!("{ms}000.µs")] {
-                prop_assert_eq!(duration(&format!("+{h}h{m}m{rest}")), expected);
+                prop_assert_eq!(parse_duration(&format!("+{h}h{m}m{rest}")), expected);
             }
         }
 
         #[test]
-        fn the_agent_reads_a_normalized_duration(micros in 0..1_u64 << 32, hours in 0..9999_u64) {
+        fn the_agent_parses_a_normalized_duration_to_the_same_value(micros in 0..1_u64 << 32, hours in 0..9999_u64) {
             let text = format!("{hours}h{micros}us");
             let read = csi_identity::parse_duration(&normalize("time", &text).unwrap());
-            prop_assert_eq!(read.ok(), duration(&text));
+            prop_assert_eq!(read.ok(), parse_duration(&text));
         }
 
         #[test]
-        fn integers(n in 0..i64::MAX) {
+        fn signed_integers_parse_in_decimal_hex_octal_and_binary(n in 0..i64::MAX) {
             for text in [format!("{n}"), format!("0X_{n:X}"), format!("0{n:o}"), format!("{n:#b}")] {
-                prop_assert_eq!([integer(&text), integer(&format!("-{text}"))], [Some(n), Some(-n)]);
+                prop_assert_eq!([parse_integer(&text), parse_integer(&format!("-{text}"))], [Some(n), Some(-n)]);
             }
         }
 
         #[test]
-        fn other_text_is_not_a_value(text in "[-+0-9.hmsµx_]{0,30}[ :zé][0-9hms]{0,4}") {
-            prop_assert_eq!((duration(&text), integer(&text)), (None, None));
+        fn text_with_an_invalid_character_is_neither_duration_nor_integer(text in "[-+0-9.hmsµx_]{0,30}[ :zé][0-9hms]{0,4}") {
+            prop_assert_eq!((parse_duration(&text), parse_integer(&text)), (None, None));
         }
     }
 }

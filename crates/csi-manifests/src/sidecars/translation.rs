@@ -43,7 +43,7 @@ impl Translation {
             let is_of_other_controller = job.is_controller()
                 && rows().any(|flag| CONTROLLERS.iter().any(|other| flag.is_for(*other)));
             match rows().find(|flag| flag.is_for(job)) {
-                Some(flag) if flag.agent != "-" => match this.set(flag, argument, validate) {
+                Some(flag) if flag.agent != "-" => match this.set_flag(flag, argument, validate) {
                     Err(why) if is_lenient => this.warnings.push(why + "; using the default"),
                     result => result?,
                 },
@@ -58,7 +58,7 @@ impl Translation {
             this.warnings
                 .push(format!("ignoring arguments, as the upstream sidecar does: {words:?}"));
         }
-        this.complete(job, variable);
+        this.add_implicit_flags(job, variable);
         Ok(this)
     }
 
@@ -81,7 +81,12 @@ impl Translation {
         self.flags.get(flag).is_some_and(|value| value == "true")
     }
 
-    fn set(&mut self, flag: &Flag, given: &Argument, validate: Validate<'_>) -> Result<(), String> {
+    fn set_flag(
+        &mut self,
+        flag: &Flag,
+        given: &Argument,
+        validate: Validate<'_>,
+    ) -> Result<(), String> {
         let Flag { name, kind, agent, .. } = *flag;
         let text = given.value.as_deref().or((kind == "bool").then_some("true"));
         let text = text.ok_or_else(|| format!("--{name} needs a value"))?;
@@ -107,15 +112,21 @@ impl Translation {
     }
 
     /// Adds what a sidecar does without a flag, and an agent only with a flag.
-    fn complete(&mut self, job: Job, variable: &dyn Fn(&str) -> Option<String>) {
+    fn add_implicit_flags(&mut self, job: Job, variable: &dyn Fn(&str) -> Option<String>) {
         let default = |name| Flag::of(job).find(|flag| flag.name == name)?.default.map(From::from);
-        self.or("endpoint", default("csi-address"));
+        self.set_if_absent("endpoint", default("csi-address"));
         let port = self.flags.remove("health-port").or(default("health-port"));
-        self.or("http-endpoint", port.filter(|port| port != "0").map(|port| format!(":{port}")));
-        self.or("kubeconfig", variable("KUBECONFIG").filter(|_| job == Job::Provisioner));
+        self.set_if_absent(
+            "http-endpoint",
+            port.filter(|port| port != "0").map(|port| format!(":{port}")),
+        );
+        self.set_if_absent(
+            "kubeconfig",
+            variable("KUBECONFIG").filter(|_| job == Job::Provisioner),
+        );
         if self.is_on("enable-capacity") {
-            self.or("capacity-ownerref-level", default("capacity-ownerref-level"));
-            self.or("capacity-namespace", variable("NAMESPACE"));
+            self.set_if_absent("capacity-ownerref-level", default("capacity-ownerref-level"));
+            self.set_if_absent("capacity-namespace", variable("NAMESPACE"));
         }
         for flag in ["resize-timeout", "modify-timeout"] {
             if self.flags.contains_key("timeout") && self.flags.remove(flag).is_some() {
@@ -124,15 +135,16 @@ impl Translation {
         }
         if job == Job::Registrar {
             // node-driver-registrar does not call Probe, and pods need the driver to terminate.
-            self.or("register-when", Some("serving".to_owned()));
-            self.or("node-name", variable("NODE_NAME").or(variable("KUBE_NODE_NAME")));
+            self.set_if_absent("register-when", Some("serving".to_owned()));
+            self.set_if_absent("node-name", variable("NODE_NAME").or(variable("KUBE_NODE_NAME")));
             // Here the timeout is for NodeGetInfo too, which takes longer in some clouds.
-            let is_short = |time: &str| go::duration(time).is_some_and(|time| time.as_secs() < 10);
+            let is_short =
+                |time: &str| go::parse_duration(time).is_some_and(|time| time.as_secs() < 10);
             self.flags.retain(|name, value| *name != "timeout" || !is_short(value));
         }
     }
 
-    fn or(&mut self, flag: &'static str, value: Option<String>) {
+    fn set_if_absent(&mut self, flag: &'static str, value: Option<String>) {
         if let Some(value) = value {
             self.flags.entry(flag).or_insert(value);
         }

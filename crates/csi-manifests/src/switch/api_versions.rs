@@ -3,7 +3,7 @@
 //! The cluster may have only that older version, and the feature would then stop with our image.
 
 use super::Options;
-use super::replacement::Obstacle;
+use super::replacement::ReplacementError;
 use crate::flags::Setting;
 use crate::installation::Installation;
 use crate::objects::text;
@@ -16,23 +16,25 @@ const KUBE_WITH_ATTRIBUTES_CLASSES: Version = (1, 34, 0);
 const KUBE_WITH_CAPACITIES: Version = (1, 24, 0);
 
 /// Fails if a feature of the sidecar is on, and may use an API version that our controllers lack.
-pub(super) fn check(
+pub(super) fn check_api_versions(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
     container: &Container<'_>,
     sidecar: &Sidecar,
     version: Option<Version>,
     options: &Options,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReplacementError> {
     let job = sidecar.jobs[0];
     let check_version = |version| {
-        let subject = Subject { installation, workload, container, sidecar, version, options };
+        let subject =
+            VersionedSidecar { installation, workload, container, sidecar, version, options };
         match job {
-            Job::Provisioner => {
-                subject.attributes_classes().and(subject.capacities()).and(subject.restores())
-            }
-            Job::Resizer => subject.attributes_classes(),
-            Job::Snapshotter => subject.group_snapshots(),
+            Job::Provisioner => subject
+                .check_attributes_classes()
+                .and(subject.check_capacities())
+                .and(subject.check_snapshot_restores()),
+            Job::Resizer => subject.check_attributes_classes(),
+            Job::Snapshotter => subject.check_group_snapshots(),
             _ => Ok(()),
         }
     };
@@ -41,11 +43,11 @@ pub(super) fn check(
     }
     // The oldest version has the oldest APIs.
     let (oldest, _) = job.known_versions();
-    check_version(oldest).map_err(|_| Obstacle::NeedsVersion(job))
+    check_version(oldest).map_err(|_| ReplacementError::NeedsVersion(job))
 }
 
 /// One sidecar with a known version. Each method checks one feature, and returns why the sidecar stays.
-struct Subject<'a> {
+struct VersionedSidecar<'a> {
     installation: &'a Installation<'a>,
     workload: &'a Workload<'a>,
     container: &'a Container<'a>,
@@ -54,8 +56,8 @@ struct Subject<'a> {
     options: &'a Options,
 }
 
-impl Subject<'_> {
-    fn group_snapshots(&self) -> Result<(), String> {
+impl VersionedSidecar<'_> {
+    fn check_group_snapshots(&self) -> Result<(), String> {
         let is_on = self.sidecar.flags.switch("enable-volume-group-snapshots", false)
             != Some(false)
             || self.sidecar.flags.gate("CSIVolumeGroupSnapshot", false) != Some(false);
@@ -69,7 +71,7 @@ impl Subject<'_> {
         ))
     }
 
-    fn attributes_classes(&self) -> Result<(), String> {
+    fn check_attributes_classes(&self) -> Result<(), String> {
         let first_with_v1 = if self.sidecar.does(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
         let is_on = self.sidecar.gate_in(self.version, "VolumeAttributesClass") != Some(false);
         // The builds of AWS use v1beta1 if the cluster lacks v1.
@@ -81,23 +83,24 @@ impl Subject<'_> {
         let mut classes = self.installation.objects.of_kind("VolumeAttributesClass");
         let has_older_class = classes.any(|class| class["apiVersion"] != "storage.k8s.io/v1");
         if is_on && (self.version < first_with_v1 || has_fallback || has_older_class) {
-            return self.require("VolumeAttributesClasses", KUBE_WITH_ATTRIBUTES_CLASSES);
+            return self
+                .require_kube_version("VolumeAttributesClasses", KUBE_WITH_ATTRIBUTES_CLASSES);
         }
         Ok(())
     }
 
-    fn capacities(&self) -> Result<(), String> {
+    fn check_capacities(&self) -> Result<(), String> {
         let is_on = self.sidecar.flags.switch("enable-capacity", false) != Some(false);
         // Later versions use v1, and fall back to v1beta1 in an old cluster.
         if is_on && (self.version < (3, 2, 0) || self.options.kube_version.is_some()) {
-            return self.require("CSIStorageCapacities", KUBE_WITH_CAPACITIES);
+            return self.require_kube_version("CSIStorageCapacities", KUBE_WITH_CAPACITIES);
         }
         Ok(())
     }
 
     /// Before v3.0, the provisioner reads snapshots in v1beta1. Only a csi-snapshotter v4.0 or later
     /// proves that the cluster's CRDs have v1 too.
-    fn restores(&self) -> Result<(), String> {
+    fn check_snapshot_restores(&self) -> Result<(), String> {
         let driver = self.installation.driver_of(self.workload);
         let of_driver = driver.doing(Job::Snapshotter).map(|(_, container, _)| container);
         let of_pod = self.workload.doing(Job::Snapshotter).map(|(container, _)| container);
@@ -115,7 +118,7 @@ impl Subject<'_> {
     }
 
     /// Fails unless the user has stated a version of Kubernetes that has a resource in v1.
-    fn require(&self, resource: &str, first: Version) -> Result<(), String> {
+    fn require_kube_version(&self, resource: &str, first: Version) -> Result<(), String> {
         let (major, minor, _) = first;
         let reason = format!(
             "it can use {resource} of an alpha or beta API, and we support only v1, which needs Kubernetes {major}.{minor}"

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::pod::containers_mut;
-use super::summary::Notes;
-use super::{Format, Options, prepend};
+use super::summary::WorkloadNotes;
+use super::{Format, Options, prepend_if_missing};
 use crate::objects::{entries, name, text};
 use crate::paths::clean;
 use crate::sidecars::Job;
 use crate::workload::{Container, Workload};
 
-const DIRECTORY: &str = "/etc/csi-identity";
-const VOLUME: &str = "csi-identity-config";
+const CONFIG_DIRECTORY: &str = "/etc/csi-identity";
+const CONFIG_VOLUME: &str = "csi-identity-config";
 
 /// A valid configuration file.
 #[derive(Clone, Debug, Default)]
@@ -28,31 +28,33 @@ pub struct Config {
 }
 
 impl Config {
-    pub(super) fn is_for_registrar(&self) -> bool {
+    pub(super) fn has_registrar_settings(&self) -> bool {
         self.publishes_identity || self.removes_taint
     }
 
     /// Changes the specification of a pod, and returns the ConfigMap.
-    pub(super) fn mount(
+    pub(super) fn mount_in_pod(
         &self,
         workload: &Workload<'_>,
         options: &Options,
         pod: &mut Value,
-        notes: &mut Notes,
+        notes: &mut WorkloadNotes,
     ) -> Result<Value, String> {
         for container in containers_mut(pod) {
             if Container::new(container, None).is_switched {
-                self.mount_in(container)?;
+                self.mount_in_container(container)?;
             }
         }
         let name = format!("{}-csi-identity", name(workload.object));
         // A rollback deletes the ConfigMap, while a pod with the strategy OnDelete still uses it.
-        let volume = json!({"name": VOLUME, "configMap": {"name": name, "optional": true}});
-        match entries(&pod["volumes"]).iter().find(|volume| volume["name"] == VOLUME) {
-            None => prepend(&mut pod["volumes"], volume),
+        let volume = json!({"name": CONFIG_VOLUME, "configMap": {"name": name, "optional": true}});
+        match entries(&pod["volumes"]).iter().find(|volume| volume["name"] == CONFIG_VOLUME) {
+            None => prepend_if_missing(&mut pod["volumes"], volume),
             Some(volume) if volume["configMap"]["name"] == name => {}
             Some(_) => {
-                return Err(format!("cannot add --config: the pod already has a volume {VOLUME}"));
+                return Err(format!(
+                    "cannot add --config: the pod already has a volume {CONFIG_VOLUME}"
+                ));
             }
         }
         notes.changes.push(format!("ConfigMap/{name} has the configuration"));
@@ -71,12 +73,13 @@ impl Config {
         )
     }
 
-    fn mount_in(&self, spec: &mut Value) -> Result<(), String> {
+    fn mount_in_container(&self, spec: &mut Value) -> Result<(), String> {
         let has_variable = |spec: &Value, name: &str| {
             entries(&spec["env"]).iter().any(|variable| variable["name"] == name)
         };
         let is_other = |mount: &Value| {
-            mount["name"] != VOLUME && clean(text(&mount["mountPath"])).starts_with(DIRECTORY)
+            mount["name"] != CONFIG_VOLUME
+                && clean(text(&mount["mountPath"])).starts_with(CONFIG_DIRECTORY)
         };
         if has_variable(spec, "CSI_IDENTITY_CONFIG")
             || entries(&spec["volumeMounts"]).iter().any(is_other)
@@ -86,16 +89,16 @@ impl Config {
                 text(&spec["name"])
             ));
         }
-        prepend(
+        prepend_if_missing(
             &mut spec["volumeMounts"],
-            json!({"name": VOLUME, "mountPath": DIRECTORY, "readOnly": true}),
+            json!({"name": CONFIG_VOLUME, "mountPath": CONFIG_DIRECTORY, "readOnly": true}),
         );
         // Before Kubernetes 1.30, the registrar has no other way to learn these names.
         let registers =
             Container::new(spec, None).sidecar.is_some_and(|sidecar| sidecar.does(Job::Registrar));
         for (name, field) in [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")] {
-            if registers && self.is_for_registrar() && !has_variable(spec, name) {
-                prepend(
+            if registers && self.has_registrar_settings() && !has_variable(spec, name) {
+                prepend_if_missing(
                     &mut spec["env"],
                     json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}),
                 );

@@ -39,7 +39,7 @@ impl Documents {
     }
 
     pub(super) fn objects(&mut self) -> Vec<Value> {
-        self.0.iter_mut().flat_map(Document::objects).map(|object| object.clone()).collect()
+        self.0.iter_mut().flat_map(Document::objects_mut).map(|object| object.clone()).collect()
     }
 
     /// Takes a new value for each of [`Self::objects`], and further objects. If an earlier run has added
@@ -53,25 +53,25 @@ impl Documents {
             match objects.get_mut(position) {
                 None => objects.push(object),
                 Some(old) if old["kind"] == "ConfigMap" => old["data"] = object["data"].clone(),
-                Some(old) => add_rules(old, &object),
+                Some(old) => add_missing_rules(old, &object),
             }
         }
         let mut objects = objects.into_iter();
         for document in &mut self.0 {
             let mut has_changed = false;
-            for (old, new) in document.objects().zip(&mut objects) {
+            for (old, new) in document.objects_mut().zip(&mut objects) {
                 has_changed |= *old != new;
                 *old = new;
             }
             if has_changed {
-                document.write()?;
+                document.rewrite_text()?;
             }
         }
         self.append(objects)
     }
 
     /// Replaces all documents with a text and some objects.
-    pub(super) fn replace(&mut self, text: String, objects: Vec<Value>) -> io::Result<()> {
+    pub(super) fn replace_all(&mut self, text: String, objects: Vec<Value>) -> io::Result<()> {
         self.0 = vec![Document { text, values: Vec::new() }];
         self.append(objects)
     }
@@ -79,7 +79,7 @@ impl Documents {
     fn append(&mut self, objects: impl IntoIterator<Item = Value>) -> io::Result<()> {
         for object in objects {
             let mut document = Document { text: "---\n".to_owned(), values: vec![object] };
-            document.write()?;
+            document.rewrite_text()?;
             self.0.push(document);
         }
         Ok(())
@@ -101,12 +101,12 @@ impl fmt::Display for Documents {
 }
 
 impl Document {
-    fn objects(&mut self) -> impl Iterator<Item = &mut Value> {
+    fn objects_mut(&mut self) -> impl Iterator<Item = &mut Value> {
         self.values.iter_mut().flat_map(items)
     }
 
     /// Keeps the comments above the object, such as Helm's `# Source:`.
-    fn write(&mut self) -> io::Result<()> {
+    fn rewrite_text(&mut self) -> io::Result<()> {
         let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
         let header: String = self.text.split_inclusive('\n').take_while(is_header).collect();
         let texts: Vec<_> = self.values.iter().map(to_yaml).collect::<io::Result<_>>()?;
@@ -124,7 +124,7 @@ pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
 }
 
 /// Adds the rules of a new role that an existing role lacks.
-fn add_rules(existing: &mut Value, new: &Value) {
+fn add_missing_rules(existing: &mut Value, new: &Value) {
     let mut rules = entries(&existing["rules"]).to_vec();
     for rule in entries(&new["rules"]) {
         if !rules.contains(rule) {

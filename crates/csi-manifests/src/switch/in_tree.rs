@@ -5,27 +5,28 @@ use crate::objects::{name, text};
 use crate::workload::Workload;
 
 /// The names of those drivers, and the words in the names of their images or containers.
-const DRIVERS: [&str; 4] = [
+const UNSUPPORTED_DRIVERS: [&str; 4] = [
     "file.csi.azure.com",
     "cinder.csi.openstack.org",
     "pxd.portworx.com",
     "csi.vsphere.vmware.com",
 ];
-const IMAGE_WORDS: [&str; 5] = ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
+const UNSUPPORTED_DRIVER_WORDS: [&str; 5] =
+    ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
 
 /// Returns the reason if the driver of a workload is such a driver, or if the input does not show the driver.
-pub(super) fn risk(
+pub(super) fn in_tree_volume_risk(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
 ) -> Option<&'static str> {
-    let names = possible_names(installation, workload);
-    let has_name = DRIVERS
+    let names = possible_driver_names(installation, workload);
+    let has_name = UNSUPPORTED_DRIVERS
         .iter()
         .any(|driver| names.contains(driver) || workload.mentioned().contains(*driver));
     let has_image = workload.drivers().any(|driver| {
         let is_in_names =
             |word| driver.image.repository.contains(word) || driver.name.contains(word);
-        IMAGE_WORDS.into_iter().any(is_in_names)
+        UNSUPPORTED_DRIVER_WORDS.into_iter().any(is_in_names)
     });
     if has_name || has_image {
         return Some("in-tree volumes of this driver are not supported");
@@ -39,7 +40,10 @@ pub(super) fn risk(
 }
 
 /// Returns the name of the workload's driver, or else the names of all drivers in the input.
-fn possible_names<'a>(installation: &'a Installation<'a>, workload: &Workload<'_>) -> Vec<&'a str> {
+fn possible_driver_names<'a>(
+    installation: &'a Installation<'a>,
+    workload: &Workload<'_>,
+) -> Vec<&'a str> {
     let owner = installation.driver_of(workload).name;
     if !owner.is_empty() {
         return vec![owner];

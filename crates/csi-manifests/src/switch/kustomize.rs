@@ -12,35 +12,39 @@ use super::documents::to_yaml;
 use super::pod::CONTAINER_LISTS;
 use crate::objects::{entries, label, name, namespace};
 
-const HEADER: &str = "\
+const COMPONENT_HEADER: &str = "\
 # Generate this file again when a sidecar's image or command, or the list of containers changes.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 ";
-const RESOURCES: &str = "\
+const RESOURCES_SECTION: &str = "\
 # Save the documents after this one in the following file.
 resources: [added.yaml]
 ";
 
 /// Returns the Component that turns the objects `before` into the objects `after`.
-pub(super) fn component(before: &[Value], after: &[Value], has_added: bool) -> io::Result<String> {
+pub(super) fn build_component(
+    before: &[Value],
+    after: &[Value],
+    has_added: bool,
+) -> io::Result<String> {
     let mut patches = String::new();
     for (old, new) in before.iter().zip(after).filter(|(old, new)| old != new) {
-        let target = target(old, before);
-        for patch in [container_tests(old, new), merge_patch(old, new)] {
+        let target = patch_target(old, before);
+        for patch in [container_test_patch(old, new), strategic_merge_patch(old, new)] {
             patches += &format!("  - target: {target}\n    patch: |\n");
             for line in to_yaml(&patch)?.lines() {
                 patches += &format!("      {line}\n");
             }
         }
     }
-    let resources = if has_added { RESOURCES } else { "" };
+    let resources = if has_added { RESOURCES_SECTION } else { "" };
     let empty_list = if patches.is_empty() { " []" } else { "" };
-    Ok(format!("{HEADER}{resources}patches:{empty_list}\n{patches}"))
+    Ok(format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n{patches}"))
 }
 
 /// Selects a workload. The namespace is left out if possible, because it may be set after the patches.
-fn target(workload: &Value, all: &[Value]) -> String {
+fn patch_target(workload: &Value, all: &[Value]) -> String {
     // kustomize reads the name as a regular expression.
     let pattern = json!(name(workload).replace('.', "[.]"));
     let mut fields = format!("kind: {}, name: {pattern}", workload["kind"]);
@@ -52,7 +56,7 @@ fn target(workload: &Value, all: &[Value]) -> String {
 }
 
 /// Returns a JSON patch that fails unless each changed container has its old position, name, image and command.
-fn container_tests(old: &Value, new: &Value) -> Value {
+fn container_test_patch(old: &Value, new: &Value) -> Value {
     let pod = if old["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
     let mut tests = Vec::new();
     for list in CONTAINER_LISTS {
@@ -73,7 +77,7 @@ fn container_tests(old: &Value, new: &Value) -> Value {
     tests.into()
 }
 
-fn merge_patch(old: &Value, new: &Value) -> Value {
+fn strategic_merge_patch(old: &Value, new: &Value) -> Value {
     let mut patch = json!({"apiVersion": old["apiVersion"], "kind": old["kind"]});
     patch["metadata"] = changed_fields(&old["metadata"], &new["metadata"]).into();
     patch["metadata"]["name"] = name(old).into();
@@ -82,7 +86,7 @@ fn merge_patch(old: &Value, new: &Value) -> Value {
 }
 
 /// Returns the part of a strategic merge patch for one changed field.
-fn difference(field: &str, old: &Value, new: &Value) -> Value {
+fn field_patch(field: &str, old: &Value, new: &Value) -> Value {
     match (old, new, merge_key(field)) {
         (Value::Object(_), Value::Object(_), _) => changed_fields(old, new).into(),
         (Value::Array(old), Value::Array(new), Some(key)) => changed_entries(old, new, key),
@@ -94,7 +98,7 @@ fn difference(field: &str, old: &Value, new: &Value) -> Value {
 fn changed_fields(old: &Value, new: &Value) -> Map<String, Value> {
     let fields = [new, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
     let changed = fields.filter(|field| old[*field] != new[*field]);
-    changed.map(|field| (field.clone(), difference(field, &old[field], &new[field]))).collect()
+    changed.map(|field| (field.clone(), field_patch(field, &old[field], &new[field]))).collect()
 }
 
 /// Returns the changed entries of a list. kustomize moves the entries of a patch to the front, so the

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use serde_json::{Value, json};
 
 use super::pod::containers_mut;
-use super::prepend;
-use super::summary::Notes;
+use super::prepend_if_missing;
+use super::summary::WorkloadNotes;
 use crate::flags::Setting;
 use crate::installation::Installation;
 use crate::objects::{entries, name, text};
@@ -14,27 +14,27 @@ use crate::sidecar::{Origin, Sidecar};
 use crate::workload::{Container, Workload};
 
 /// The label of the pods with such ports. Its value names the driver.
-const LABEL: &str = "csi-identity/driver";
+const DRIVER_LABEL: &str = "csi-identity/driver";
 /// The start of the names of the ports. A name has to be unique in its pod.
-const PORT_NAME: &str = "csi-metrics-";
+const PORT_NAME_PREFIX: &str = "csi-metrics-";
 /// The default port of livenessprobe, which its arguments may not mention.
 const LIVENESS_PORT: u16 = 9808;
 
 /// Chooses ports that nothing else in the manifests uses.
-pub(super) struct Ports {
+pub(super) struct MetricsPorts {
     /// The first port to try, or `None` if the user has not asked for metrics.
     first: Option<u16>,
     /// The ports that any pod may use in the network of a node.
     on_hosts: HashSet<u16>,
 }
 
-impl Ports {
+impl MetricsPorts {
     pub(super) fn new(installation: &Installation<'_>, first: Option<u16>) -> Self {
         let mut on_hosts = HashSet::new();
         for workload in installation.workloads.iter().chain(&installation.other_workloads) {
             let mut ports =
                 workload.container_specs().flat_map(|container| entries(&container["ports"]));
-            if is_on_host(workload) || ports.any(|port| port["hostPort"].is_number()) {
+            if uses_host_network(workload) || ports.any(|port| port["hostPort"].is_number()) {
                 on_hosts.extend(mentioned_ports(workload));
             }
         }
@@ -42,24 +42,24 @@ impl Ports {
     }
 
     /// Adds the ports to a workload that is already switched, or notes that its controllers have none.
-    pub(super) fn add(
+    pub(super) fn add_to_workload(
         &mut self,
         object: &mut Value,
         driver: &str,
-        notes: &mut Notes,
+        notes: &mut WorkloadNotes,
     ) -> Result<(), String> {
         let before = object.clone();
         let workload = Workload::new(&before);
         let controllers = workload.sidecars().filter(|(container, sidecar)| {
-            container.is_switched && sidecar.is_controller() && !has_our_port(container.spec)
+            container.is_switched && sidecar.is_controller() && !has_metrics_port(container.spec)
         });
         let controllers: Vec<_> = controllers.collect();
         let Some(first) = self.first else {
-            note_missing(&controllers, notes);
+            note_missing_ports(&controllers, notes);
             return Ok(());
         };
         let mut used = mentioned_ports(&workload);
-        if is_on_host(&workload) {
+        if uses_host_network(&workload) {
             used.extend(&self.on_hosts);
         }
         let mut free = (first..=u16::MAX).filter(|port| !used.contains(port));
@@ -68,7 +68,7 @@ impl Ports {
         let mut added = Vec::new();
         for (container, sidecar) in controllers {
             let name = container.name;
-            let Some(flag) = unused_flag(sidecar) else {
+            let Some(flag) = unused_metrics_flag(sidecar) else {
                 notes.actions.push(format!(
                     "{name} gets no metrics port, because of its own HTTP flags; scrape it yourself"
                 ));
@@ -79,15 +79,15 @@ impl Ports {
             let containers = containers_mut(&mut template["spec"]).enumerate();
             containers
                 .filter(|(_, spec)| spec["name"] == name)
-                .for_each(|(index, spec)| listen(spec, flag, port, index));
+                .for_each(|(index, spec)| add_metrics_port(spec, flag, port, index));
             notes.changes.push(format!("{name} serves its metrics on port {port}"));
             added.push(port);
         }
         if added.is_empty() {
             return Ok(());
         }
-        template["metadata"]["labels"][LABEL] = label_value(driver, &before).into();
-        if is_on_host(&workload) {
+        template["metadata"]["labels"][DRIVER_LABEL] = driver_label_value(driver, &before).into();
+        if uses_host_network(&workload) {
             notes.actions.push(format!(
                 "uses the network of its node: check that the ports {added:?} are free there. Two of its pods \
                  no longer fit on one node, so a rolling update needs a spare node, or maxSurge: 0"
@@ -98,7 +98,7 @@ impl Ports {
     }
 }
 
-fn note_missing(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut Notes) {
+fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut WorkloadNotes) {
     let mut names = Vec::new();
     for (container, sidecar) in controllers {
         if ["metrics-address", "http-endpoint"]
@@ -117,7 +117,7 @@ fn note_missing(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut Notes) {
 }
 
 /// Returns a flag that opens a port and that the container does not use. Both flags serve the metrics.
-fn unused_flag(sidecar: &Sidecar) -> Option<&'static str> {
+fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
     let has_usual_path = sidecar.flags.get("metrics-path").or(Setting::Given("/metrics"))
         == Setting::Given("/metrics");
     if sidecar.origin != Origin::StandIn || !has_usual_path {
@@ -130,20 +130,21 @@ fn unused_flag(sidecar: &Sidecar) -> Option<&'static str> {
 }
 
 /// Makes a container listen on a port. With the declared port, the scheduler keeps pods of the host network apart.
-fn listen(container: &mut Value, flag: &str, port: u16, index: usize) {
+fn add_metrics_port(container: &mut Value, flag: &str, port: u16, index: usize) {
     if let Some(command) = container["command"].as_array_mut() {
         command.insert(command.len().min(1), format!("--{flag}=:{port}").into());
     }
-    let declared =
-        json!({"name": format!("{PORT_NAME}{index}"), "containerPort": port, "protocol": "TCP"});
-    prepend(&mut container["ports"], declared);
+    let declared = json!({"name": format!("{PORT_NAME_PREFIX}{index}"), "containerPort": port, "protocol": "TCP"});
+    prepend_if_missing(&mut container["ports"], declared);
 }
 
-fn has_our_port(container: &Value) -> bool {
-    entries(&container["ports"]).iter().any(|port| text(&port["name"]).starts_with(PORT_NAME))
+fn has_metrics_port(container: &Value) -> bool {
+    entries(&container["ports"])
+        .iter()
+        .any(|port| text(&port["name"]).starts_with(PORT_NAME_PREFIX))
 }
 
-fn is_on_host(workload: &Workload<'_>) -> bool {
+fn uses_host_network(workload: &Workload<'_>) -> bool {
     workload.pod["hostNetwork"] == true
 }
 
@@ -157,7 +158,7 @@ fn mentioned_ports(workload: &Workload<'_>) -> HashSet<u16> {
 }
 
 /// Returns the driver's name, or else the workload's name, as a valid value of a label.
-fn label_value(driver: &str, workload: &Value) -> String {
+fn driver_label_value(driver: &str, workload: &Value) -> String {
     let value: String =
         if driver.is_empty() { name(workload) } else { driver }.chars().take(63).collect();
     value.trim_end_matches(['-', '.']).to_owned()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::Options;
-use super::summary::Notes;
+use super::summary::WorkloadNotes;
 use crate::index::Index;
 use crate::installation::Driver;
 use crate::needs::{self, LEASES, Need, When};
@@ -13,28 +13,28 @@ use crate::objects::{entries, label, name, namespace, of_kind, text};
 use crate::rbac::{Account, Scope, Verdict, split_resource};
 use crate::workload::Workload;
 
-const PREFIX: &str = "csi-identity:";
-const GROUP: &str = "rbac.authorization.k8s.io";
+const ROLE_NAME_PREFIX: &str = "csi-identity:";
+const RBAC_API_GROUP: &str = "rbac.authorization.k8s.io";
 
 /// The verbs, by resource.
-type Rules = BTreeMap<&'static str, BTreeSet<&'static str>>;
+type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
 /// Returns the objects that decide what a service account may do. The role of a Helm hook may be deleted
 /// while the driver runs. Without our own roles, a second run comes to the same result as the first.
-pub(super) fn lasting(objects: &[Value]) -> Index<'_> {
+pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
     Index::new(objects, |object| {
         object["metadata"]["annotations"]["helm.sh/hook"].is_null()
-            && !name(object).starts_with(PREFIX)
+            && !name(object).starts_with(ROLE_NAME_PREFIX)
     })
 }
 
 /// Returns the objects to add for a workload that is already switched.
-pub(super) fn missing(
+pub(super) fn missing_roles_and_bindings(
     objects: &Index<'_>,
     driver: Driver<'_>,
     workload: &Workload<'_>,
     options: &Options,
-    notes: &mut Notes,
+    notes: &mut WorkloadNotes,
 ) -> Result<Vec<Value>, String> {
     let known_home = workload.namespace.or(options.namespace.as_deref());
     let account = Account::new(objects, workload.service_account(), known_home);
@@ -61,15 +61,15 @@ pub(super) fn missing(
     }
 
     // By namespace, where `None` is the cluster
-    let mut roles = BTreeMap::<Option<&str>, Rules>::new();
+    let mut roles = BTreeMap::<Option<&str>, VerbsByResource>::new();
     let home = || known_home.map_or_else(|| release_namespace(objects.all, workload), Ok);
     for (need, is_of_controller) in
-        all_needs.iter().filter(|(need, _)| is_wanted(need, &account, objects))
+        all_needs.iter().filter(|(need, _)| should_grant(need, &account, objects))
     {
         // A role outside the manifests probably serves the upstream controllers, unless the manifests
         // have their own rule for this resource.
         let may_be_elsewhere =
-            *is_of_controller && !may_any(&account, &["get", "watch", "update"], need);
+            *is_of_controller && !allows_any_verb(&account, &["get", "watch", "update"], need);
         for verb in need.verbs {
             let place = match (account.may(verb, need.resource, &need.scope), &need.scope) {
                 (Verdict::Allowed, _) => continue,
@@ -100,18 +100,18 @@ pub(super) fn missing(
     Ok(added)
 }
 
-fn is_wanted(need: &Need, account: &Account<'_>, objects: &Index<'_>) -> bool {
+fn should_grant(need: &Need, account: &Account<'_>, objects: &Index<'_>) -> bool {
     match (need.resource, need.when) {
         // The upstream sidecars read the same Secrets, and only an administrator should grant that.
         ("secrets", _) => false,
         (LEASES, _) if objects.has("Lease") => false,
         // The upstream sidecar would need the resource too, so the chart shows whether it is used.
-        (_, When::Unknown(_)) => may_any(account, &["watch", "update"], need),
+        (_, When::Unknown(_)) => allows_any_verb(account, &["watch", "update"], need),
         _ => true,
     }
 }
 
-fn may_any(account: &Account<'_>, verbs: &[&str], need: &Need) -> bool {
+fn allows_any_verb(account: &Account<'_>, verbs: &[&str], need: &Need) -> bool {
     verbs.iter().any(|verb| account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
 }
 
@@ -136,10 +136,11 @@ fn role_and_binding(
     workload: &Workload<'_>,
     home: &str,
     place: Option<&str>,
-    rules: &Rules,
+    rules: &VerbsByResource,
 ) -> [Value; 2] {
     // Two releases in one cluster must not share a ClusterRole.
-    let name = format!("{PREFIX}{home}:{}", workload.label.replace('/', ":").to_lowercase());
+    let name =
+        format!("{ROLE_NAME_PREFIX}{home}:{}", workload.label.replace('/', ":").to_lowercase());
     let (kind, metadata) = match place {
         None => ("ClusterRole", json!({"name": name})),
         Some(namespace) => ("Role", json!({"name": name, "namespace": namespace})),
@@ -148,14 +149,14 @@ fn role_and_binding(
         let (group, resource) = split_resource(resource);
         json!({"apiGroups": [group], "resources": [resource], "verbs": verbs})
     });
-    let version = format!("{GROUP}/v1");
+    let version = format!("{RBAC_API_GROUP}/v1");
     [
         json!({"apiVersion": version, "kind": kind, "metadata": metadata, "rules": Value::from_iter(rules)}),
         json!({
             "apiVersion": version,
             "kind": format!("{kind}Binding"),
             "metadata": metadata,
-            "roleRef": {"apiGroup": GROUP, "kind": kind, "name": name},
+            "roleRef": {"apiGroup": RBAC_API_GROUP, "kind": kind, "name": name},
             "subjects": [{"kind": "ServiceAccount", "name": workload.service_account(), "namespace": home}],
         }),
     ]

@@ -9,19 +9,23 @@ use crate::sidecars::Job;
 use crate::workload::Workload;
 
 /// The architectures of our images.
-const SUPPORTED: [&str; 2] = ["amd64", "arm64"];
+const SUPPORTED_ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
 /// The other architectures of upstream images, as the names and tags of mirrors have them.
-const UNSUPPORTED: [&str; 7] = ["arm", "armhf", "armv7", "ppc64le", "s390x", "riscv64", "loong64"];
+const UNSUPPORTED_ARCHITECTURES: [&str; 7] =
+    ["arm", "armhf", "armv7", "ppc64le", "s390x", "riscv64", "loong64"];
 
 /// Returns the reason if our image cannot run on the nodes that a pod is meant for.
-pub(super) fn obstacle(installation: &Installation<'_>, workload: &Workload<'_>) -> Option<String> {
+pub(super) fn unsupported_platform_reason(
+    installation: &Installation<'_>,
+    workload: &Workload<'_>,
+) -> Option<String> {
     let has_windows_binary = workload.container_specs().any(|container| {
         text(&container["command"][0]).ends_with(".exe")
             || container["securityContext"]["windowsOptions"]["hostProcess"] == true
     });
     if workload.is_for_windows()
         || has_windows_binary
-        || selected_values(workload, "os").contains(&"windows")
+        || selected_label_values(workload, "os").contains(&"windows")
         || affinity_values(workload, "os", "NotIn").any(|system| system == "linux")
     {
         return Some("csi-identity does not run on Windows".to_owned());
@@ -29,7 +33,7 @@ pub(super) fn obstacle(installation: &Installation<'_>, workload: &Workload<'_>)
     if let Some(architectures) = unsupported_architectures(workload) {
         return Some(format!("csi-identity has no image for {architectures}"));
     }
-    if !selected_values(workload, "arch").is_empty() {
+    if !selected_label_values(workload, "arch").is_empty() {
         return None;
     }
     // The controllers of a driver for one architecture rarely select it.
@@ -47,18 +51,19 @@ pub(super) fn obstacle(installation: &Installation<'_>, workload: &Workload<'_>)
 /// Returns the architectures that a pod selects, if it can run on neither amd64 nor arm64.
 fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
     let excluded: Vec<_> = affinity_values(workload, "arch", "NotIn").collect();
-    if SUPPORTED.iter().all(|architecture| excluded.contains(architecture)) {
+    if SUPPORTED_ARCHITECTURES.iter().all(|architecture| excluded.contains(architecture)) {
         return Some("architectures other than amd64 and arm64".to_owned());
     }
-    let selected = selected_values(workload, "arch");
-    let has_supported = selected.iter().any(|architecture| SUPPORTED.contains(architecture));
+    let selected = selected_label_values(workload, "arch");
+    let has_supported =
+        selected.iter().any(|architecture| SUPPORTED_ARCHITECTURES.contains(architecture));
     (!selected.is_empty() && !has_supported).then(|| selected.join(", "))
 }
 
 /// Returns a warning if a pod names other architectures next to ours.
-pub(super) fn warning(workload: &Workload<'_>) -> Option<String> {
-    let mut architectures = selected_values(workload, "arch");
-    architectures.retain(|architecture| !SUPPORTED.contains(architecture));
+pub(super) fn architecture_warning(workload: &Workload<'_>) -> Option<String> {
+    let mut architectures = selected_label_values(workload, "arch");
+    architectures.retain(|architecture| !SUPPORTED_ARCHITECTURES.contains(architecture));
     let others = architectures.join(", ");
     (!others.is_empty()).then(|| {
         format!("may be scheduled to {others}; check that all its nodes are amd64 or arm64")
@@ -66,18 +71,19 @@ pub(super) fn warning(workload: &Workload<'_>) -> Option<String> {
 }
 
 /// Fails if the old image of a sidecar is for another platform.
-pub(super) fn check_image(image: Image<'_>) -> Result<(), String> {
+pub(super) fn check_image_platform(image: Image<'_>) -> Result<(), String> {
     let mut words = [image.name, image.tag].into_iter().flat_map(|part| part.split(['-', '_']));
-    match words.find(|word| UNSUPPORTED.contains(word) || *word == "windows") {
+    match words.find(|word| UNSUPPORTED_ARCHITECTURES.contains(word) || *word == "windows") {
         Some(platform) => Err(format!("csi-identity has no image for {platform}")),
         None => Ok(()),
     }
 }
 
 /// Returns the values of a node label, such as `os`, that a pod asks for.
-fn selected_values<'a>(workload: &Workload<'a>, label: &str) -> Vec<&'a str> {
+fn selected_label_values<'a>(workload: &Workload<'a>, label: &str) -> Vec<&'a str> {
     let selectors = workload.pod["nodeSelector"].as_object().into_iter().flatten();
-    let selected = selectors.filter(|(key, _)| is_label(key, label)).map(|(_, value)| text(value));
+    let selected =
+        selectors.filter(|(key, _)| is_node_label(key, label)).map(|(_, value)| text(value));
     let selected: Vec<_> = selected.collect();
     if selected.is_empty() { affinity_values(workload, label, "In").collect() } else { selected }
 }
@@ -92,12 +98,12 @@ fn affinity_values<'a>(
     let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
     let terms = entries(&required["nodeSelectorTerms"]).iter();
     let is_wanted = move |expression: &&Value| {
-        is_label(text(&expression["key"]), label) && expression["operator"] == operator
+        is_node_label(text(&expression["key"]), label) && expression["operator"] == operator
     };
     let expressions = terms.flat_map(|term| entries(&term["matchExpressions"])).filter(is_wanted);
     expressions.flat_map(|expression| entries(&expression["values"])).map(text)
 }
 
-fn is_label(key: &str, label: &str) -> bool {
+fn is_node_label(key: &str, label: &str) -> bool {
     key.trim_start_matches("beta.").strip_prefix("kubernetes.io/") == Some(label)
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::replacement::{Obstacle, Replacement};
-use super::summary::Notes;
+use super::replacement::{Replacement, ReplacementError};
+use super::summary::WorkloadNotes;
 use super::{Format, Options, api_versions, in_tree, platform, upstream_version};
 use crate::installation::Installation;
 use crate::objects::{entries, is_exported};
@@ -17,34 +17,34 @@ pub(super) const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
 /// The pod template of one workload, with everything that decides how it changes.
 #[derive(Clone, Copy)]
-pub(super) struct Pod<'a> {
+pub(super) struct PodSwitcher<'a> {
     pub(super) installation: &'a Installation<'a>,
     pub(super) workload: &'a Workload<'a>,
     pub(super) options: &'a Options,
     pub(super) validate: Validate<'a>,
 }
 
-impl<'a> Pod<'a> {
+impl<'a> PodSwitcher<'a> {
     /// Changes `object`, which is a copy of the workload. Returns the ConfigMap that the pod now needs.
     pub(super) fn switch(
         self,
         object: &mut Value,
-        notes: &mut Notes,
+        notes: &mut WorkloadNotes,
     ) -> Result<Option<Value>, String> {
         let Self { installation, workload, options, .. } = self;
-        if let Some(reason) = why_left_out(installation, workload, options) {
+        if let Some(reason) = reason_to_skip_workload(installation, workload, options) {
             notes.unchanged.push(format!("stays: {reason}"));
             return Ok(None);
         }
-        let replacements = self.replacements(notes)?;
-        let mut new_containers = self.update_switched(notes)?;
+        let replacements = self.build_replacements(notes)?;
+        let mut new_containers = self.update_switched_containers(notes)?;
         if replacements.is_empty() && new_containers.is_empty() {
             if options.config.is_some() {
                 notes.unchanged.push("--config has no effect on this pod".to_owned());
             }
             return Ok(None);
         }
-        self.describe(&replacements, notes);
+        self.note_replacements(&replacements, notes);
         new_containers.extend(replacements.into_iter().map(|replacement| replacement.spec));
 
         let pod = match object["kind"] == "Pod" {
@@ -57,23 +57,23 @@ impl<'a> Pod<'a> {
             }
         }
         let config = options.config.as_ref();
-        config.map(|config| config.mount(workload, options, pod, notes)).transpose()
+        config.map(|config| config.mount_in_pod(workload, options, pod, notes)).transpose()
     }
 
     /// Returns the upstream sidecars that can be replaced, and notes why the others stay.
-    fn replacements(self, notes: &mut Notes) -> Result<Vec<Replacement<'a>>, String> {
+    fn build_replacements(self, notes: &mut WorkloadNotes) -> Result<Vec<Replacement<'a>>, String> {
         let mut replacements = Vec::new();
         let mut missing_versions = BTreeSet::new();
         for (container, sidecar) in self.workload.sidecars() {
             if container.is_switched && !self.is_kept(container) {
                 continue;
             }
-            match self.replace(container, sidecar) {
+            match self.build_replacement(container, sidecar) {
                 Ok(replacement) => replacements.push(replacement),
-                Err(Obstacle::Stays(reason)) => {
+                Err(ReplacementError::Stays(reason)) => {
                     notes.unchanged.push(format!("{} stays: {reason}", container.name));
                 }
-                Err(Obstacle::NeedsVersion(job)) => {
+                Err(ReplacementError::NeedsVersion(job)) => {
                     missing_versions.insert(format!("{}=vX.Y.Z", job.binary()));
                 }
             }
@@ -88,34 +88,41 @@ impl<'a> Pod<'a> {
         ))
     }
 
-    fn replace(
+    fn build_replacement(
         self,
         container: &'a Container<'a>,
         sidecar: &Sidecar,
-    ) -> Result<Replacement<'a>, Obstacle> {
+    ) -> Result<Replacement<'a>, ReplacementError> {
         let Self { installation, workload, options, validate } = self;
         if self.is_kept(container) {
             return Err("--keep names it".into());
         }
         let job = replaceable_job(sidecar)?;
-        let version = upstream_version::of(container, sidecar, options)?;
-        platform::check_image(container.image)?;
+        let version = upstream_version::find_upstream_version(container, sidecar, options)?;
+        platform::check_image_platform(container.image)?;
         if job.is_controller()
             && !options.no_in_tree_volumes
-            && let Some(risk) = in_tree::risk(installation, workload)
+            && let Some(risk) = in_tree::in_tree_volume_risk(installation, workload)
         {
             return Err(format!("{risk}; if the cluster has none, add --no-in-tree-volumes").into());
         }
         // A sidecar that stays for another reason needs no version, so this check comes first.
         let mut replacement = Replacement::new(workload, container, sidecar, options, validate)?;
-        api_versions::check(installation, workload, container, sidecar, version, options)?;
-        replacement.keep_defaults(version, &sidecar.flags)?;
+        api_versions::check_api_versions(
+            installation,
+            workload,
+            container,
+            sidecar,
+            version,
+            options,
+        )?;
+        replacement.keep_old_defaults(version, &sidecar.flags)?;
         Ok(replacement)
     }
 
     /// Returns the containers that an earlier run has switched, with the current image. Earlier releases
     /// merged several sidecars into one such container.
-    fn update_switched(self, notes: &mut Notes) -> Result<Vec<Value>, String> {
+    fn update_switched_containers(self, notes: &mut WorkloadNotes) -> Result<Vec<Value>, String> {
         let image = &self.options.image;
         let mut updated = Vec::new();
         for (container, sidecar) in self.workload.sidecars() {
@@ -132,7 +139,7 @@ impl<'a> Pod<'a> {
             spec["image"] = image.as_str().into();
             updated.push(spec);
             notes.changes.push(format!("{name} is already switched, and uses {image}"));
-            if let Some(other) = self.duplicate_of(container, sidecar) {
+            if let Some(other) = self.find_duplicate_sidecar(container, sidecar) {
                 notes.actions.push(format!(
                     "{name} does the same work as {other}; remove the container {name} from the workload"
                 ));
@@ -142,7 +149,7 @@ impl<'a> Pod<'a> {
     }
 
     /// Finds a sidecar that is still in the pod, although it was merged into this agent.
-    fn duplicate_of(self, agent: &Container<'_>, merged: &Sidecar) -> Option<&'a str> {
+    fn find_duplicate_sidecar(self, agent: &Container<'_>, merged: &Sidecar) -> Option<&'a str> {
         let mut others = self.workload.sidecars().filter(|(other, _)| other.name != agent.name);
         let duplicate = others.find(|(other, sidecar)| {
             merged.origin == Origin::Agent
@@ -157,7 +164,7 @@ impl<'a> Pod<'a> {
         self.options.keep.iter().any(|name| name == container.name)
     }
 
-    fn describe(self, replacements: &[Replacement<'_>], notes: &mut Notes) {
+    fn note_replacements(self, replacements: &[Replacement<'_>], notes: &mut WorkloadNotes) {
         let workload = self.workload;
         let names: Vec<_> = replacements.iter().map(|replacement| replacement.name).collect();
         match names[..] {
@@ -169,25 +176,25 @@ impl<'a> Pod<'a> {
             notes.actions.extend(replacement.notes.actions.iter().cloned());
             notes.changes.extend(replacement.notes.changes.iter().cloned());
         }
-        if replacements.iter().any(Replacement::lacks_lease) {
+        if replacements.iter().any(Replacement::overlaps_during_rollout) {
             let note = "without Leases, the old and the new controllers overlap as long as in any rollout of these pods";
             notes.changes.push(note.to_owned());
         }
         if is_exported(workload.object) {
-            describe_export(workload, replacements, notes);
+            note_exported_workload(workload, replacements, notes);
         }
-        notes.actions.extend(platform::warning(workload));
+        notes.actions.extend(platform::architecture_warning(workload));
         notes.actions.extend(rollout_warning(workload).map(str::to_owned));
     }
 }
 
 /// Returns the reason if no container of a workload may change.
-pub(super) fn why_left_out(
+pub(super) fn reason_to_skip_workload(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
     options: &Options,
 ) -> Option<String> {
-    if let Some(reason) = platform::obstacle(installation, workload) {
+    if let Some(reason) = platform::unsupported_platform_reason(installation, workload) {
         return Some(reason);
     }
     let is_excluded = is_node_pod(workload) && !options.nodes;
@@ -219,7 +226,11 @@ fn is_node_pod(workload: &Workload<'_>) -> bool {
 }
 
 /// Notes what to do with a workload from `kubectl get`, which another tool probably manages.
-fn describe_export(workload: &Workload<'_>, replacements: &[Replacement<'_>], notes: &mut Notes) {
+fn note_exported_workload(
+    workload: &Workload<'_>,
+    replacements: &[Replacement<'_>],
+    notes: &mut WorkloadNotes,
+) {
     notes.actions.push(
         "comes from a cluster: if Helm, a GitOps tool or an operator manages it, do not apply this output, \
          because that tool would restore the old image but keep our command"

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::summary::Notes;
-use super::{Options, prepend, upstream_version};
+use super::summary::WorkloadNotes;
+use super::{Options, prepend_if_missing, upstream_version};
 use crate::flags::{Flags, HIDDEN, Setting};
 use crate::objects::{entries, text};
 use crate::sidecar::{REPLACES, Sidecar};
@@ -19,18 +19,18 @@ pub(super) struct Replacement<'a> {
     pub(super) spec: Value,
     /// What the arguments mean. A value that the manifests do not show keeps its `$(VARIABLE)`.
     pub(super) settings: Translation,
-    pub(super) notes: Notes,
+    pub(super) notes: WorkloadNotes,
 }
 
 /// Why a sidecar is not replaced.
-pub(super) enum Obstacle {
+pub(super) enum ReplacementError {
     /// The sidecar stays, for this reason.
     Stays(String),
     /// The user has to state the version of the sidecar.
     NeedsVersion(Job),
 }
 
-impl<T: Into<String>> From<T> for Obstacle {
+impl<T: Into<String>> From<T> for ReplacementError {
     fn from(reason: T) -> Self {
         Self::Stays(reason.into())
     }
@@ -47,12 +47,12 @@ impl<'a> Replacement<'a> {
     ) -> Result<Self, String> {
         let Container { name, spec: old, .. } = *container;
         let job = sidecar.jobs[0];
-        check_gates(job, &sidecar.flags)?;
-        check_user(workload, old)?;
+        check_feature_gates(job, &sidecar.flags)?;
+        check_run_as_user(workload, old)?;
         let mut spec = old.clone();
-        let mut notes = Notes::default();
-        check_commands(&mut spec, &mut notes)?;
-        let settings = translate(job, old, validate)?;
+        let mut notes = WorkloadNotes::default();
+        check_probes_and_hooks(&mut spec, &mut notes)?;
+        let settings = translate_arguments(job, old, validate)?;
         if !settings.ignored.is_empty() {
             let flags = settings.ignored.join(" --");
             notes.changes.push(format!("{name} has flags without an effect: --{flags}"));
@@ -67,21 +67,21 @@ impl<'a> Replacement<'a> {
         if let Some(Value::Array(variables)) = spec.get_mut("env") {
             variables.retain(|variable| variable["name"] != REPLACES);
         }
-        prepend(&mut spec["env"], json!({"name": REPLACES, "value": old["image"]}));
+        prepend_if_missing(&mut spec["env"], json!({"name": REPLACES, "value": old["image"]}));
         Ok(Self { name, job, spec, settings, notes })
     }
 
     /// Adds the defaults of the old version to the command. They precede the sidecar's own `flags`, which
     /// therefore override them, also if the chart's values change later.
-    pub(super) fn keep_defaults(
+    pub(super) fn keep_old_defaults(
         &mut self,
         version: Option<Version>,
         flags: &Flags,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), ReplacementError> {
         let Self { name, job, .. } = *self;
         let Some(version) = version else {
-            return if upstream_version::matters(job, flags) {
-                Err(Obstacle::NeedsVersion(job))
+            return if upstream_version::defaults_depend_on_version(job, flags) {
+                Err(ReplacementError::NeedsVersion(job))
             } else {
                 Ok(())
             };
@@ -89,14 +89,14 @@ impl<'a> Replacement<'a> {
         let mut defaults = upstream_version::earlier_defaults(job, version);
         let mut command = entries(&self.spec["command"]).to_vec();
         let mut arguments =
-            Vec::from_iter(upstream_version::arguments(&defaults).into_iter().map(Value::from));
+            Vec::from_iter(upstream_version::to_arguments(&defaults).into_iter().map(Value::from));
         arguments.retain(|argument| !command.contains(argument));
         command.splice(1..1, arguments);
         self.spec["command"] = command.into();
 
         defaults.retain(|(flag, _)| !flags.sets(flag));
         if !defaults.is_empty() {
-            let arguments = upstream_version::arguments(&defaults).join(" ");
+            let arguments = upstream_version::to_arguments(&defaults).join(" ");
             self.notes
                 .changes
                 .push(format!("{name} keeps the defaults of its version: {arguments}"));
@@ -120,7 +120,7 @@ impl<'a> Replacement<'a> {
     }
 
     /// Whether this is a controller that would run next to its old version during a rollout.
-    pub(super) fn lacks_lease(&self) -> bool {
+    pub(super) fn overlaps_during_rollout(&self) -> bool {
         self.job.is_controller()
             && !self.settings.is_on("leader-election")
             && !self.settings.is_on("node-deployment")
@@ -128,7 +128,11 @@ impl<'a> Replacement<'a> {
 }
 
 /// Reads the arguments of a container as our image will read them.
-fn translate(job: Job, spec: &Value, validate: Validate<'_>) -> Result<Translation, String> {
+fn translate_arguments(
+    job: Job,
+    spec: &Value,
+    validate: Validate<'_>,
+) -> Result<Translation, String> {
     // Without the namespace, because a later tool may still change it.
     let container = Container::new(spec, None);
     let written = entries(&spec["command"]).iter().skip(1).chain(entries(&spec["args"]));
@@ -152,7 +156,7 @@ fn translate(job: Job, spec: &Value, validate: Validate<'_>) -> Result<Translati
     Ok(settings)
 }
 
-fn check_gates(job: Job, flags: &Flags) -> Result<(), String> {
+fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
     if !job.is_controller() {
         return Ok(());
     }
@@ -169,7 +173,7 @@ fn check_gates(job: Job, flags: &Flags) -> Result<(), String> {
     Ok(())
 }
 
-fn check_user(workload: &Workload<'_>, container: &Value) -> Result<(), &'static str> {
+fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &'static str> {
     let setting = |field: &str| {
         [container, workload.pod]
             .map(|spec| &spec["securityContext"][field])
@@ -186,7 +190,7 @@ fn check_user(workload: &Workload<'_>, container: &Value) -> Result<(), &'static
 
 /// Fails if a probe or hook runs a binary that our image lacks. Removes the usual hook, which only deletes the
 /// registration socket.
-fn check_commands(spec: &mut Value, notes: &mut Notes) -> Result<(), String> {
+fn check_probes_and_hooks(spec: &mut Value, notes: &mut WorkloadNotes) -> Result<(), String> {
     for action in [
         "livenessProbe",
         "readinessProbe",

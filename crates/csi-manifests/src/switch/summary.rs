@@ -2,7 +2,7 @@
 
 /// What the user has to know about one workload.
 #[derive(Default)]
-pub(super) struct Notes {
+pub(super) struct WorkloadNotes {
     /// What the user has to do or check.
     pub(super) actions: Vec<String>,
     /// The sidecars that stay, each with the reason.
@@ -14,7 +14,7 @@ pub(super) struct Summary {
     /// The lines about the options or the whole input.
     pub(super) general: Vec<String>,
     /// The title of each workload, and its notes.
-    pub(super) workloads: Vec<(String, Notes)>,
+    pub(super) workloads: Vec<(String, WorkloadNotes)>,
 }
 
 impl Summary {
@@ -29,7 +29,7 @@ impl Summary {
     }
 
     /// Returns no lines if no workload has a note of this kind.
-    fn section(&self, heading: &str, select: fn(&Notes) -> &[String]) -> Vec<String> {
+    fn section(&self, heading: &str, select: fn(&WorkloadNotes) -> &[String]) -> Vec<String> {
         let mut lines = Vec::new();
         for (title, notes) in &self.workloads {
             if !select(notes).is_empty() {

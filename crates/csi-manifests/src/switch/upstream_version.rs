@@ -12,7 +12,7 @@ use crate::workload::Container;
 /// # Errors
 ///
 /// Returns the reason if the version is too old to replace.
-pub(super) fn of(
+pub(super) fn find_upstream_version(
     container: &Container<'_>,
     sidecar: &Sidecar,
     options: &Options,
@@ -20,7 +20,7 @@ pub(super) fn of(
     let job = sidecar.jobs[0];
     let (oldest, _) = job.known_versions();
     let stated = options.versions.get(&job).copied();
-    let version = stated.or(from_tag(container, sidecar));
+    let version = stated.or(version_from_tag(container, sidecar));
     if version.is_none_or(|version| version >= oldest) {
         return Ok(version);
     }
@@ -38,12 +38,12 @@ pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<(&'static Flag
 }
 
 /// Whether a sidecar relies on a default that is not the same in all versions.
-pub(super) fn matters(job: Job, flags: &Flags) -> bool {
+pub(super) fn defaults_depend_on_version(job: Job, flags: &Flags) -> bool {
     Flag::of(job).any(|flag| flag.earlier.is_some() && !flags.sets(flag))
 }
 
 /// Writes flags and feature gates as arguments.
-pub(super) fn arguments(values: &[(&Flag, &str)]) -> Vec<String> {
+pub(super) fn to_arguments(values: &[(&Flag, &str)]) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut gates = Vec::new();
     for (flag, value) in values {
@@ -58,7 +58,7 @@ pub(super) fn arguments(values: &[(&Flag, &str)]) -> Vec<String> {
     arguments
 }
 
-fn from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Version> {
+fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Version> {
     let image = container.image;
     let (_, newest) = sidecar.jobs[0].known_versions();
     match sidecar.origin {
