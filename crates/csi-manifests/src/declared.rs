@@ -5,8 +5,11 @@ use std::fmt::Debug;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 
-/// The responses of a driver. Each method returns `None` if the driver was not asked, or has failed.
+/// The name and capabilities that a running driver has returned over CSI.
+///
+/// Each method returns `None` if the corresponding CSI call was not made, or has failed.
 pub trait RunningDriver: Debug {
+    /// Returns the driver name from GetPluginInfo.
     fn name(&self) -> Option<&str>;
     /// Whether the Controller service declares this capability.
     fn controller(&self, rpc: ControllerRpc) -> Option<bool>;
@@ -18,27 +21,34 @@ pub trait RunningDriver: Debug {
     fn node_has_topology(&self) -> Option<bool>;
 }
 
-/// The responses of a [`RunningDriver`], if there is one. Without a driver, each method returns `None`.
+/// An optional [`RunningDriver`], with methods that query its name and capabilities.
+///
+/// Each method returns `None` if no driver is running, or if the driver's response is missing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Declared<'a>(pub Option<&'a dyn RunningDriver>);
 
 impl<'a> Declared<'a> {
+    /// Returns the driver name from GetPluginInfo.
     pub fn name(self) -> Option<&'a str> {
         self.0?.name()
     }
 
+    /// Whether the Controller service declares this capability.
     pub fn controller(self, rpc: ControllerRpc) -> Option<bool> {
         self.0?.controller(rpc)
     }
 
+    /// Whether the Node service declares this capability.
     pub fn node(self, rpc: NodeRpc) -> Option<bool> {
         self.0?.node(rpc)
     }
 
+    /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS.
     pub fn topology(self) -> Option<bool> {
         self.0?.topology()
     }
 
+    /// Whether NodeGetInfo returns a topology.
     pub fn node_has_topology(self) -> Option<bool> {
         self.0?.node_has_topology()
     }

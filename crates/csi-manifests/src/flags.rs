@@ -5,26 +5,35 @@ use std::collections::BTreeMap;
 use crate::sidecars::Flag;
 use crate::sidecars::go::{self, Argument, Syntax, boolean};
 
-/// Replaces text that the manifests do not show, such as a value from a ConfigMap. No real argument
-/// can contain this character.
+/// A placeholder for text that the manifests do not show, such as a value from a ConfigMap.
+///
+/// The placeholder is the NUL character, which no real argument can contain.
 pub const HIDDEN: &str = "\0";
 
 /// The value of a flag or an environment variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting<'a> {
+    /// The flag or variable is not set, or is empty.
     Absent,
+    /// The manifests set the flag or variable to this value.
     Given(&'a str),
+    /// The manifests do not show the value, for example because the value comes from a ConfigMap.
     Hidden,
 }
 
+/// The parsed flags of one container.
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
+    /// The flags with their values, in the order of the command line.
     pub values: Vec<Argument>,
-    /// Whether there may be more flags, as when a shell script starts the sidecar.
+    /// Whether the container may get flags that the manifests do not show, for example because a
+    /// shell script starts the sidecar.
     is_hidden: bool,
 }
 
 impl<'a> Setting<'a> {
+    /// Converts a value to a setting. An empty value is absent, and a value that contains
+    /// [`HIDDEN`] is hidden.
     pub fn new(value: &'a str) -> Self {
         match value {
             "" => Self::Absent,
@@ -33,10 +42,12 @@ impl<'a> Setting<'a> {
         }
     }
 
+    /// Returns this setting, or `fallback` if this setting is absent.
     pub fn or(self, other: Self) -> Self {
         if self == Self::Absent { other } else { self }
     }
 
+    /// Returns the value, or `None` if the setting is absent or hidden.
     pub fn given(self) -> Option<&'a str> {
         match self {
             Self::Given(value) => Some(value),
@@ -46,10 +57,15 @@ impl<'a> Setting<'a> {
 }
 
 impl Flags {
+    /// Returns the flags of a container whose command line the manifests do not show.
     pub fn hidden() -> Self {
         Self { values: Vec::new(), is_hidden: true }
     }
 
+    /// Parses the arguments of a container.
+    ///
+    /// All flags count as hidden if [`HIDDEN`] occurs where the name of a flag could be, because
+    /// the hidden text could set any flag.
     pub fn parse(arguments: &[String], syntax: Syntax) -> Self {
         let (values, words) = go::split(arguments, syntax);
         let words = words.iter().filter_map(|word| word.split('=').next());
@@ -59,11 +75,12 @@ impl Flags {
         Self { values, is_hidden: false }
     }
 
+    /// Whether the container may get flags that the manifests do not show.
     pub fn is_hidden(&self) -> bool {
         self.is_hidden
     }
 
-    /// Returns the last value of a flag.
+    /// Returns the value of a flag. If the flag is repeated, its last value applies.
     pub fn get(&self, name: &str) -> Setting<'_> {
         if self.is_hidden {
             return Setting::Hidden;
@@ -71,6 +88,7 @@ impl Flags {
         self.all(name).last().map_or(Setting::Absent, Setting::new)
     }
 
+    /// Returns the value of each occurrence of a flag. A flag without a value gives `true`.
     pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
         let values = self.values.iter().filter(move |flag| flag.name == name);
         values.map(|flag| flag.value.as_deref().unwrap_or("true"))
@@ -83,12 +101,14 @@ impl Flags {
         pairs.map(|(gate, value)| (gate.trim(), value.trim())).filter(|pair| *pair != ("", ""))
     }
 
-    /// Whether the arguments give a value to a flag or feature gate.
+    /// Whether the arguments explicitly set this flag or feature gate.
     pub fn sets(&self, flag: &Flag) -> bool {
         self.all(flag.name).next().is_some() || self.gates().any(|(gate, _)| gate == flag.name)
     }
 
-    /// Returns `None` if the manifests do not show whether the switch is on.
+    /// Returns the value of a Boolean flag, or `default` if the flag is absent.
+    ///
+    /// Returns `None` if the value is invalid, or if the manifests do not show the value.
     pub fn switch(&self, name: &str, default: bool) -> Option<bool> {
         match self.get(name) {
             Setting::Absent => Some(default),
@@ -97,7 +117,9 @@ impl Flags {
         }
     }
 
-    /// Returns `None` if the manifests do not show whether the feature gate is on.
+    /// Returns whether a feature gate is on, or `default` if `--feature-gates` does not set it.
+    ///
+    /// Returns `None` if the value is invalid, or if the manifests do not show the value.
     pub fn gate(&self, name: &str, default: bool) -> Option<bool> {
         let mut is_on = Some(default).filter(|_| !self.is_hidden);
         for (gate, value) in self.gates() {
@@ -112,8 +134,10 @@ impl Flags {
     }
 }
 
-/// Replaces each `$(NAME)` as the kubelet does. An undefined reference stays, unless `envFrom` may
-/// define the variable.
+/// Replaces each `$(NAME)` in a text with the value of that variable, as the kubelet does.
+///
+/// A reference to an undefined variable stays unchanged. If the container has `envFrom`, which may
+/// define the variable, the reference becomes [`HIDDEN`] instead.
 pub fn expand(text: &str, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
     // Variables that each repeat the previous one would grow exponentially.
     const MAX_BYTES: usize = 128 << 10;

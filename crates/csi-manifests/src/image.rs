@@ -2,18 +2,23 @@
 
 use crate::sidecars::{Job, Version};
 
+/// The characters that separate the words in the name of an image.
 const WORD_SEPARATORS: [char; 3] = ['-', '_', '.'];
 
+/// The parts of an image reference such as `registry.k8s.io/sig-storage/csi-attacher:v4.8.0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Image<'a> {
-    /// Everything before the tag and the digest.
+    /// The reference without its tag and digest, such as
+    /// `registry.k8s.io/sig-storage/csi-attacher`.
     pub repository: &'a str,
-    /// The last part of the repository.
+    /// The last path segment of the repository, such as `csi-attacher`.
     pub name: &'a str,
+    /// The tag, such as `v4.8.0`, or the empty string if the reference has no tag.
     pub tag: &'a str,
 }
 
 impl<'a> Image<'a> {
+    /// Splits an image reference into its parts, and discards the digest.
     pub fn parse(reference: &'a str) -> Self {
         let reference = reference.split('@').next().unwrap_or_default();
         // A colon before a slash belongs to the port of the registry.
@@ -22,14 +27,17 @@ impl<'a> Image<'a> {
         Self { repository, name: repository.rsplit('/').next().unwrap_or_default(), tag }
     }
 
-    /// Returns the version of the sidecar. The tag of an OpenShift image is the version of OpenShift.
+    /// Returns the sidecar version in the tag, or `None` if the tag is not a version.
+    ///
+    /// An OpenShift image gives `None` too, because its tag is the version of OpenShift.
     pub fn version(&self) -> Option<Version> {
         let mut words = self.name.split(WORD_SEPARATORS);
         let is_openshift = words.any(|word| ["ose", "origin"].contains(&word));
         parse_version(self.tag).filter(|_| !is_openshift)
     }
 
-    /// Finds a sidecar's name between the prefix of a mirror and the suffix of a platform.
+    /// Recognizes a sidecar whose image name has an added prefix or a platform suffix, such as
+    /// `mirrored-sig-storage-csi-resizer-arm64`.
     pub fn renamed_job(&self) -> Option<Job> {
         let platforms =
             ["amd64", "arm", "aarch64", "ppc64", "s390x", "linux", "rhel", "ubi", "fips"];
@@ -38,8 +46,8 @@ impl<'a> Image<'a> {
         (0..words.len()).find_map(|start| job_named(&words[start..].join("-")))
     }
 
-    /// Whether the name has a prefix that is not typical of a mirror. The tag may then be the version of
-    /// the vendor's product.
+    /// Whether the image name looks like a vendor's build, and not like an upstream image or its
+    /// mirror. The tag of a vendor's build may be the version of the vendor's product.
     pub fn has_vendor_name(&self) -> bool {
         let upstream_starts = ["csi-", "external-", "node-", "liveness"];
         let mirror_words = ["sig-storage", "k8s", "mirror", "google"];
@@ -52,20 +60,21 @@ impl<'a> Image<'a> {
         job_named(self.name).is_some() && self.has_upstream_tag()
     }
 
-    /// Whether the image of a sidecar contains csi-identity.
+    /// Whether the name and tag show that this is an image of csi-identity.
     pub fn is_ours(&self) -> bool {
         self.name.ends_with("csi-identity")
             || (self.repository.contains("csi-identity") && !self.has_upstream_tag())
             || (job_named(self.name).is_some() && self.tag.starts_with("0."))
     }
 
-    /// Whether the tag starts with `v`, as upstream tags do and ours do not.
+    /// Whether the tag looks like an upstream release: `v1.0.0` or later. The tags of csi-identity
+    /// do not start with `v`.
     fn has_upstream_tag(&self) -> bool {
         self.tag.starts_with('v') && self.version() >= Some((1, 0, 0))
     }
 }
 
-/// Reads tags such as `v5.2.0` and `v5.2.0-eksbuild.3`.
+/// Parses the version in an image tag such as `v5.2.0` or `v5.2.0-eksbuild.3`.
 pub fn parse_version(tag: &str) -> Option<Version> {
     let numbers = tag.strip_prefix('v').unwrap_or(tag).split(['-', '_', '+']).next()?.split('.');
     match numbers.map(|number| number.parse().ok()).collect::<Option<Vec<_>>>()?[..] {
@@ -74,7 +83,7 @@ pub fn parse_version(tag: &str) -> Option<Version> {
     }
 }
 
-/// Finds the job of an upstream image or binary.
+/// Returns the sidecar whose upstream image or binary has this name, such as `csi-attacher`.
 pub fn job_named(name: &str) -> Option<Job> {
     let name = name.strip_suffix(".exe").unwrap_or(name);
     let prefixes = ["csi-external-", "csi-", "external-"];

@@ -7,19 +7,21 @@ use serde_json::Value;
 
 use crate::objects::{entries, is_exported, name, namespace, text};
 
+/// Lookup tables for the Kubernetes objects in the manifests.
 #[derive(Debug, Default)]
 pub struct Index<'a> {
-    /// Includes the objects that are not indexed.
+    /// All objects of the input, including the objects that the filter of [`Self::new`] rejected.
     pub all: &'a [Value],
     by_kind: HashMap<&'a str, Vec<&'a Value>>,
     by_name: HashMap<&'a str, Vec<&'a Value>>,
     /// The bindings, by the names of their service accounts. Users and groups have the empty name.
     by_subject: HashMap<&'a str, Vec<&'a Value>>,
-    /// The roles to which no binding refers.
+    /// The Roles and ClusterRoles to which no binding refers.
     pub unbound_roles: Vec<&'a Value>,
 }
 
 impl<'a> Index<'a> {
+    /// Indexes the objects for which `should_index` returns true.
     pub fn new(all: &'a [Value], counts: impl Fn(&Value) -> bool) -> Self {
         let mut index = Self { all, ..Self::default() };
         for object in all.iter().filter(|object| counts(object)) {
@@ -40,19 +42,26 @@ impl<'a> Index<'a> {
         index
     }
 
+    /// Returns the objects of one kind, such as `StorageClass`.
     pub fn of_kind(&self, kind: &str) -> impl Iterator<Item = &'a Value> {
         self.by_kind.get(kind).into_iter().flatten().copied()
     }
 
+    /// Whether the index contains an object of this kind.
     pub fn has(&self, kind: &str) -> bool {
         self.by_kind.contains_key(kind)
     }
 
-    /// Whether the objects of a kind come from a cluster. An object that is missing then does not exist.
+    /// Whether the objects of this kind were exported from a cluster, as by `kubectl get`.
+    ///
+    /// An object that is missing from an export does not exist in the cluster.
     pub fn has_exported(&self, kind: &str) -> bool {
         self.of_kind(kind).next().is_some_and(is_exported)
     }
 
+    /// Returns the objects with this kind and name that may be in `wanted_namespace`.
+    ///
+    /// The namespace `None` matches every object, and an object without a namespace always matches.
     pub fn named(
         &self,
         kind: &str,
@@ -63,15 +72,20 @@ impl<'a> Index<'a> {
         named.filter(move |object| object["kind"] == kind && may_be_equal(namespace(object), place))
     }
 
+    /// Returns all ClusterRoleBindings and RoleBindings.
     pub fn bindings(&self) -> impl Iterator<Item = &'a Value> {
         self.of_kind("ClusterRoleBinding").chain(self.of_kind("RoleBinding"))
     }
 
-    /// Returns the bindings that may apply to a service account with this name.
+    /// Returns the role bindings that may apply to a service account with this name.
+    ///
+    /// The result includes all bindings for users and groups, which can stand for service accounts.
     pub fn bindings_for(&self, account: &str) -> impl Iterator<Item = &'a Value> {
         [account, ""].into_iter().filter_map(|name| self.by_subject.get(name)).flatten().copied()
     }
 
+    /// Returns the roles that match the `roleRef` of a binding. Several roles can match if the
+    /// manifests omit namespaces.
     pub fn roles_of(&self, binding: &Value) -> impl Iterator<Item = &'a Value> {
         let kind = text(&binding["roleRef"]["kind"]);
         self.named(
@@ -82,7 +96,8 @@ impl<'a> Index<'a> {
     }
 }
 
-/// A namespace that is chosen at installation may be any namespace.
+/// Whether two namespaces may be the same. `None` stands for a namespace that is chosen at
+/// installation, so it may equal any namespace.
 pub fn may_be_equal(one: Option<&str>, other: Option<&str>) -> bool {
     one.is_none() || other.is_none() || one == other
 }

@@ -1,4 +1,7 @@
-//! The objects of the user's files, where each is written, and what is lost on the way.
+//! Collects the objects in the user's files, and remembers the file and line of each object.
+//!
+//! The module also records YAML that has no effect, such as the first value of a repeated key, or
+//! an object that a later object with the same name replaces. Each such case is a [`Loss`].
 
 use std::collections::HashMap;
 use std::{io, ptr};
@@ -9,46 +12,63 @@ use crate::Location;
 use crate::objects::{self, entries, label, name, namespace};
 use crate::yaml_outline::{self, OutlineNode};
 
+/// The Kubernetes objects of all files that were read, with the location of each object.
 #[derive(Clone, Default)]
 pub struct Input {
+    /// The objects in the order of the files. A later definition of an object replaces the earlier
+    /// definition in place.
     pub objects: Vec<Value>,
+    /// The parts of the files that have no effect, such as repeated keys.
     pub losses: Vec<Loss>,
-    /// One for each object.
+    /// The source of each object, at the same index as the object has in `objects`.
     sources: Vec<ObjectSource>,
     documents: Vec<SourceDocument>,
     /// The position of each object, by its label and namespace.
     positions: HashMap<(String, Option<String>), usize>,
 }
 
-/// Text that has no effect.
+/// A part of the manifests that has no effect, such as the first value of a repeated YAML key.
 #[derive(Clone, Debug)]
 pub struct Loss {
+    /// The name by which `verify --skip` accepts the finding, such as `Deployment/csi/replicas`.
     pub case: String,
+    /// The description of the problem for the user.
     pub message: String,
     pub location: Location,
-    /// Whether it can be an intended override.
+    /// Whether the author may have overridden the earlier value or object on purpose.
     pub is_override: bool,
 }
 
+/// The text of one YAML document, and its position in a file.
 #[derive(Clone)]
 struct SourceDocument {
     file: Option<String>,
+    /// The Helm template that the document was rendered from, according to its `# Source:` comment.
     template: Option<String>,
+    /// The number of lines that precede the document in its file.
     lines_before: usize,
     text: String,
 }
 
+/// The position at which an object is written in the input.
 #[derive(Clone)]
 struct ObjectSource {
     document: usize,
     /// There are several if `...` separates them.
     root: usize,
-    /// Leads to an item of a list.
+    /// The path from the top-level map to the object: `["items", INDEX]` for an item of a List,
+    /// and empty otherwise.
     path: Vec<String>,
     location: Location,
 }
 
 impl Input {
+    /// Adds the objects of one YAML or JSON file, except for CustomResourceDefinitions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. No
+    /// object of the file is added in that case.
     pub fn read(&mut self, file: Option<&str>, text: &str) -> io::Result<()> {
         let mut parsed = Vec::new();
         for (lines_before, part) in objects::split(text.trim_start_matches('\u{feff}')) {
@@ -77,8 +97,12 @@ impl Input {
         Ok(())
     }
 
-    /// Returns a function that finds the line of a value. It takes the address of an object, and those
-    /// of ever more exact places in that object, and uses the last place that the object has.
+    /// Returns a function that finds the file and line of a value inside one of the objects.
+    ///
+    /// The first argument of the function is a list of addresses: the address of an object,
+    /// followed by the addresses of more and more specific fields. The function locates the last
+    /// address that is really inside the object. The second argument says whether the snippet may
+    /// show the field's value.
     pub fn locator(&self) -> impl FnMut(&[*const Value], bool) -> Option<Location> {
         let positions: HashMap<_, usize> =
             self.objects.iter().map(ptr::from_ref).zip(0..).collect();
@@ -100,6 +124,10 @@ impl Input {
         }
     }
 
+    /// Adds the objects in the parsed `values` of a document, and records the document's losses.
+    ///
+    /// The caller must append the document to `self.documents` next, because the sources of the
+    /// objects refer to that index.
     fn add_document(&mut self, document: &SourceDocument, values: Vec<Value>) {
         let roots = yaml_outline::parse_outline(&document.text);
         let unknown = OutlineNode::default();
@@ -132,6 +160,9 @@ impl Input {
         }
     }
 
+    /// Adds an object, or replaces an earlier object with the same kind, name and namespace.
+    ///
+    /// An object without a kind is ignored, and so is a patch of an earlier workload.
     fn add_object(&mut self, object: Value, source: ObjectSource) {
         let loss = |case, message, is_override| Loss {
             case,
@@ -172,7 +203,10 @@ impl Input {
         self.sources[position] = source;
     }
 
-    /// `field` is the key of the node or of its list, and is empty for the object itself.
+    /// Records the repeated keys and the wrong indentation in a YAML node and all nodes below it.
+    ///
+    /// `field` is the key of the node, or the key of the list that contains the node. `field` is
+    /// empty for the object itself.
     fn record_losses_in_tree(
         &mut self,
         document: &SourceDocument,
@@ -196,6 +230,8 @@ impl Input {
         }
     }
 
+    /// Records the repeated keys and the wrong indentation among the direct children of a YAML
+    /// node.
     fn record_losses_in_node(
         &mut self,
         document: &SourceDocument,
@@ -247,6 +283,7 @@ impl Input {
 }
 
 impl SourceDocument {
+    /// Returns the location of a YAML node of this document.
     fn locate(&self, node: &OutlineNode<'_>, shows_value: bool) -> Location {
         Location {
             file: self.file.clone(),
@@ -257,11 +294,15 @@ impl SourceDocument {
     }
 }
 
+/// Whether the pod template of a workload has containers, and each container names an image.
 fn all_containers_have_images(workload: &Value) -> bool {
     let containers = entries(&workload["spec"]["template"]["spec"]["containers"]);
     !containers.is_empty() && containers.iter().all(|container| container["image"].is_string())
 }
 
+/// Returns the keys and list indexes that lead from `root` to the value at the address `target`.
+///
+/// Returns `None` if `root` does not contain that value.
 fn path_to_value(value: &Value, place: *const Value) -> Option<Vec<String>> {
     let through = |step: &dyn ToString, child| {
         path_to_value(child, place).map(|rest| [vec![step.to_string()], rest].concat())

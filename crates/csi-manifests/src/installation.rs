@@ -1,4 +1,15 @@
-//! Finds the drivers in the manifests, and the pods and classes of each driver.
+//! Finds the drivers in the manifests, and the workloads and classes of each driver.
+//!
+//! One input can contain several drivers, and Kubernetes has no field that links a workload to its
+//! driver. A workload with sidecars is therefore assigned by the first rule that applies:
+//!
+//! 1. If the input has only one driver, every workload belongs to that driver.
+//! 2. A workload belongs to each driver whose name occurs in its arguments, environment variables
+//!    or host paths.
+//! 3. A workload belongs to the driver of the workloads that run the same driver image, if that
+//!    gives exactly one driver.
+//!
+//! Otherwise the driver of the workload is unknown.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -14,21 +25,29 @@ use crate::paths::Place;
 use crate::sidecar::{CONTROLLERS, Job, Sidecar};
 use crate::workload::{Container, Workload};
 
-/// Takes arguments of `csi-identity` and whether they are complete, and returns why they are invalid.
+/// A function that validates arguments of the `csi-identity` binary, and returns the reason if they
+/// are invalid. The `bool` says whether the arguments are the complete command line.
 pub type Parser = fn(&[String], bool) -> Result<(), String>;
 
-/// Everything that the rules look at.
+/// The objects, workloads and drivers in the manifests, which `verify` and `switch` inspect.
 #[derive(Debug)]
 pub struct Installation<'a> {
+    /// All Kubernetes objects in the manifests.
     pub objects: Index<'a>,
+    /// The parts of the manifests that have no effect, such as repeated YAML keys.
     pub losses: &'a [Loss],
+    /// The function that validates the arguments of csi-identity containers, if the caller has set
+    /// this field.
     pub parser: Option<Parser>,
-    /// Where any driver may listen. A rule fills this in when it needs it.
+    /// A cache of all locations at which a driver may create its socket. The first rule of `verify`
+    /// that needs these locations computes them.
     pub sockets: OnceCell<HashSet<Place>>,
-    /// The workloads that have a sidecar.
+    /// The workloads that have a CSI sidecar.
     pub workloads: Vec<Workload<'a>>,
-    /// The other workloads. One of them may serve a socket on the host.
+    /// The workloads that have no CSI sidecar. These workloads may still serve a driver's socket on
+    /// the host.
     pub other_workloads: Vec<Workload<'a>>,
+    /// The name and capabilities of the running driver that the manifests are compared with.
     pub running: Declared<'a>,
     names: Vec<&'a str>,
     /// The CSIDriver and the classes, by the name of their driver.
@@ -39,17 +58,20 @@ pub struct Installation<'a> {
     members: HashMap<Option<&'a str>, Vec<usize>>,
 }
 
-/// The objects of one driver.
+/// One CSI driver in the manifests, with access to its workloads and classes.
 #[derive(Clone, Copy, Debug)]
 pub struct Driver<'a> {
+    /// The name of the driver, or the empty string if the driver is unknown.
     pub name: &'a str,
-    /// Its CSIDriver.
+    /// The driver's CSIDriver object, if the manifests contain that object.
     pub object: Option<&'a Value>,
+    /// The capabilities that the driver declares. They are known only if this driver is running.
     pub declared: Declared<'a>,
     all: &'a Installation<'a>,
 }
 
 impl<'a> Installation<'a> {
+    /// Finds the workloads and drivers among the objects, and assigns each workload to its driver.
     pub fn new(objects: &'a [Value], running: Option<&'a dyn RunningDriver>) -> Self {
         let running = Declared(running);
         let (workloads, other_workloads): (Vec<_>, _) = Workload::all(objects)
@@ -120,19 +142,26 @@ impl<'a> Installation<'a> {
         }
     }
 
-    /// A driver without sidecars registers itself.
+    /// Whether the manifests contain a pod of a CSI driver.
+    ///
+    /// A pod without sidecars counts if the manifests have a CSIDriver and the pod mentions the
+    /// kubelet's `plugins_registry`, because a driver can register itself.
     pub fn has_pod(&self) -> bool {
         let registers = |workload: &Workload<'_>| workload.mentioned().contains("plugins_registry");
         !self.workloads.is_empty()
             || (self.objects.has("CSIDriver") && self.other_workloads.iter().any(registers))
     }
 
-    /// Returns the workloads with and without sidecars, except the other software in a cluster's export.
+    /// Returns the workloads that are part of the drivers' deployment.
+    ///
+    /// The result omits the workloads without sidecars that were exported from a cluster, because
+    /// an export also contains unrelated software.
     pub fn own_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
         let others = self.other_workloads.iter().filter(|other| !is_exported(other.object));
         self.workloads.iter().chain(others)
     }
 
+    /// Returns the title for a report about the manifests, such as `manifests of disk.example.org`.
     pub fn title(&self) -> String {
         let names = self.names.join(", ");
         if names.is_empty() {
@@ -142,11 +171,15 @@ impl<'a> Installation<'a> {
         }
     }
 
+    /// Returns all drivers in the manifests.
     pub fn drivers(&'a self) -> impl Iterator<Item = Driver<'a>> {
         self.names.iter().map(|name| self.driver_named(name))
     }
 
-    /// Returns the driver of a workload. If that is not known, the result has no objects.
+    /// Returns the driver to which a workload belongs.
+    ///
+    /// If the driver is unknown, or the workload has several drivers, the result is a placeholder
+    /// with an empty name and without a CSIDriver object.
     pub fn driver_of(&'a self, workload: &Workload<'_>) -> Driver<'a> {
         match self.owners.get(&ptr::from_ref(workload.object)) {
             Some(name) => self.driver_named(name),
@@ -154,10 +187,12 @@ impl<'a> Installation<'a> {
         }
     }
 
+    /// Returns the workloads of a driver. `None` selects the workloads whose driver is unknown.
     fn workloads_of(&'a self, driver: Option<&'a str>) -> impl Iterator<Item = &'a Workload<'a>> {
         self.members.get(&driver).into_iter().flatten().map(|position| &self.workloads[*position])
     }
 
+    /// Returns the objects of one kind, such as `StorageClass`, that belong to a driver.
     fn objects_of(&'a self, driver: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Value> {
         let objects = self.by_driver.get(driver).into_iter().flatten().copied();
         objects.filter(move |object| object["kind"] == kind)
@@ -172,37 +207,41 @@ impl<'a> Installation<'a> {
 }
 
 impl<'a> Driver<'a> {
-    /// Returns a field of the CSIDriver's specification, or null.
+    /// Returns a field in the `spec` of the CSIDriver, or null if the field or object is missing.
     pub fn spec(self, field: &str) -> &'a Value {
         self.object.map_or(&Value::Null, |object| &object["spec"][field])
     }
 
-    /// Returns the workloads that surely belong to this driver.
+    /// Returns the workloads that are known to belong to this driver.
     pub fn workloads(self) -> impl Iterator<Item = &'a Workload<'a>> {
         self.all.workloads_of(Some(self.name))
     }
 
-    /// Returns its StorageClasses, VolumeSnapshotClasses or other classes.
+    /// Returns the driver's classes of one kind, such as `StorageClass` or `VolumeSnapshotClass`.
     pub fn classes(self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
         self.all.objects_of(self.name, kind)
     }
 
+    /// Whether the manifests have a class of this kind, such as `StorageClass`, for the driver.
     pub fn has_class(self, kind: &'a str) -> bool {
         self.classes(kind).next().is_some()
     }
 
-    /// Whether the scheduler chooses the node for the volumes of one of its StorageClasses.
+    /// Whether a StorageClass of the driver has the binding mode `WaitForFirstConsumer`, in which
+    /// the scheduler selects the node for a new volume.
     pub fn waits_for_consumer(self) -> bool {
         self.classes("StorageClass")
             .any(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
     }
 
+    /// Whether the CSIDriver allows only ephemeral inline volumes, and no PVs.
     pub fn has_only_inline_volumes(self) -> bool {
         let modes = entries(self.spec("volumeLifecycleModes"));
         !modes.is_empty() && modes.iter().all(|mode| mode == "Ephemeral")
     }
 
-    /// Returns the containers that surely do a job for this driver.
+    /// Returns the containers that do a sidecar's job, such as provisioning, in the workloads that
+    /// are known to belong to this driver.
     pub fn doing(
         self,
         job: Job,
@@ -212,11 +251,12 @@ impl<'a> Driver<'a> {
         })
     }
 
-    /// Whether a container does a job for this driver.
+    /// Whether the driver has a container that does a sidecar's job, such as provisioning.
     ///
     /// # Errors
     ///
-    /// Returns the reason if the manifests cannot show that the job is missing.
+    /// Returns the reason if no container was found, but the manifests cannot prove that the driver
+    /// lacks the container.
     pub fn has(self, job: Job) -> Result<bool, String> {
         if self.doing(job).next().is_some() {
             return Ok(true);

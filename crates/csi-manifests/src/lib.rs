@@ -1,7 +1,31 @@
 //! Reads the Kubernetes manifests of a CSI driver, and replaces their sidecars with csi-identity.
 //!
-//! - [`sidecars`] describes the six upstream sidecars and their flags.
-//! - [`switch`] changes manifests, as the command `csi-identity switch` does.
+//! To replace the sidecars, read the manifests into [`switch::Documents`], call
+//! [`switch::switch`], and print the documents. The command `csi-identity switch` works this way.
+//!
+//! ```no_run
+//! # fn main() -> std::io::Result<()> {
+//! use csi_manifests::switch::{Documents, Options, switch};
+//!
+//! let mut documents = Documents::default();
+//! documents.read(&std::fs::read_to_string("driver.yaml")?)?;
+//!
+//! let mut options = Options::default();
+//! options.image = "registry.example.org/csi-identity:0.2.0".to_owned();
+//!
+//! // This validator accepts every value. The CLI passes the parser of `csi-identity agent`
+//! // instead, so that a sidecar stays unchanged if our image would reject its arguments.
+//! let accept_all = |_argument: &str| -> Result<(), String> { Ok(()) };
+//! let summary = switch(&mut documents, &options, &accept_all)?;
+//!
+//! print!("{documents}");
+//! eprintln!("{}", summary.join("\n"));
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The module [`sidecars`] describes the six upstream sidecars and their flags. To convert the
+//! arguments of one sidecar to arguments of `csi-identity agent`, use [`sidecars::Translation`].
 //!
 //! To check manifests for mistakes, use [`csi-testkit`](https://docs.rs/csi-testkit).
 

@@ -1,18 +1,20 @@
-//! A place in the user's files.
+//! Points to a line in the user's manifest files.
 
 use std::fmt;
 
-/// A place in the manifests.
+/// The file and line of an object or field in the manifests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Location {
-    /// `None` for the standard input, and for other text without a name.
+    /// The name of the file, or `None` for standard input and for other text without a name.
     pub file: Option<String>,
-    /// The line in that file, from 1.
+    /// The line number in the file. The first line has the number 1.
     pub line: usize,
     /// The Helm template that the object was rendered from.
     pub template: Option<String>,
-    /// The field in question, without the rest of its line, which may contain secrets.
+    /// A short quote of the YAML field at this location, such as `name: csi-attacher`.
+    ///
+    /// The quote omits the rest of the line, which may contain secrets.
     pub snippet: String,
 }
 

@@ -1,4 +1,7 @@
-//! The RBAC permissions that a sidecar needs, with its version, its flags and its driver.
+//! Computes the RBAC permissions that a sidecar container needs.
+//!
+//! The permissions depend on the sidecar's version and flags, and on the driver's capabilities and
+//! classes. The manifests do not show all of these, so each [`Need`] says how certain it is.
 
 mod csi_controllers;
 mod upstream;
@@ -33,41 +36,59 @@ const GROUP_SNAPSHOT_CLASSES: &str = "volumegroupsnapshotclasses.groupsnapshot.s
 const GROUP_SNAPSHOT_CONTENTS: &str = "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io";
 const GROUP_SNAPSHOT_CONTENT_STATUS: &str =
     "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io/status";
+/// The resource name of the Leases that leader election uses.
 pub const LEASES: &str = "leases.coordination.k8s.io";
 
-/// Whether a container makes a request. The texts complete "if ...".
+/// How certain it is that a container makes an API request, ordered from `Never` to `Always`.
+///
+/// The text in a variant is the condition for the request. Messages show the text after "if".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum When {
+    /// The container never makes the request.
     Never,
-    /// The manifests cannot show it.
+    /// The container makes the request under this condition, which the manifests cannot show.
     Unknown(&'static str),
-    /// The manifests turn a feature on, but cannot show whether the driver uses the feature.
+    /// The container probably makes the request: the manifests turn the feature on, but cannot show
+    /// whether the driver uses the feature.
     Likely(&'static str),
+    /// The container certainly makes the request.
     Always,
 }
 
-/// What happens without a permission.
+/// The impact of a missing RBAC permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
-    /// Volumes or snapshots are stuck.
+    /// Operations on volumes or snapshots are stuck without the permission.
     Fails,
-    /// The container logs errors, reacts late, or loses events or a safeguard.
+    /// The container works without the permission, but logs errors, reacts late, or loses events or
+    /// a safeguard.
     Degrades,
-    /// The verbs `list` and `watch` of an informer in client-go. Without `watch`, it lists again after
-    /// each error. Without `list`, it starts only if it `streams` the list through a watch.
+    /// The permission is `list` and `watch` for a client-go informer, so the impact depends on the
+    /// missing verb.
+    ///
+    /// Without `watch`, the informer lists the objects again after each error. Without `list`, the
+    /// informer starts only if `streams` is true.
     Informer { streams: bool },
 }
 
+/// An RBAC permission that a container needs: some verbs on one resource.
 #[derive(Debug)]
 pub struct Need {
+    /// The resource as kubectl names it, such as `volumeattachments.storage.k8s.io/status`.
     pub resource: &'static str,
     pub verbs: &'static [&'static str],
+    /// The objects that the permission must cover: the cluster, a namespace or one object.
     pub scope: Scope,
+    /// How certain it is that the container uses the permission.
     pub when: When,
+    /// The impact if the permission is missing.
     pub harm: Harm,
 }
 
-/// Returns the permissions that a container needs, or `None` if its version is not known.
+/// Returns the RBAC permissions that a sidecar container needs.
+///
+/// Returns `None` for a controller whose permissions are unknown, because the controller is too old
+/// or is a vendor's own software.
 pub fn of(
     driver: Driver<'_>,
     workload: &Workload<'_>,
@@ -91,8 +112,10 @@ pub fn of(
     Some(table.needs)
 }
 
-/// Returns what our container needs for things that manifests do not show: the keys of its
-/// configuration file, and classes that are created later.
+/// Returns the RBAC permissions that a csi-identity container needs in addition to [`of`].
+///
+/// These permissions serve features that the manifests do not show: classes that the user creates
+/// later, and the keys `publish_identity` and `startup_taint` of the configuration file.
 pub fn beyond_manifests(sidecar: &Sidecar, publishes: bool, untaints: bool) -> Vec<Need> {
     let with_class = |job, gate| {
         let is_on = When::from_bool(sidecar.does(job))
@@ -122,19 +145,23 @@ pub fn beyond_manifests(sidecar: &Sidecar, publishes: bool, untaints: bool) -> V
 }
 
 impl When {
+    /// Combines two conditions that must both hold. The result is the less likely condition.
     fn and(self, other: Self) -> Self {
         self.min(other)
     }
 
+    /// Combines two conditions of which one must hold. The result is the more likely condition.
     fn or(self, other: Self) -> Self {
         self.max(other)
     }
 
+    /// Converts `true` to `Always`, and `false` to `Never`.
     fn from_bool(is_so: bool) -> Self {
         if is_so { Self::Always } else { Self::Never }
     }
 
-    /// For a flag or feature gate, whose value may be hidden.
+    /// Converts the value of a flag or feature gate to a condition. `None` means that the manifests
+    /// do not show the value, and gives `Unknown`.
     fn from_setting(is_on: Option<bool>) -> Self {
         is_on.map_or(
             Self::Unknown("flags that the manifests do not show ask for it"),
@@ -143,7 +170,7 @@ impl When {
     }
 }
 
-/// The needs of one container, while they are collected.
+/// Collects the RBAC permissions of one container, and evaluates the conditions for them.
 struct NeedCollector<'a> {
     driver: Driver<'a>,
     workload: &'a Workload<'a>,
@@ -153,10 +180,12 @@ struct NeedCollector<'a> {
 }
 
 impl NeedCollector<'_> {
+    /// Adds a cluster-wide permission, unless `when` is `Never`.
     fn add(&mut self, when: When, harm: Harm, resource: &'static str, verbs: &'static [&str]) {
         self.add_in(Scope::Cluster, when, harm, resource, verbs);
     }
 
+    /// Adds a permission for the objects in `scope`, unless `when` is `Never`.
     fn add_in(
         &mut self,
         scope: Scope,
@@ -170,32 +199,45 @@ impl NeedCollector<'_> {
         }
     }
 
+    /// Whether a Boolean flag of the sidecar is true. `default` applies if the flag is absent.
     fn flag_is_on(&self, flag: &str, default: bool) -> When {
         When::from_setting(self.sidecar.flags.switch(flag, default))
     }
 
+    /// Whether a feature gate of the sidecar is on. `default` applies if the gate is not set.
     fn gate_is_on(&self, gate: &str, default: bool) -> When {
         When::from_setting(self.sidecar.flags.gate(gate, default))
     }
 
+    /// Whether a feature gate is on. The default of this upstream version applies if the gate is
+    /// not set.
     fn gate_is_on_in(&self, version: Version, gate: &str) -> When {
         When::from_setting(self.sidecar.gate_in(version, gate))
     }
 
+    /// Whether the running driver declares a Controller capability. Returns `if_unknown` if the
+    /// driver's capabilities are not known.
     fn driver_declares(&self, rpc: Rpc, otherwise: When) -> When {
         self.driver.declared.controller(rpc).map_or(otherwise, When::from_bool)
     }
 
+    /// Whether the driver attaches volumes with ControllerPublishVolume.
+    ///
+    /// If the driver's capabilities are not known, `attachRequired: false` in the CSIDriver rules
+    /// attaching out.
     fn driver_attaches(&self) -> When {
         let is_possible = When::from_bool(*self.driver.spec("attachRequired") != false);
         let unknown = When::Unknown("the driver declares PUBLISH_UNPUBLISH_VOLUME");
         self.driver_declares(Rpc::PublishUnpublishVolume, unknown.and(is_possible))
     }
 
+    /// Whether the driver can clone volumes.
     fn driver_clones(&self) -> When {
         self.driver_declares(Rpc::CloneVolume, When::Unknown("the driver declares CLONE_VOLUME"))
     }
 
+    /// Whether the provisioner restores snapshots, which is assumed if the driver or the pod has a
+    /// snapshotter.
     fn restores_snapshots(&self) -> When {
         When::from_bool(
             self.driver.has(Job::Snapshotter) == Ok(true)
@@ -203,6 +245,8 @@ impl NeedCollector<'_> {
         )
     }
 
+    /// Whether the provisioner uses topology: its feature gate is on, and the driver has a
+    /// topology.
     fn uses_topology(&self) -> When {
         let likely =
             When::Likely("the driver declares a topology, because the feature gate Topology is on");
@@ -210,17 +254,22 @@ impl NeedCollector<'_> {
         When::from_setting(self.sidecar.uses_topology()).and(declared)
     }
 
+    /// Whether the controller manages the volumes of all nodes, and not only of its own node.
     fn serves_all_nodes(&self) -> When {
         When::from_setting(self.sidecar.is_per_node().map(|is_per_node| !is_per_node))
     }
 
-    /// Returns the namespace that a flag or variable selects, with the pod's namespace as the default.
+    /// Returns the namespace that a flag or variable selects, or the pod's namespace if the setting
+    /// is absent. Returns `None` if the manifests do not show the namespace.
     fn selected_namespace(&self, setting: Setting<'_>) -> Option<String> {
         let own = self.workload.namespace.map_or(Setting::Hidden, Setting::Given);
         setting.or(own).given().filter(|name| !name.contains('$')).map(str::to_owned)
     }
 
-    /// csi-lib-utils leaderelection/leader_election.go, and client-go resourcelock/leaselock.go
+    /// Adds the permissions on Leases that the container needs for leader election.
+    ///
+    /// The upstream sidecars make these requests in `leaderelection/leader_election.go` of
+    /// csi-lib-utils, and in `resourcelock/leaselock.go` of client-go.
     fn add_leases(&mut self) {
         let flag = self.sidecar.flags.get("leader-election-namespace");
         let namespace = self.selected_namespace(flag.or(self.container.variable("POD_NAMESPACE")));
@@ -230,7 +279,10 @@ impl NeedCollector<'_> {
         self.add_in(Scope::Namespace(namespace), when, Harm::Fails, LEASES, &["create"]);
     }
 
-    /// Adds the Secrets that the driver's classes reference for one purpose, such as `provisioner`.
+    /// Adds the permission to read each Secret that a class of the driver names for one purpose.
+    ///
+    /// The purpose is part of the parameter's key, such as `provisioner` in
+    /// `csi.storage.k8s.io/provisioner-secret-name`.
     fn add_class_secrets(&mut self, when: When, kind: &'static str, purpose: &str) {
         for class in self.driver.classes(kind) {
             if purpose == "controller-expand" && class["allowVolumeExpansion"] != true {
@@ -254,7 +306,7 @@ impl NeedCollector<'_> {
         }
     }
 
-    /// Adds the Secrets that the controllers pass to the driver.
+    /// Adds the permission to read the Secrets that one controller passes to the driver.
     fn add_secrets_for_job(&mut self, job: Job) {
         match job {
             // pkg/controller/controller.go getCredentials

@@ -7,7 +7,13 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_saphyr::{DuplicateKeyPolicy, Error};
 
-/// Returns the documents of a file, with each list replaced by its items. Empty documents are left out.
+/// Parses a YAML or JSON file into its objects.
+///
+/// Each List is replaced by its items, and empty documents are omitted.
+///
+/// # Errors
+///
+/// Fails if the text is neither YAML nor JSON.
 pub fn read(text: &str) -> io::Result<Vec<Value>> {
     let mut documents = Vec::new();
     for (lines_before, part) in split(text) {
@@ -17,8 +23,9 @@ pub fn read(text: &str) -> io::Result<Vec<Value>> {
     Ok(objects.filter(|object| !object.is_null()).collect())
 }
 
-/// Splits a file before each `---`, or between JSON objects. Returns the number of lines before each part, and
-/// its text.
+/// Splits a file into its documents: before each `---`, or between consecutive JSON objects.
+///
+/// Each entry of the result has the number of lines before a document, and the document's text.
 pub fn split(file: &str) -> Vec<(usize, String)> {
     if let Some(objects) = split_json_stream(file) {
         return objects;
@@ -33,7 +40,9 @@ pub fn split(file: &str) -> Vec<(usize, String)> {
     }))
 }
 
-/// Splits several JSON objects in a row, as `jq` prints them. Returns `None` for any other text.
+/// Splits a file that has several consecutive JSON objects, as `jq` prints them.
+///
+/// The result has the same form as the result of [`split`]. Any other text gives `None`.
 fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
     let file = file.trim_start_matches('\u{feff}');
     let mut stream = serde_json::Deserializer::from_str(file).into_iter::<IgnoredAny>();
@@ -52,12 +61,13 @@ fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
     (parts.len() > 1).then_some(parts)
 }
 
+/// Whether a line starts with the YAML document marker `---`.
 pub fn is_marker(line: &str) -> bool {
     let rest = line.strip_prefix("---");
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
 }
 
-/// Returns the items of a list, or else the document itself.
+/// Returns the objects in a document: the items of a List, or else the document itself.
 pub fn items(document: &mut Value) -> &mut [Value] {
     let is_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
     if !is_list || !document["items"].is_array() {
@@ -66,7 +76,14 @@ pub fn items(document: &mut Value) -> &mut [Value] {
     document["items"].as_array_mut().map(Vec::as_mut_slice).unwrap_or_default()
 }
 
-/// Returns the documents in a part of a file, which has `lines_before` lines before that part.
+/// Parses one part of a YAML or JSON file, and returns the documents in that part.
+///
+/// `lines_before` is the number of lines that precede the part in its file.
+///
+/// # Errors
+///
+/// Fails if the text is neither YAML nor JSON. The message has the line number in the file, but
+/// does not quote the line.
 pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
     let mut options = serde_saphyr::Options::default();
     // Charts often repeat a label, and kubectl takes the last value.
@@ -101,14 +118,20 @@ pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
     }
 }
 
-/// Finds a value such as the commit hash `1234e56789`, which Kubernetes reads as a string.
+/// Returns the byte offset of the value that caused a parse error, if that value is a number that
+/// is too large for a float.
+///
+/// The commit hash `1234e56789` is an example. Kubernetes reads this value as a string.
 fn offset_of_overflowing_number(text: &str, error: &Error) -> Option<usize> {
     let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
     let (offset, first) = text.char_indices().nth(location.span().offset().try_into().ok()?)?;
     first.is_ascii_digit().then_some(offset)
 }
 
-/// Names a character that is hard to see. The parser may notice it one line late.
+/// Returns a hint if a syntax error may come from a character that looks like a space or a colon,
+/// such as a tab. Returns the empty string otherwise.
+///
+/// The previous line is searched too, because the parser may notice the character one line late.
 fn misleading_character_hint(text: &str, line: usize) -> &'static str {
     let lines = text.lines().take(line).skip(line.saturating_sub(2));
     let mut keys = lines.filter_map(|line| line.split('#').next()?.split(": ").next());
@@ -123,12 +146,20 @@ fn misleading_character_hint(text: &str, line: usize) -> &'static str {
     cause.unwrap_or_default()
 }
 
-/// Whether a document is a CustomResourceDefinition. These are most of a large chart, and nothing reads them.
+/// Whether the text of a document is a CustomResourceDefinition (CRD).
+///
+/// Callers do not parse CRDs, because CRDs are most of a large chart and nothing inspects them.
 pub fn is_crd(document: &str) -> bool {
     document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
 }
 
-/// Fails if a text is a Helm template or a kustomization. `objects` is `None` if the text is not valid YAML.
+/// Checks that a text is not a Helm template or a kustomization, which the user must render first.
+///
+/// `objects` is the parsed text, or `None` if the text is not valid YAML.
+///
+/// # Errors
+///
+/// Fails for a Helm template or a kustomization, and names the command that renders the text.
 pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
     if objects.unwrap_or_default().iter().any(is_kustomization) {
         return Err(invalid(
@@ -144,7 +175,10 @@ pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()
     if is_template { Err(invalid(reason)) } else { Ok(()) }
 }
 
-/// Whether a document is an input of kustomize. Its `kind` is optional, and Flux has an object of the same kind.
+/// Whether a document is an input file of kustomize, such as `kustomization.yaml`.
+///
+/// The `kind` cannot show this, because the field is optional in a kustomization, and Flux has an
+/// object of the same kind.
 fn is_kustomization(document: &Value) -> bool {
     let lists =
         ["resources", "bases", "components", "helmCharts", "patches", "patchesStrategicMerge"];
@@ -155,39 +189,45 @@ fn is_kustomization(document: &Value) -> bool {
     }
 }
 
+/// Returns an I/O error of the kind `InvalidData` with this message.
 pub fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
-/// Returns the entries of a list. Anything else has none.
+/// Returns the entries of a JSON array, or an empty slice if the value is not an array.
 pub fn entries(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Returns a string. Anything else is empty.
+/// Returns the text of a JSON string, or the empty string if the value is not a string.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Returns the `metadata.name` of an object, or the empty string if the object has no name.
 pub fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-/// Returns `None` if the namespace is chosen when the object is applied, as after `helm template`.
+/// Returns the `metadata.namespace` of an object, or `None` if the field is missing or empty.
+///
+/// The output of `helm template` often has no namespaces, because the namespace is chosen when the
+/// objects are applied.
 pub fn namespace(object: &Value) -> Option<&str> {
     object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
 }
 
-/// Whether an object comes from a cluster, as in the output of `kubectl get`.
+/// Whether an object was exported from a cluster, as in the output of `kubectl get`.
 pub fn is_exported(object: &Value) -> bool {
     object["metadata"]["uid"].is_string()
 }
 
-/// Returns a label such as `Deployment/csi-controller`.
+/// Returns the kind and name of an object for messages, such as `Deployment/csi-controller`.
 pub fn label(object: &Value) -> String {
     format!("{}/{}", text(&object["kind"]), name(object))
 }
 
+/// Returns the objects of one kind, such as `StorageClass`.
 pub fn of_kind<'a>(objects: &'a [Value], kind: &str) -> impl Iterator<Item = &'a Value> {
     objects.iter().filter(move |object| object["kind"] == kind)
 }

@@ -1,4 +1,4 @@
-//! Follows a path in a container to its volume.
+//! Resolves a path in a container to its location on the host or in a volume.
 
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -10,28 +10,36 @@ use crate::objects::{entries, text};
 use crate::sidecar::{Job, Sidecar};
 use crate::workload::{Container, Workload};
 
-/// Where a file of a container is stored.
+/// The storage behind a path in a container: the host, a volume, or the container itself.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Place {
-    /// In the container's own filesystem.
+    /// The path is in the container's own filesystem, and not in a volume.
     Container,
+    /// The path is in a hostPath volume. The field is the corresponding path on the host.
     Host(PathBuf),
-    /// In an emptyDir with this name.
+    /// The path is in an emptyDir volume. The fields are the volume's name and the path inside the
+    /// volume.
     EmptyDir(String, PathBuf),
-    /// In another kind of volume, or below a `subPathExpr`.
+    /// The location is unknown, for example because the path is in another kind of volume, or its
+    /// mount has a `subPathExpr`.
     Unknown,
 }
 
-/// A volume in a container.
+/// One entry of a container's `volumeMounts`, with the storage behind the mount.
 #[derive(Debug)]
 pub struct Mount<'a> {
+    /// The entry of `volumeMounts` as the manifest has it.
     pub spec: &'a Value,
+    /// The normalized `mountPath` in the container.
     pub path: PathBuf,
+    /// The directory on the host or in a volume that is mounted at `path`.
     pub source: Place,
 }
 
 impl Place {
-    /// Whether the other place is this directory, or is below it.
+    /// Whether `other` is this directory, or a path below this directory.
+    ///
+    /// Only paths on the host and paths in the same emptyDir can contain each other.
     pub fn contains(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Host(directory), Self::Host(path)) => path.starts_with(directory),
@@ -44,11 +52,13 @@ impl Place {
 }
 
 impl Mount<'_> {
+    /// Whether the mount has `mountPropagation: Bidirectional`.
     pub fn is_bidirectional(&self) -> bool {
         self.spec["mountPropagation"] == "Bidirectional"
     }
 }
 
+/// Returns the volume mounts of a container.
 pub fn mounts<'a>(workload: &Workload<'a>, container: &Container<'a>) -> Vec<Mount<'a>> {
     let mount = |spec: &'a Value| {
         let mut volumes = entries(&workload.pod["volumes"]).iter();
@@ -67,7 +77,9 @@ pub fn mounts<'a>(workload: &Workload<'a>, container: &Container<'a>) -> Vec<Mou
     entries(&container.spec["volumeMounts"]).iter().map(mount).collect()
 }
 
-/// Finds where a path in a container is stored. The innermost mount applies.
+/// Resolves a path in a container to its location on the host or in a volume.
+///
+/// If several mounts contain the path, the innermost mount applies.
 pub fn locate<'a>(workload: &Workload<'a>, container: &Container<'a>, path: &Path) -> Place {
     let mounts = mounts(workload, container);
     let above =
@@ -83,7 +95,9 @@ pub fn locate<'a>(workload: &Workload<'a>, container: &Container<'a>, path: &Pat
     }
 }
 
-/// Finds the directory in which a registrar creates its socket.
+/// Returns the location of the directory in which a registrar creates its registration socket.
+///
+/// The location is unknown in a Windows pod, and if the manifests do not show the path.
 pub fn registration_directory<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
@@ -96,7 +110,9 @@ pub fn registration_directory<'a>(
     }
 }
 
-/// Returns the kubelet's directory on the host, which is the parent of `plugins_registry`.
+/// Returns the kubelet's root directory on the host, such as `/var/lib/kubelet`.
+///
+/// The result is the parent of the directory `plugins_registry` that the pod's registrar uses.
 pub fn kubelet_directory(workload: &Workload<'_>) -> Option<PathBuf> {
     let (container, registrar) = workload.doing(Job::Registrar).next()?;
     let Place::Host(path) = registration_directory(workload, container, registrar) else {
@@ -106,13 +122,17 @@ pub fn kubelet_directory(workload: &Workload<'_>) -> Option<PathBuf> {
     registry.parent().map(Path::to_owned)
 }
 
-/// Returns the path in an address such as `unix:///csi/csi.sock`, or `None` for other addresses.
+/// Returns the path in a socket address such as `unix:///csi/csi.sock` or `/csi/csi.sock`.
+///
+/// Returns `None` if the address is not the absolute path of a Unix socket.
 pub fn socket_path(address: &str) -> Option<PathBuf> {
     let path = address.strip_prefix("unix:").unwrap_or(address);
     path.starts_with('/').then(|| clean(path))
 }
 
-/// Makes a path absolute and comparable. `/var/run` is a link to `/run` on hosts and in most images.
+/// Normalizes a path for comparisons: makes the path absolute, and resolves `.` and `..`.
+///
+/// `/var/run` becomes `/run`, because `/var/run` is a symlink on hosts and in most images.
 pub fn clean(path: &str) -> PathBuf {
     let mut cleaned = PathBuf::from("/");
     for component in Path::new(path).components() {

@@ -1,43 +1,55 @@
 //! Decides what a service account may do, as the API server's RBAC authorizer does.
+//!
+//! Unlike the API server, this module sees only the roles and bindings in the manifests. A
+//! [`Verdict`] is therefore `Unknown` if a role outside the manifests could allow the request.
 
 use serde_json::Value;
 
 use crate::index::{Index, may_be_equal};
 use crate::objects::{entries, label, name, namespace, text};
 
-/// Roles of Kubernetes and OpenShift that charts bind, and that grant nothing that a sidecar needs.
+/// The name prefixes of built-in Kubernetes and OpenShift roles that grant nothing that a sidecar
+/// needs. Charts often bind these roles.
 const UNRELATED_BUILT_IN_ROLES: [&str; 3] =
     ["system:auth-delegator", "extension-apiserver-authentication-reader", "system:openshift:scc:"];
 
-/// The objects that a request is about.
+/// The objects that an API request accesses: the whole cluster, a namespace, or one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Any object in the cluster.
+    /// The request may access any object in the cluster.
     Cluster,
-    /// Any object in a namespace. `None` is a namespace that the manifests do not show.
+    /// The request may access any object in this namespace. `None` means that the manifests do not
+    /// show the namespace.
     Namespace(Option<String>),
-    /// One object in a namespace. `None` is a name that the manifests do not show.
+    /// The request accesses the object with this namespace and name. `None` means that the
+    /// manifests do not show the namespace or the name.
     Object(Option<String>, Option<String>),
 }
 
+/// The decision whether RBAC allows an API request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Allowed,
     Denied,
-    /// The manifests cannot show it, for this reason.
+    /// The manifests cannot show whether the request is allowed. The field has the reason.
     Unknown(String),
 }
 
-/// The permissions of a service account.
+/// The RBAC permissions of a service account, according to the manifests.
 #[derive(Debug)]
 pub struct Account<'a> {
     objects: &'a Index<'a>,
+    /// The RoleBindings and ClusterRoleBindings that apply to the service account.
     pub bindings: Vec<&'a Value>,
-    /// Whether a ClusterRoleBinding is meant for it, and not for every user.
+    /// Whether a ClusterRoleBinding is meant to give this service account a sidecar's permissions.
+    ///
+    /// Bindings for all users or all service accounts do not count, and bindings of unrelated roles
+    /// do not count either.
     pub is_bound_in_cluster: bool,
 }
 
 impl<'a> Account<'a> {
+    /// Finds the bindings of a service account. The namespace `None` matches any namespace.
     pub fn new(objects: &'a Index<'a>, account: &str, home: Option<&str>) -> Self {
         let mut bindings = Vec::new();
         let mut is_bound_in_cluster = false;
@@ -59,7 +71,9 @@ impl<'a> Account<'a> {
         Self { objects, bindings, is_bound_in_cluster }
     }
 
-    /// `resource` is written as for kubectl: `volumeattachments.storage.k8s.io/status`.
+    /// Decides whether the service account may use a verb on a resource.
+    ///
+    /// `resource` is written as for kubectl, such as `volumeattachments.storage.k8s.io/status`.
     pub fn may(&self, verb: &str, resource: &str, scope: &Scope) -> Verdict {
         let mut verdict = Verdict::Denied;
         for binding in self.bindings_in_scope(scope) {
@@ -72,7 +86,10 @@ impl<'a> Account<'a> {
         verdict
     }
 
-    /// Returns the role to which a permission for a container is best added.
+    /// Returns the bound role to which the user should add a permission that a container lacks.
+    ///
+    /// The preferences are, in this order: a Role before a ClusterRole, a role that is named after
+    /// the container, and the role with the most rules.
     pub fn role_for(&self, container: &str, scope: &Scope) -> Option<&'a Value> {
         // Other users must not get the permission too.
         let own =
@@ -86,6 +103,7 @@ impl<'a> Account<'a> {
             })
     }
 
+    /// Returns the account's bindings that can grant access to the objects in `scope`.
     fn bindings_in_scope(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
         self.bindings.iter().copied().filter(move |binding| match scope {
             _ if binding["kind"] == "ClusterRoleBinding" => true,
@@ -96,6 +114,7 @@ impl<'a> Account<'a> {
         })
     }
 
+    /// Decides whether the role of one binding, with its aggregated roles, allows a request.
     fn verdict_of_binding(
         &self,
         binding: &Value,
@@ -147,8 +166,11 @@ impl<'a> Account<'a> {
         verdict
     }
 
-    /// Judges a bound role that is not in the input. The role grants nothing if the cluster lacks it, or
-    /// if the input has the permission in a role that nothing binds. Otherwise it may exist elsewhere.
+    /// Decides on a request for a binding whose role is not in the manifests.
+    ///
+    /// The role may exist in the cluster, so the verdict is usually `Unknown`. A role that is not
+    /// built in is taken not to exist, and gives `Denied`, in two cases: the input is an export of
+    /// the cluster's roles, or the input has the permission in a role to which no binding refers.
     fn verdict_of_missing_role(
         &self,
         kind: &str,
@@ -167,7 +189,8 @@ impl<'a> Account<'a> {
     }
 }
 
-/// Whether a ClusterRole has another purpose than the sidecars, such as admitting privileged pods.
+/// Whether a ClusterRole has a purpose that is unrelated to the sidecars' API requests, such as
+/// admitting privileged pods.
 fn is_unrelated_cluster_role(objects: &Index<'_>, wanted: &str) -> bool {
     let only_admits = |role: &Value| {
         let rules = entries(&role["rules"]);
@@ -177,18 +200,22 @@ fn is_unrelated_cluster_role(objects: &Index<'_>, wanted: &str) -> bool {
         || objects.named("ClusterRole", wanted, None).any(only_admits)
 }
 
-/// Whether a role allows a request for every object.
+/// Whether a role allows a verb on all objects of a resource. Rules with `resourceNames` do not
+/// count.
 pub fn role_allows(role: &Value, verb: &str, resource: &str) -> bool {
     has_matching_rule(role, verb, resource, |_| false)
 }
 
-/// Whether clusters come with a role of this name.
+/// Whether Kubernetes or OpenShift itself creates a role with this name.
 pub fn is_built_in(role: &str) -> bool {
     let names = ["cluster-admin", "admin", "edit", "view"];
     role.starts_with("system:") || names.contains(&role) || UNRELATED_BUILT_IN_ROLES.contains(&role)
 }
 
-/// Returns the API group, and the resource as a role names it.
+/// Splits a resource in kubectl's notation into the API group and the resource of an RBAC rule.
+///
+/// For example, `volumeattachments.storage.k8s.io/status` gives `storage.k8s.io` and
+/// `volumeattachments/status`.
 pub fn split_resource(resource: &str) -> (&str, String) {
     let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
     let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
@@ -199,6 +226,8 @@ fn binds_only_service_accounts(binding: &Value) -> bool {
     entries(&binding["subjects"]).iter().all(|subject| subject["kind"] == "ServiceAccount")
 }
 
+/// Whether a subject of a binding includes a service account: directly, by the account's user name,
+/// or through a group.
 fn subject_includes_account(
     subject: &Value,
     binding: &Value,
@@ -222,6 +251,9 @@ fn subject_includes_account(
     }
 }
 
+/// Whether a role has a rule for this verb and resource.
+///
+/// A rule with `resourceNames` matches only if `accepts_names` returns true for those names.
 fn has_matching_rule(
     role: &Value,
     verb: &str,
@@ -243,12 +275,16 @@ fn has_matching_rule(
     })
 }
 
+/// Whether the `resourceNames` of a rule include the object that a request accesses.
 fn resource_names_cover_request(names: &[Value], verb: &str, scope: &Scope) -> bool {
     // A request to create an object has no name yet.
     matches!(scope, Scope::Object(_, Some(name)) if verb != "create" && names.iter().any(|entry| entry == name))
 }
 
-/// Selectors with `matchExpressions` select nothing here, which leaves the verdict unknown.
+/// Whether the `aggregationRule` of `role` selects the ClusterRole `candidate` by its labels.
+///
+/// Selectors with `matchExpressions` are not evaluated and select nothing. The verdict for a role
+/// without rules then stays `Unknown`.
 fn aggregates_role(role: &Value, part: &Value) -> bool {
     entries(&role["aggregationRule"]["clusterRoleSelectors"]).iter().any(|selector| {
         let has_label = |(key, value): (&String, &Value)| part["metadata"]["labels"][key] == *value;

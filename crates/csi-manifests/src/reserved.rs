@@ -1,19 +1,26 @@
-//! The parameters of a class that are meant for the sidecars and not for the driver.
+//! Lists the StorageClass and VolumeSnapshotClass parameters that are reserved for the sidecars.
+//!
+//! The sidecars read these parameters themselves, and do not pass them to the driver.
 
 use crate::sidecars::Version;
 
+/// The prefix of each class parameter that is meant for the sidecars and not for the driver.
 pub const RESERVED: &str = "csi.storage.k8s.io/";
 
+/// The minimum version of a parameter that all sidecar versions accept.
 const ALL_VERSIONS: Version = (0, 0, 0);
 
-/// The reserved parameters of one kind of class.
+/// The `csi.storage.k8s.io/` parameters that the sidecars accept in one kind of class.
 pub struct Reserved {
     plain: &'static [&'static str],
-    /// What precedes `secret-name` and `secret-namespace`, and the first upstream version that knows it.
+    /// The prefixes of the parameters `secret-name` and `secret-namespace`, such as `provisioner-`.
+    /// Each prefix has the first upstream version that accepts the prefix.
     pub secrets: &'static [(&'static str, Version)],
 }
 
-/// From external-provisioner, pkg/controller/controller.go, removePrefixedParameters.
+/// The reserved parameters of a StorageClass.
+///
+/// The source is removePrefixedParameters in pkg/controller/controller.go of external-provisioner.
 pub const FOR_VOLUMES: Reserved = Reserved {
     plain: &["fstype"],
     secrets: &[
@@ -28,7 +35,9 @@ pub const FOR_VOLUMES: Reserved = Reserved {
     ],
 };
 
-/// From external-snapshotter, pkg/utils/util.go, RemovePrefixedParameters.
+/// The reserved parameters of a VolumeSnapshotClass or VolumeGroupSnapshotClass.
+///
+/// The source is RemovePrefixedParameters in pkg/utils/util.go of external-snapshotter.
 pub const FOR_SNAPSHOTS: Reserved = Reserved {
     plain: &[],
     secrets: &[
@@ -40,7 +49,8 @@ pub const FOR_SNAPSHOTS: Reserved = Reserved {
 };
 
 impl Reserved {
-    /// Returns the first version that knows a parameter, which is given without [`RESERVED`].
+    /// Returns the first sidecar version that accepts a reserved parameter, or `None` if no version
+    /// does. `parameter` is the key without the prefix [`RESERVED`].
     pub fn known_since(&self, parameter: &str) -> Option<Version> {
         if self.plain.contains(&parameter) {
             return Some(ALL_VERSIONS);
@@ -50,7 +60,8 @@ impl Reserved {
         self.secrets.iter().find(|(known, _)| *known == purpose).map(|(_, since)| *since)
     }
 
-    /// Whether the newest sidecar accepts a class with this key.
+    /// Whether the newest sidecar accepts a class parameter with this key. Every key without the
+    /// prefix [`RESERVED`] is accepted.
     pub fn accepts(&self, key: &str) -> bool {
         key.strip_prefix(RESERVED).is_none_or(|parameter| self.known_since(parameter).is_some())
     }

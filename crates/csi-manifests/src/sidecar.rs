@@ -6,30 +6,36 @@ use crate::sidecars::go::Syntax;
 pub use crate::sidecars::{CONTROLLERS, Job};
 use crate::sidecars::{Flag, Version};
 
-/// `switch` sets this variable to the images that a container replaces. It marks the container as
-/// ours, whatever name a registry gives to our image.
+/// The environment variable in which `switch` records the images that a container replaces.
+///
+/// The variable marks the container as a csi-identity container, whatever name a registry gives to
+/// our image.
 pub const REPLACES: &str = "CSI_IDENTITY_REPLACES";
 
-/// Whose code does the job.
+/// The software that does a sidecar's job in a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// An upstream sidecar. A version after the newest known version is treated like that version.
+    /// An upstream sidecar of this version. A version that is newer than all known versions is
+    /// treated like the newest known version.
     Upstream(Version),
     /// An upstream sidecar whose image does not show its version.
     Unversioned,
-    /// A version that is too old for the rules, or a vendor's own software.
+    /// An upstream sidecar that is older than all known versions, or a vendor's own software.
     Other,
-    /// csi-identity under the name of a sidecar.
+    /// The csi-identity binary, which runs under the name of an upstream sidecar and takes that
+    /// sidecar's flags.
     StandIn,
-    /// `csi-identity agent`
+    /// The command `csi-identity agent`, which can do the jobs of several sidecars.
     Agent,
-    /// A driver that contains our libraries.
+    /// A driver that links the csi-identity libraries, and does the sidecars' jobs itself.
     BuiltIn,
 }
 
+/// The jobs, software and flags of a container that acts as a CSI sidecar.
 #[derive(Debug)]
 pub struct Sidecar {
-    /// Empty for a sidecar that no rule knows, such as the health monitor.
+    /// The jobs that the container does. The list is empty for a sidecar that this crate does not
+    /// model, such as the health monitor.
     pub jobs: Vec<Job>,
     pub origin: Origin,
     pub flags: Flags,
@@ -38,7 +44,10 @@ pub struct Sidecar {
 }
 
 impl Sidecar {
-    /// Returns `None` for any other container. `arguments` is what follows the binary.
+    /// Recognizes a sidecar by the name, image and command line of its container.
+    ///
+    /// `binary` is the first word of the container's `command`, and `arguments` are the remaining
+    /// words with the `args`. Returns `None` if the container is not a sidecar.
     pub fn recognize(
         container: &str,
         image: Image<'_>,
@@ -130,19 +139,23 @@ impl Sidecar {
         is_ours.then(|| Self { jobs, origin, flags: flags.clone(), is_shared })
     }
 
+    /// Whether the container does this job, such as provisioning.
     pub fn does(&self, job: Job) -> bool {
         self.jobs.contains(&job)
     }
 
+    /// Whether the container runs a provisioner, attacher, resizer or snapshotter.
     pub fn is_controller(&self) -> bool {
         CONTROLLERS.iter().any(|job| self.does(*job))
     }
 
+    /// Whether the container runs the csi-identity binary or links its libraries.
     pub fn is_ours(&self) -> bool {
         matches!(self.origin, Origin::StandIn | Origin::Agent | Origin::BuiltIn)
     }
 
-    /// Whether its version may have flags and needs that the rules do not know.
+    /// Whether the sidecar's version is not among the known versions, so that the sidecar may have
+    /// unknown flags and may need unknown RBAC permissions.
     pub fn has_unknown_version(&self) -> bool {
         match self.origin {
             Origin::Upstream(version) => {
@@ -152,7 +165,9 @@ impl Sidecar {
         }
     }
 
-    /// Whether its controllers manage only the volumes of their own node.
+    /// Whether the container's controllers manage only the volumes of their own node.
+    ///
+    /// Returns `None` if the manifests do not show the flags that decide this.
     pub fn is_per_node(&self) -> Option<bool> {
         match self.origin {
             Origin::Agent | Origin::BuiltIn => {
@@ -162,29 +177,40 @@ impl Sidecar {
         }
     }
 
+    /// Whether the container uses leader election, or `None` if the manifests do not show the flag.
     pub fn elects_leader(&self) -> Option<bool> {
         self.flags.switch("leader-election", self.is_shared)
     }
 
-    /// Notes that the container runs on every node. A driver there is considered to be for local volumes.
+    /// Adjusts the sidecar for a container in a DaemonSet.
+    ///
+    /// A driver that runs on every node is assumed to manage local volumes, so the driver does not
+    /// elect a leader by default.
     pub fn in_daemon_set(self) -> Self {
         Self { is_shared: false, ..self }
     }
 
-    /// Whether its provisioner publishes CSIStorageCapacities, if the driver declares GET_CAPACITY.
+    /// Whether the provisioner publishes CSIStorageCapacity objects for a driver that declares
+    /// GET_CAPACITY. Returns `None` if the manifests do not show the flags that decide this.
     pub fn publishes_capacity(&self) -> Option<bool> {
         let is_automatic =
             matches!(self.origin, Origin::Agent | Origin::BuiltIn) && self.is_per_node()?;
         self.flags.switch("enable-capacity", is_automatic)
     }
 
-    /// Whether a feature gate is on, if the sidecar has this version.
+    /// Whether a feature gate is on. If the flags do not set the gate, the default of the given
+    /// upstream version applies.
+    ///
+    /// Returns `None` if the sidecar has no gate of this name, or if the manifests do not show the
+    /// value.
     pub fn gate_in(&self, version: Version, name: &str) -> Option<bool> {
         let gate = self.jobs.iter().find_map(|job| Flag::gate(*job, name))?;
         self.flags.gate(name, gate.default_in(version) == Some("true"))
     }
 
-    /// Whether its provisioner uses the topology of a driver that declares one.
+    /// Whether the provisioner has the feature gate `Topology` on, and so uses a driver's topology.
+    ///
+    /// Returns `None` if the version or the value of the gate is unknown.
     pub fn uses_topology(&self) -> Option<bool> {
         match self.origin {
             Origin::Upstream(version) => self.gate_in(version, "Topology"),
@@ -194,11 +220,15 @@ impl Sidecar {
     }
 }
 
+/// Whether the flags include `--kubelet-registration-path`.
 fn has_registration_path(flags: &Flags) -> bool {
     flags.all("kubelet-registration-path").next().is_some()
 }
 
-/// Reads `--controllers`. Other software has such a flag too, with other values.
+/// Returns the controllers that the flag `--controllers` lists.
+///
+/// The result is empty if any entry is not a CSI controller, because other software has a flag of
+/// the same name.
 fn listed_controllers(flags: &Flags) -> Vec<Job> {
     let names = flags.all("controllers").flat_map(|list| list.split(','));
     let jobs = names.map(|name| CONTROLLERS.into_iter().find(|job| job.name() == name));

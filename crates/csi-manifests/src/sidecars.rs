@@ -1,4 +1,8 @@
-//! The upstream sidecars and their flags, for the `csi-identity` CLI and the rules for manifests.
+//! Describes the six upstream sidecars and their command-line flags.
+//!
+//! - [`Job`] identifies a sidecar.
+//! - [`Flag`] describes one flag or feature gate, with its versions and defaults.
+//! - [`Translation`] converts the arguments of a sidecar to arguments of `csi-identity agent`.
 
 pub(crate) mod flag_table;
 #[doc(hidden)]
@@ -9,28 +13,28 @@ pub use flag_table::Flag;
 pub use go::boolean;
 pub use translation::{Translation, Validate};
 
-/// The major, minor and patch number of a release.
+/// The major, minor and patch number of a release, such as `(5, 2, 0)` for v5.2.0.
 pub type Version = (u32, u32, u32);
 
-/// The work of one upstream sidecar.
+/// The role of one of the six upstream sidecars, such as the provisioner or the attacher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Job {
-    /// external-provisioner creates and deletes volumes.
+    /// The job of external-provisioner, which creates and deletes volumes.
     Provisioner,
-    /// external-attacher attaches volumes to nodes.
+    /// The job of external-attacher, which attaches volumes to nodes.
     Attacher,
-    /// external-resizer expands and modifies volumes.
+    /// The job of external-resizer, which expands and modifies volumes.
     Resizer,
-    /// csi-snapshotter creates and deletes snapshots.
+    /// The job of csi-snapshotter, which creates and deletes snapshots.
     Snapshotter,
-    /// node-driver-registrar registers the driver with the kubelet.
+    /// The job of node-driver-registrar, which registers the driver with the kubelet.
     Registrar,
-    /// livenessprobe serves the result of Probe over HTTP.
+    /// The job of livenessprobe, which serves the result of Probe over HTTP.
     LivenessProbe,
 }
 
-/// The sidecars that watch the API server.
+/// The four sidecars that are Kubernetes controllers, and watch the API server.
 pub const CONTROLLERS: [Job; 4] = [Job::Provisioner, Job::Attacher, Job::Resizer, Job::Snapshotter];
 
 impl Job {
@@ -39,7 +43,7 @@ impl Job {
         CONTROLLERS.into_iter().chain([Self::Registrar, Self::LivenessProbe])
     }
 
-    /// Returns the name of the upstream image and of its binary.
+    /// Returns the name of the upstream image and of its binary, such as `csi-provisioner`.
     pub fn binary(self) -> &'static str {
         match self {
             Self::Provisioner => "csi-provisioner",
@@ -51,7 +55,7 @@ impl Job {
         }
     }
 
-    /// Returns the short name, such as `provisioner`.
+    /// Returns the name of the sidecar without the prefix `csi-`, such as `provisioner`.
     pub fn name(self) -> &'static str {
         self.binary().trim_start_matches("csi-")
     }
@@ -61,8 +65,11 @@ impl Job {
         CONTROLLERS.contains(&self)
     }
 
-    /// Returns the oldest and the newest version whose source we follow. To add a version, compare it
-    /// with `flags.txt` and with the permissions in `needs`.
+    /// Returns the oldest and the newest upstream version whose flags and RBAC permissions this
+    /// crate knows.
+    ///
+    /// Before you add a version, compare its source with `flags.txt` and with the permissions in
+    /// the module `needs`.
     pub fn known_versions(self) -> (Version, Version) {
         match self {
             Self::Provisioner => ((2, 0, 0), (6, 4, 1)),

@@ -1,8 +1,14 @@
 //! Replaces the upstream sidecars in manifests with csi-identity, for `csi-identity switch`.
 //!
-//! Each sidecar keeps its container, and gets our image and a `command`. Kubernetes merges containers by
-//! name, so no way of applying the result can leave an old sidecar running next to its replacement.
-//! If the input leaves a doubt whether a sidecar can be replaced, the sidecar stays or [`switch`] fails.
+//! Read the manifests into [`Documents`], call [`switch`], and print the documents.
+//!
+//! Each sidecar keeps its container, and gets our image and a new `command`. Two rules make the
+//! result safe to apply:
+//!
+//! - No container is renamed or removed. Kubernetes merges containers by name, so no way of
+//!   applying the result can leave an old sidecar running next to its replacement.
+//! - If the input leaves a doubt whether a sidecar can be replaced, the sidecar stays unchanged or
+//!   [`switch`] fails.
 
 mod api_versions;
 mod config;
@@ -33,53 +39,61 @@ use crate::objects::{invalid, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
 
+/// The line of the summary for an input that has no CSI sidecars.
 const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
     creates the pods, preview them with `kubectl get -n NAMESPACE -o yaml \
     deploy,ds,sts,sa,role,rolebinding,clusterrole,clusterrolebinding,csidriver,sc | csi-identity switch \
     --nodes --image=IMAGE >/dev/null`, and then set our sidecar images in the operator's settings";
 
-/// The flags of `csi-identity switch`.
+/// The options of [`switch`], which correspond to the flags of `csi-identity switch`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// The image of csi-identity.
+    /// The csi-identity image that the sidecar containers get.
     pub image: String,
-    /// Whether the node pods change too.
+    /// Whether the sidecars in the node pods are replaced too, and not only in the controller pods.
     pub nodes: bool,
-    /// The configuration file to mount into our containers.
+    /// The configuration file to mount into the csi-identity containers.
     pub config: Option<Config>,
-    /// The namespace of the objects that have none.
+    /// The namespace to assume for objects whose manifest has no namespace.
     pub namespace: Option<String>,
-    /// The versions of the upstream sidecars. They override the tags of the images.
+    /// The upstream sidecar versions that the user states. They override the tags of the images.
     pub versions: BTreeMap<Job, Version>,
-    /// The names of the containers to leave unchanged.
+    /// The names of the sidecar containers to leave unchanged.
     pub keep: Vec<String>,
-    /// Whether the user confirms that the cluster has no unsupported in-tree volumes.
+    /// Whether the user confirms that the cluster has no in-tree volumes of Azure File, Cinder,
+    /// Portworx or vSphere, which csi-identity does not support.
     pub no_in_tree_volumes: bool,
-    /// The version of the cluster, which decides whether the cluster has the APIs that we use.
+    /// The Kubernetes version of the cluster, which shows whether the cluster has the API versions
+    /// that our controllers use.
     pub kube_version: Option<Version>,
-    /// The first port to try for the metrics of each controller. Without it, no port is added.
+    /// The first port number to try when each controller gets a metrics port, or `None` to add no
+    /// metrics ports.
     pub metrics_port: Option<u16>,
-    /// What the documents contain afterwards.
+    /// The output format: complete manifests, or kustomize patches.
     pub format: Format,
 }
 
-/// The form of the result.
+/// The format in which [`switch`] writes its result to the documents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Format {
-    /// All objects of the input with their changes, and the added objects.
+    /// The result has all objects of the input with their changes, followed by the added objects.
     #[default]
     Manifests,
-    /// A kustomize Component with patches, and the added objects.
+    /// The result is a kustomize Component with patches, followed by the added objects.
     Kustomize,
 }
 
-/// Changes the documents, and returns the lines of a summary.
+/// Replaces the upstream sidecars in the documents with csi-identity, and adds missing RBAC roles.
+///
+/// Returns the lines of a summary for the user. A sidecar stays unchanged if `validate` rejects an
+/// argument that would keep our image from starting.
 ///
 /// # Errors
 ///
-/// Fails if the options lack something that the manifests do not show, or do not fit the manifests.
+/// Fails if the documents have no Kubernetes objects, if an option does not fit the manifests, or
+/// if neither the manifests nor the options give a required value, such as a sidecar's version.
 pub fn switch(
     documents: &mut Documents,
     options: &Options,
@@ -139,11 +153,11 @@ pub fn switch(
     Ok(summary.lines())
 }
 
-/// Reads a value such as `csi-provisioner=v5.2.0`.
+/// Parses a value of `--sidecar-version`, such as `csi-provisioner=v5.2.0`.
 ///
 /// # Errors
 ///
-/// Fails if the name or the version is invalid.
+/// Fails if the name of the sidecar or the version is invalid.
 pub fn sidecar_version(text: &str) -> Result<(Job, Version), String> {
     let (name, version) = text.split_once('=').unwrap_or((text, ""));
     let job = job_named(name).or(job_named(&format!("csi-{name}"))).ok_or_else(|| {
@@ -154,23 +168,26 @@ pub fn sidecar_version(text: &str) -> Result<(Job, Version), String> {
     Ok((job, version))
 }
 
-/// Reads a version of Kubernetes, such as `1.34` or `v1.34.2-eks-1`.
+/// Parses a Kubernetes version, such as `1.34` or `v1.34.2-eks-1`.
 ///
 /// # Errors
 ///
-/// Fails if the text is not such a version.
+/// Fails if the text is not a version, or if its major number is not 1.
 pub fn kube_version(text: &str) -> Result<Version, String> {
     let version = parse_release(text).filter(|(major, ..)| *major == 1);
     version.ok_or("expected a version such as 1.34".to_owned())
 }
 
-/// Reads a version whose patch number is optional, because no default depends on that number.
+/// Parses a version such as `v5.2.0` or `5.2`. The patch number is optional, because no default of
+/// a sidecar depends on that number.
 fn parse_release(text: &str) -> Option<Version> {
     parse_version(text).or(parse_version(&format!("{text}.0")))
 }
 
-/// Returns a note for each option without an effect. A misspelled `--keep` is an error, because the
-/// sidecar would be replaced.
+/// Compares the options with the manifests, and returns a note for each option that has no effect.
+///
+/// A `--keep` that matches no sidecar is an error and not a note, because a misspelled name would
+/// let `switch` replace a sidecar that the user wants to keep.
 fn check_options(
     installation: &Installation<'_>,
     options: &Options,
@@ -203,7 +220,10 @@ fn check_options(
     Ok(notes)
 }
 
-/// Names a workload, with its template if Helm 4 has recorded that, or its namespace in a cluster.
+/// Returns the name of a workload for the summary and for errors, such as `Deployment/controller`.
+///
+/// The name includes the Helm template if Helm 4 has recorded it. Otherwise, a workload that was
+/// exported from a cluster is named with its namespace.
 fn workload_title(workload: &Workload<'_>) -> String {
     let label = &workload.label;
     let annotations = &workload.object["metadata"]["annotations"];
@@ -216,12 +236,14 @@ fn workload_title(workload: &Workload<'_>) -> String {
     }
 }
 
+/// Returns a function that turns a reason into an error that starts with the workload's name.
 fn error_about_workload(workload: &Workload<'_>) -> impl Fn(String) -> io::Error {
     |reason| invalid(format!("{}: {reason}", workload_title(workload)))
 }
 
-/// Adds an entry to a list that may not exist yet, unless the list has that entry. The entry comes first,
-/// because that is where a kustomize patch puts it.
+/// Inserts an entry at the start of a JSON array, unless the array already has that entry.
+///
+/// A missing array is created. The entry comes first because a kustomize patch also puts it first.
 fn prepend_if_missing(list: &mut Value, entry: Value) {
     match list {
         Value::Array(entries) if entries.contains(&entry) => {}

@@ -1,4 +1,4 @@
-//! Reads the pods of the manifests, with their containers and environment.
+//! Reads the workloads in the manifests, with their containers and environment variables.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
@@ -12,37 +12,50 @@ use crate::objects::{entries, label, name, namespace, text};
 use crate::sidecar::{Job, Origin, REPLACES, Sidecar};
 use crate::sidecars::go::Syntax;
 
+/// The kinds of Kubernetes objects that this crate searches for containers.
 const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
 
-/// A Deployment, DaemonSet or similar object.
+/// A Deployment, DaemonSet, StatefulSet, ReplicaSet or Pod, with its parsed containers.
 #[derive(Debug)]
 pub struct Workload<'a> {
+    /// The Kubernetes object as the manifest has it.
     pub object: &'a Value,
-    /// Such as `Deployment/csi-controller`.
+    /// The kind and name of the workload for messages, such as `Deployment/csi-controller`.
     pub label: String,
+    /// The namespace of the workload, or `None` if the namespace is chosen at installation.
     pub namespace: Option<&'a str>,
-    /// The specification of its pods.
+    /// The `spec` of the workload's pods.
     pub pod: &'a Value,
+    /// The containers that keep running: the regular containers, and the init containers with
+    /// `restartPolicy: Always`.
     pub containers: Vec<Container<'a>>,
     mentioned: OnceCell<HashSet<String>>,
 }
 
+/// One container of a workload, with its command line and environment variables expanded.
 #[derive(Debug)]
 pub struct Container<'a> {
+    /// The container as the manifest has it.
     pub spec: &'a Value,
     pub name: &'a str,
     pub image: Image<'a>,
     /// The command and its arguments, with the variables expanded.
     words: Vec<String>,
+    /// The expanded value of each environment variable in `env`, by name.
     variables: BTreeMap<&'a str, String>,
+    /// Whether the container has `envFrom`, which can define any environment variable.
     has_env_from: bool,
+    /// The jobs and flags of the container as a CSI sidecar, or `None` if it is not a sidecar.
     pub sidecar: Option<Sidecar>,
-    /// Whether `switch` has given this container our image.
+    /// Whether `switch` has given this container the csi-identity image.
     pub is_switched: bool,
 }
 
 impl<'a> Workload<'a> {
-    /// Leaves out the Pods and ReplicaSets that repeat another object, as in `kubectl get all`.
+    /// Returns the workloads among the objects.
+    ///
+    /// A Pod or ReplicaSet is omitted if its owner is among the objects too, as in the output of
+    /// `kubectl get all`.
     pub fn all(objects: &'a [Value]) -> Vec<Self> {
         let workloads: Vec<_> = objects
             .iter()
@@ -62,6 +75,7 @@ impl<'a> Workload<'a> {
         workloads.iter().filter(|object| !is_copy(object)).map(|object| Self::new(object)).collect()
     }
 
+    /// Parses the containers of one Pod, or of one object with a pod template.
     pub fn new(object: &'a Value) -> Self {
         let spec = &object["spec"];
         let pod = if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] };
@@ -86,17 +100,22 @@ impl<'a> Workload<'a> {
         }
     }
 
+    /// Returns the containers that are CSI sidecars.
     pub fn sidecars(&self) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
         self.containers
             .iter()
             .filter_map(|container| Some((container, container.sidecar.as_ref()?)))
     }
 
+    /// Returns the sidecar containers that do this job, such as provisioning.
     pub fn doing(&self, job: Job) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
         self.sidecars().filter(move |(_, sidecar)| sidecar.does(job))
     }
 
-    /// Returns the containers that may be the driver.
+    /// Returns the containers that may run the CSI driver.
+    ///
+    /// These are the containers that are not sidecars, the drivers that link our libraries, and the
+    /// sidecars whose command line the manifests do not show.
     pub fn drivers(&self) -> impl Iterator<Item = &Container<'a>> {
         self.containers.iter().filter(|container| {
             container.sidecar.as_ref().is_none_or(|sidecar| {
@@ -105,21 +124,24 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// Returns the specifications of all containers, including those that run only at the start.
+    /// Returns the manifest of each container in the pod, including all init containers.
     pub fn container_specs(&self) -> impl Iterator<Item = &'a Value> {
         entries(&self.pod["containers"]).iter().chain(entries(&self.pod["initContainers"]))
     }
 
+    /// Returns the name of the pods' service account, which is `default` if the pods name none.
     pub fn service_account(&self) -> &'a str {
         let names = [&self.pod["serviceAccountName"], &self.pod["serviceAccount"]].map(text);
         names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
     }
 
+    /// Whether the workload runs several pods: it is a DaemonSet, or has more than one replica.
     pub fn has_replicas(&self) -> bool {
         self.object["kind"] == "DaemonSet" || self.object["spec"]["replicas"].as_u64() > Some(1)
     }
 
-    /// Whether the pods get no token of their service account.
+    /// Whether the pods have no service account token: `automountServiceAccountToken` is false, and
+    /// no container mounts a token itself.
     pub fn lacks_token(&self, objects: &Index<'_>) -> bool {
         let mut accounts = objects.named("ServiceAccount", self.service_account(), None);
         let account = accounts.find(|account| namespace(account) == self.namespace);
@@ -131,6 +153,7 @@ impl<'a> Workload<'a> {
             && !mounts.any(|mount| text(&mount["mountPath"]).contains("/run/secrets"))
     }
 
+    /// Whether the pods are meant for Windows nodes.
     pub fn is_for_windows(&self) -> bool {
         self.pod["nodeSelector"]["kubernetes.io/os"] == "windows"
             || self.pod["os"]["name"] == "windows"
@@ -138,7 +161,8 @@ impl<'a> Workload<'a> {
             || self.host_paths().any(|path| path.contains('\\') || path.get(1..2) == Some(":"))
     }
 
-    /// Returns the words in the arguments, variables and host paths.
+    /// Returns all words and path segments in the pod's command lines, environment variables and
+    /// hostPath volumes. Callers search the result for names, such as the name of a driver.
     pub fn mentioned(&self) -> &HashSet<String> {
         self.mentioned.get_or_init(|| {
             let tokens = self.containers.iter().flat_map(Container::tokens);
@@ -147,6 +171,7 @@ impl<'a> Workload<'a> {
         })
     }
 
+    /// Returns the path of each hostPath volume of the pod.
     pub fn host_paths(&self) -> impl Iterator<Item = &'a str> {
         entries(&self.pod["volumes"])
             .iter()
@@ -155,6 +180,9 @@ impl<'a> Workload<'a> {
 }
 
 impl<'a> Container<'a> {
+    /// Parses a container, expands its variables, and recognizes whether it is a sidecar.
+    ///
+    /// `pod_namespace` becomes the value of variables that refer to `metadata.namespace`.
     pub fn new(spec: &'a Value, namespace: Option<&str>) -> Self {
         let has_env_from = !entries(&spec["envFrom"]).is_empty();
         let mut variables = BTreeMap::new();
@@ -192,6 +220,8 @@ impl<'a> Container<'a> {
         Self { spec, name, image, words, variables, has_env_from, sidecar, is_switched }
     }
 
+    /// Returns the value of an environment variable. A variable that is not in `env` counts as
+    /// hidden if the container has `envFrom`.
     pub fn variable(&self, name: &str) -> Setting<'_> {
         match self.variables.get(name) {
             Some(value) => Setting::new(value),
@@ -200,12 +230,12 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Returns what follows the binary, with the variables expanded.
+    /// Returns the command line without the binary, with each `$(VARIABLE)` expanded.
     pub fn arguments(&self) -> &[String] {
         &self.words[entries(&self.spec["command"]).len().min(1)..]
     }
 
-    /// Returns the last argument with a flag, or null.
+    /// Returns the last entry of `command` or `args` that sets this flag, or null if no entry does.
     pub fn argument(&self, flag: &str) -> &'a Value {
         let mut words = entries(&self.spec["command"]).iter().chain(entries(&self.spec["args"]));
         let has_flag = |word: &&Value| {
@@ -215,11 +245,15 @@ impl<'a> Container<'a> {
         words.rfind(has_flag).unwrap_or(&Value::Null)
     }
 
-    /// Reads the command line of any container, for flags that many drivers have.
+    /// Parses the command line with the GNU syntax, whether or not the container is a sidecar.
+    ///
+    /// Callers use the result to read flags that many drivers have, such as `--endpoint`.
     pub fn flags(&self) -> Flags {
         Flags::parse(&self.words, Syntax::Gnu)
     }
 
+    /// Whether the sidecar connects to the API server with a kubeconfig or `--master`, and so may
+    /// not use the pod's service account.
     pub fn has_kubeconfig(&self, sidecar: &Sidecar) -> bool {
         let flags = self.flags();
         let has_flag = ["kubeconfig", "master"]
@@ -230,17 +264,21 @@ impl<'a> Container<'a> {
                 && matches!(self.variable("KUBECONFIG"), Setting::Given(_)))
     }
 
-    /// Returns the parts of all arguments and variables: paths, names and numbers.
+    /// Splits the command line and the values of all environment variables into tokens, such as
+    /// paths, names and numbers.
     pub fn tokens(&self) -> impl Iterator<Item = &str> {
         let texts = self.words.iter().chain(self.variables.values());
         texts.flat_map(|text| text.split([' ', '\n', '\t', '=', ',', ':', ';', '"', '\'']))
     }
 
+    /// Whether the command line or an environment variable has this word or path segment.
     pub fn mentions(&self, word: &str) -> bool {
         self.tokens().flat_map(|token| token.split(['/', '\\'])).any(|part| part == word)
     }
 
-    /// Returns the address of the driver's socket, as this container is given it.
+    /// Returns the address of the driver's socket from the sidecar's flags, variables or defaults.
+    ///
+    /// Returns `None` if the manifests do not show the address, or if an agent has no address.
     pub fn socket(&self, sidecar: &Sidecar) -> Option<String> {
         let flag = |name| sidecar.flags.get(name);
         let own = flag("endpoint").or(flag("e")).or(flag("csi-address"));

@@ -1,4 +1,6 @@
-//! The lines and the repeated keys of a YAML document, which its parsed value does not have.
+//! Parses a YAML document into a tree that keeps line numbers and repeated keys.
+//!
+//! The `serde_json::Value` of a document has lost both, but messages for the user need them.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -7,20 +9,26 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 use crate::sidecars::go::leading_name;
 
+/// The length of the longest YAML value that a message quotes.
 const MAX_SNIPPET_BYTES: usize = 160;
 
-/// A field of a map, or an entry of a list.
+/// A field of a YAML map, or an entry of a YAML list, with its line number.
 #[derive(Debug, Default)]
 pub(crate) struct OutlineNode<'a> {
+    /// The key of a map field, or `None` for a list entry and for the root of a document.
     pub(crate) key: Option<Cow<'a, str>>,
+    /// The line number within the parsed text, which starts with line 1.
     pub(crate) line: usize,
+    /// The fields of a map or the entries of a list. A repeated key occurs several times.
     pub(crate) children: Vec<OutlineNode<'a>>,
-    /// The value, and whether it has quotes.
+    /// The value of the node, or `None` if the node is a map, a list or an alias.
     scalar: Option<(Cow<'a, str>, bool)>,
     is_map: bool,
 }
 
-/// Returns the documents that are maps. The text must have been parsed, which limits its depth.
+/// Parses YAML text, and returns the root node of each document that is a map.
+///
+/// The text must already have passed `objects::parse`, because only that parser limits the depth.
 pub(crate) fn parse_outline(text: &str) -> Vec<OutlineNode<'_>> {
     let mut open = vec![OutlineNode::default()];
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
@@ -49,7 +57,10 @@ pub(crate) fn parse_outline(text: &str) -> Vec<OutlineNode<'_>> {
 }
 
 impl OutlineNode<'_> {
-    /// Follows keys and indexes as far as the text has them. An alias ends the path.
+    /// Returns the node at a path of keys and list indexes below this node.
+    ///
+    /// If the text has only the start of the path, for example because of a YAML alias, the result
+    /// is the last node on the path that exists.
     pub(crate) fn descend(&self, path: &[String]) -> &Self {
         let child = path.first().and_then(|step| match self.is_map {
             true => self.field(step),
@@ -58,12 +69,19 @@ impl OutlineNode<'_> {
         child.map_or(self, |child| child.descend(&path[1..]))
     }
 
-    /// Returns the field that stands for an object, or for an entry of a list.
+    /// Returns the node to which a message about this node should point.
+    ///
+    /// The result is `metadata.name` for an object, `name` for a list entry that has a name, and
+    /// the node itself otherwise.
     pub(crate) fn identifying_field(&self) -> &Self {
         let owner = self.field("metadata").unwrap_or(self);
         owner.field("name").filter(|_| self.key.is_none()).unwrap_or(self)
     }
 
+    /// Formats the node as one short line of YAML for a message, such as `replicas: 2`.
+    ///
+    /// The value becomes `...` if it is long, has several lines, or `shows_value` is false. A
+    /// command-line flag keeps its name in that case.
     pub(crate) fn snippet(&self, shows_value: bool) -> String {
         let start = self.key.as_ref().map_or("-".to_owned(), |key| format!("{key}:"));
         let Some((value, is_quoted)) = &self.scalar else { return start };
@@ -79,7 +97,9 @@ impl OutlineNode<'_> {
         }
     }
 
-    /// Returns each field whose value is lost, and the later field that replaces it.
+    /// Returns each field of this map whose value is lost, because a later field has the same key.
+    ///
+    /// Nothing is lost if the earlier value is empty, or equals the later value.
     pub(crate) fn repeated_keys(&self) -> Vec<(&Self, &Self)> {
         let mut seen = HashMap::new();
         let fields =
@@ -88,18 +108,22 @@ impl OutlineNode<'_> {
         pairs.filter(|(old, new)| !old.is_empty() && !old.has_same_content(new)).collect()
     }
 
+    /// Returns the last field with this key, because the last value of a repeated key applies.
     fn field(&self, key: &str) -> Option<&Self> {
         self.children.iter().rfind(|child| child.key.as_deref() == Some(key))
     }
 
+    /// Returns the text of a scalar node, or the empty string for any other node.
     fn scalar_text(&self) -> &str {
         self.scalar.as_ref().map_or("", |(value, _)| value)
     }
 
+    /// Whether the node has no children, and its value is empty or null.
     fn is_empty(&self) -> bool {
         self.children.is_empty() && ["", "~", "null"].contains(&self.scalar_text())
     }
 
+    /// Whether two nodes have the same key, value and children. Lines and quotes may differ.
     fn has_same_content(&self, other: &Self) -> bool {
         (&self.key, self.scalar_text(), self.children.len())
             == (&other.key, other.scalar_text(), other.children.len())
@@ -110,7 +134,8 @@ impl OutlineNode<'_> {
                 .all(|(one, other)| one.has_same_content(other))
     }
 
-    /// The parser gives the keys and values of a map in turns.
+    /// Joins the children of a map into fields. The parser emits each key and each value as a
+    /// separate node.
     fn with_paired_fields(mut self) -> Self {
         let mut parts = std::mem::take(&mut self.children).into_iter();
         while let (Some(OutlineNode { scalar, line, .. }), Some(value)) =

@@ -1,4 +1,6 @@
-//! What csi-controllers requests from the API server.
+//! Lists the RBAC permissions that the controllers and the registrar of csi-identity need.
+//!
+//! The lists follow the API requests of the crate csi-controllers.
 
 use super::Harm::{Degrades, Fails};
 use super::When::Always;
@@ -11,9 +13,11 @@ use crate::flags::Setting;
 use crate::rbac::Scope;
 use crate::sidecar::{Job, Origin};
 
-/// A controller whose watch fails is stuck, so it needs both verbs.
+/// The verbs that a controller needs to watch a resource. Both verbs are essential, because a
+/// controller of csi-identity is stuck if its watch fails.
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
+/// Adds the RBAC permissions for all jobs of a container that runs csi-identity.
 pub(super) fn add_csi_identity_needs(table: &mut NeedCollector<'_>) {
     for job in &table.sidecar.jobs {
         match job {
@@ -111,12 +115,15 @@ fn add_snapshotter_needs(table: &mut NeedCollector<'_>) {
     table.add(has_state.and(is_per_node), Fails, PVS, LIST_WATCH);
 }
 
+/// Adds the permission to read VolumeAttributesClasses, if the driver has a VolumeAttributesClass
+/// and the feature gate is on.
 fn add_attributes_class_needs(table: &mut NeedCollector<'_>) {
     let has_class = When::from_bool(table.driver.has_class("VolumeAttributesClass"));
     let gate = table.gate_is_on("VolumeAttributesClass", true);
     table.add(has_class.and(gate), Fails, ATTRIBUTES_CLASSES, &["get"]);
 }
 
+/// Adds the permissions for the registrar's flags `--publish-identity` and `--startup-taint`.
 fn add_registrar_needs(table: &mut NeedCollector<'_>) {
     if table.sidecar.origin == Origin::StandIn {
         return;

@@ -1,7 +1,8 @@
-//! What the upstream controllers request from the API server.
+//! Lists the RBAC permissions that each version of the upstream controllers needs.
 //!
-//! Each row names the place in the controller's source. "lib" is sig-storage-lib-external-provisioner.
-//! The controllers' own `rbac.yaml` files list more than they use.
+//! The lists follow the controllers' source code, because their own `rbac.yaml` files grant more
+//! than the controllers use. Each comment names the Go file and function that makes the request.
+//! "lib" stands for sig-storage-lib-external-provisioner.
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 
@@ -18,8 +19,10 @@ use crate::rbac::Scope;
 use crate::sidecar::Job;
 use crate::sidecars::Version;
 
+/// The verbs that a client-go informer uses.
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
+/// Adds the RBAC permissions that an upstream sidecar needs in the given version.
 pub(super) fn add_upstream_needs(table: &mut NeedCollector<'_>, version: Version) {
     for job in &table.sidecar.jobs {
         match job {
@@ -34,7 +37,8 @@ pub(super) fn add_upstream_needs(table: &mut NeedCollector<'_>, version: Version
     }
 }
 
-/// Adds what both the oldest and the newest known version need.
+/// Adds the RBAC permissions for an upstream sidecar whose version is unknown: the permissions that
+/// both the oldest and the newest known version need.
 pub(super) fn add_needs_common_to_all_versions(table: &mut NeedCollector<'_>) {
     let Some((oldest, newest)) = table.sidecar.jobs.first().map(|job| job.known_versions()) else {
         return;

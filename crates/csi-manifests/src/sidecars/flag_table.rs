@@ -1,25 +1,31 @@
-//! Reads the table in `flags.txt`, whose first lines explain the columns.
+//! Reads the table of sidecar flags in `flags.txt`, whose first lines explain the columns.
 
 use super::{Job, Version};
 
-/// One flag or feature gate in the table.
+/// A command-line flag or feature gate of the sidecars, with its type, versions and defaults.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Flag {
-    /// The name, without dashes.
+    /// The name of the flag or feature gate, without leading dashes.
     pub name: &'static str,
     /// The type of the value, such as `bool` or `time`. A feature gate has the type `gate`.
     pub kind: &'static str,
-    /// The default in our images.
+    /// The default value in the csi-identity images, or `None` if the table lists no default.
     pub default: Option<&'static str>,
-    /// The equivalent flag of `agent`, or one of the signs `-`, `*` and `!`.
+    /// The name of the equivalent flag of `csi-identity agent`, or one of three markers.
+    ///
+    /// `-` means that the flag has no effect, `*` means that special code handles the flag, and `!`
+    /// means that only the default value is supported.
     pub agent: &'static str,
+    /// Whether an invalid value causes only a warning in our images, and not an error.
     pub(crate) is_lenient: bool,
     /// A value, and the range of versions that have it as their default.
     pub(crate) earlier: Option<(&'static str, &'static str)>,
+    /// The sidecars and versions that have the flag, in the notation of `flags.txt`: `P2.1,A,r`.
     sidecars: &'static str,
 }
 
+/// All flags and feature gates in `flags.txt`.
 static FLAG_TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| {
     let mut flags = Vec::new();
     for row in include_str!("flags.txt").lines().filter(|row| !row.starts_with('#')) {
@@ -40,22 +46,26 @@ static FLAG_TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| 
 });
 
 impl Flag {
-    /// Returns the flags and feature gates of a sidecar, in any version or in our image.
+    /// Returns all flags and feature gates that a sidecar has in any upstream version, or in our
+    /// image of that sidecar.
     pub fn of(job: Job) -> impl Iterator<Item = &'static Self> {
         FLAG_TABLE.iter().filter(move |flag| flag.is_for(job))
     }
 
-    /// Returns the flags of all sidecars that have this name.
+    /// Returns all flags with this name, without feature gates.
+    ///
+    /// The result can have several entries, because sidecars can have different defaults for a
+    /// flag.
     pub fn named(name: &str) -> impl Iterator<Item = &'static Self> {
         FLAG_TABLE.iter().filter(move |flag| flag.name == name && flag.kind != "gate")
     }
 
-    /// Returns the feature gate of a sidecar that has this name.
+    /// Returns a sidecar's feature gate with this name, or `None` if the sidecar has no such gate.
     pub fn gate(job: Job, name: &str) -> Option<&'static Self> {
         Self::of(job).find(|flag| flag.name == name && flag.kind == "gate")
     }
 
-    /// Whether any version of the sidecar, or our image of the sidecar, has this flag.
+    /// Whether any upstream version of the sidecar, or our image of the sidecar, has this flag.
     pub fn is_for(&self, job: Job) -> bool {
         self.sidecars.contains([job_letter(job), job_letter(job).to_ascii_lowercase()])
     }
@@ -66,18 +76,22 @@ impl Flag {
         ranges.any(|range| range_contains(range, version))
     }
 
-    /// Returns the default in a version of the upstream sidecar.
+    /// Returns the flag's default value in this version of the upstream sidecar.
     pub fn default_in(&self, version: Version) -> Option<&'static str> {
         let earlier = self.earlier.filter(|(_, range)| range_contains(range, version));
         earlier.map(|(value, _)| value).or(self.default)
     }
 }
 
+/// Returns the capital letter that stands for a sidecar in `flags.txt`, such as `P` for the
+/// provisioner.
 fn job_letter(job: Job) -> char {
     char::from(job.name().as_bytes()[0].to_ascii_uppercase())
 }
 
-/// A range such as `6.3-8.2` may lack its start, its end, or both.
+/// Whether a version is in a range such as `6.3-8.2`, which includes its start but not its end.
+///
+/// The range may lack its start, its end, or both.
 fn range_contains(range: &str, (major, minor, _): Version) -> bool {
     let has_reached = |limit: &str| {
         let limit = limit.split_once('.')?;

@@ -1,32 +1,38 @@
-//! Reads a command line and its values as Go does.
+//! Parses command-line flags and their values as the Go code of the upstream sidecars does.
 
 use std::time::Duration;
 
 use super::Job;
 use super::flag_table::Flag;
 
+/// The rules by which a binary parses its command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {
-    /// Go's package `flag`, which ignores everything from the first word that is not a flag.
+    /// The syntax of Go's package `flag`, which stops parsing at the first positional argument.
     Go,
-    /// pflag and clap, which continue after such a word.
+    /// The syntax of pflag and clap, which also accept flags after a positional argument.
     Gnu,
 }
 
+/// One flag on a command line, with its value.
 #[derive(Clone, Debug)]
 pub struct Argument {
+    /// The name of the flag, without its leading dashes.
     pub name: String,
+    /// The value after `=` or in the next word, or `None` if the flag has no value.
     pub value: Option<String>,
+    /// Whether a positional argument precedes the flag on the command line.
     pub follows_word: bool,
 }
 
 impl Syntax {
+    /// Returns the syntax that an upstream sidecar uses. Only external-provisioner uses pflag.
     pub fn of(job: Job) -> Self {
         if job == Job::Provisioner { Self::Gnu } else { Self::Go }
     }
 }
 
-/// Returns the flags, and the words that are not read as flags.
+/// Splits a command line into its flags and its positional arguments.
 pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>) {
     let (mut flags, mut words) = (Vec::new(), Vec::new());
     let mut rest = arguments.iter().map(String::as_str).peekable();
@@ -53,7 +59,9 @@ pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>)
     (flags, words)
 }
 
-/// Returns the start of an argument, up to the first character that no flag has in its name.
+/// Returns the flag name at the start of an argument, such as `--timeout` for `--timeout=1s`.
+///
+/// The name ends before the first character that is not a letter, a digit, `-`, `_` or `.`.
 pub fn leading_name(argument: &str) -> &str {
     argument
         .split(|letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter))
@@ -61,7 +69,10 @@ pub fn leading_name(argument: &str) -> &str {
         .unwrap_or_default()
 }
 
-/// Returns the one spelling that all equal values share, or `None` if Go rejects the value.
+/// Converts a flag's value to its canonical spelling, such as `True` to `true`, or `90s` to
+/// `1m30s`.
+///
+/// `kind` is the type of the flag, as in [`Flag::kind`]. Returns `None` if Go rejects the value.
 pub fn normalize(kind: &str, text: &str) -> Option<String> {
     Some(match kind {
         "bool" | "gate" => boolean(text)?.to_string(),
@@ -74,7 +85,7 @@ pub fn normalize(kind: &str, text: &str) -> Option<String> {
     })
 }
 
-/// Parses a Boolean value as Go's `strconv.ParseBool` does.
+/// Parses a Boolean value as Go's `strconv.ParseBool` does. Returns `None` for an invalid value.
 pub fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -83,7 +94,7 @@ pub fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Such as `1h30m`, `.5s` or `+300µs`.
+/// Parses a duration in Go's syntax, such as `1h30m`, `.5s` or `+300µs`.
 pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
     let (mut rest, mut sum) = (text.strip_prefix('+').unwrap_or(text), Duration::ZERO);
@@ -109,7 +120,7 @@ pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     }
 }
 
-/// Such as `1_000`, `0x10` or `010`, which is 8.
+/// Parses an integer in Go's syntax, such as `1_000`, `0x10` or the octal `010`.
 fn parse_integer(text: &str) -> Option<i64> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_lowercase();
     let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];

@@ -1,4 +1,4 @@
-//! Turns the arguments of a sidecar into flags of `csi-identity agent`.
+//! Converts the arguments of an upstream sidecar to flags of `csi-identity agent`.
 
 use std::collections::BTreeMap;
 
@@ -6,25 +6,28 @@ use super::flag_table::Flag;
 use super::go::{self, Argument, Syntax};
 use super::{CONTROLLERS, Job};
 
-/// Returns the reason if `agent` rejects an argument such as `--timeout=1`.
+/// A function that checks one argument of `csi-identity agent`, such as `--timeout=1`, and returns
+/// the reason if the agent rejects the argument.
 pub type Validate<'a> = &'a dyn Fn(&str) -> Result<(), String>;
 
-/// What an agent needs to do the work of sidecars.
+/// The jobs and flags with which `csi-identity agent` behaves like an upstream sidecar.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Translation {
     /// The sidecars whose work the agent does.
     pub jobs: Vec<Job>,
-    /// The values, by the name of the agent's flag.
+    /// The value of each flag for the agent, by the flag's name without dashes.
     pub flags: BTreeMap<&'static str, String>,
-    /// The names of the flags that have no effect.
+    /// The names of the given flags that have no effect in csi-identity.
     pub ignored: Vec<String>,
-    /// Messages about arguments that are wrong, but do not stop the sidecar.
+    /// The warnings about arguments that are wrong, but do not prevent the sidecar from starting.
     pub warnings: Vec<String>,
 }
 
 impl Translation {
-    /// Reads the arguments of one sidecar. `variable` looks up its environment.
+    /// Converts the arguments of one sidecar to flags of the agent.
+    ///
+    /// `env_variable` returns the value of an environment variable of the sidecar.
     ///
     /// # Errors
     ///
@@ -62,7 +65,7 @@ impl Translation {
         Ok(this)
     }
 
-    /// Returns the arguments of `csi-identity`.
+    /// Returns the command-line arguments for the `csi-identity` binary, starting with `agent`.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec!["agent".to_owned()];
         let controllers: Vec<_> =
@@ -76,11 +79,15 @@ impl Translation {
         arguments
     }
 
-    /// Whether a Boolean flag of the agent is true.
+    /// Whether a Boolean flag of the agent is set to true.
     pub fn is_on(&self, flag: &str) -> bool {
         self.flags.get(flag).is_some_and(|value| value == "true")
     }
 
+    /// Validates the value of a sidecar's flag, and stores the value under the agent's flag name.
+    ///
+    /// The values of a repeated list flag are joined with commas. For other flags, the last value
+    /// applies.
     fn set_flag(
         &mut self,
         flag: &Flag,
@@ -111,7 +118,9 @@ impl Translation {
         Ok(())
     }
 
-    /// Adds what a sidecar does without a flag, and an agent only with a flag.
+    /// Adjusts the agent's flags for behaviour that a sidecar has without being given a flag.
+    ///
+    /// Examples are the sidecar's default socket, and the environment variables that it reads.
     fn add_implicit_flags(&mut self, job: Job, variable: &dyn Fn(&str) -> Option<String>) {
         let default = |name| Flag::of(job).find(|flag| flag.name == name)?.default.map(From::from);
         self.set_if_absent("endpoint", default("csi-address"));
@@ -144,6 +153,7 @@ impl Translation {
         }
     }
 
+    /// Sets a flag of the agent, unless the flag already has a value or `value` is `None`.
     fn set_if_absent(&mut self, flag: &'static str, value: Option<String>) {
         if let Some(value) = value {
             self.flags.entry(flag).or_insert(value);

@@ -1,6 +1,7 @@
 //! Finds the sidecars that use an older version of a Kubernetes API than our controllers do.
 //!
-//! The cluster may have only that older version, and the feature would then stop with our image.
+//! These sidecars stay unchanged. The cluster may serve only the older API version, and the feature
+//! that uses the API would then stop working with our image.
 
 use super::Options;
 use super::replacement::ReplacementError;
@@ -11,11 +12,15 @@ use crate::sidecar::Sidecar;
 use crate::sidecars::{Job, Version};
 use crate::workload::{Container, Workload};
 
-/// The first versions of Kubernetes with `storage.k8s.io/v1` of a resource.
+/// The first Kubernetes version that serves VolumeAttributesClasses in `storage.k8s.io/v1`.
 const KUBE_WITH_ATTRIBUTES_CLASSES: Version = (1, 34, 0);
+/// The first Kubernetes version that serves CSIStorageCapacities in `storage.k8s.io/v1`.
 const KUBE_WITH_CAPACITIES: Version = (1, 24, 0);
 
-/// Fails if a feature of the sidecar is on, and may use an API version that our controllers lack.
+/// Checks that no enabled feature of a sidecar may use an API version that our controllers lack.
+///
+/// If the sidecar's `version` is unknown and the oldest version would fail the check, the error
+/// asks the user to state the version.
 pub(super) fn check_api_versions(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -46,7 +51,9 @@ pub(super) fn check_api_versions(
     check_version(oldest).map_err(|_| ReplacementError::NeedsVersion(job))
 }
 
-/// One sidecar with a known version. Each method checks one feature, and returns why the sidecar stays.
+/// An upstream sidecar with a known or assumed version, whose features are checked for old APIs.
+///
+/// The error of each check is the reason why the sidecar must stay unchanged.
 struct VersionedSidecar<'a> {
     installation: &'a Installation<'a>,
     workload: &'a Workload<'a>,
@@ -57,6 +64,8 @@ struct VersionedSidecar<'a> {
 }
 
 impl VersionedSidecar<'_> {
+    /// Fails if group snapshots may be on in a csi-snapshotter before v8.4, which uses the API
+    /// version v1alpha1 or v1beta1 for them.
     fn check_group_snapshots(&self) -> Result<(), String> {
         let is_on = self.sidecar.flags.switch("enable-volume-group-snapshots", false)
             != Some(false)
@@ -71,6 +80,8 @@ impl VersionedSidecar<'_> {
         ))
     }
 
+    /// Fails if the sidecar may use an alpha or beta API for VolumeAttributesClasses, unless the
+    /// cluster is known to serve v1.
     fn check_attributes_classes(&self) -> Result<(), String> {
         let first_with_v1 = if self.sidecar.does(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
         let is_on = self.sidecar.gate_in(self.version, "VolumeAttributesClass") != Some(false);
@@ -89,6 +100,8 @@ impl VersionedSidecar<'_> {
         Ok(())
     }
 
+    /// Fails if the provisioner may publish CSIStorageCapacities with an alpha or beta API, unless
+    /// the cluster is known to serve v1.
     fn check_capacities(&self) -> Result<(), String> {
         let is_on = self.sidecar.flags.switch("enable-capacity", false) != Some(false);
         // Later versions use v1, and fall back to v1beta1 in an old cluster.
@@ -98,8 +111,11 @@ impl VersionedSidecar<'_> {
         Ok(())
     }
 
-    /// Before v3.0, the provisioner reads snapshots in v1beta1. Only a csi-snapshotter v4.0 or later
-    /// proves that the cluster's CRDs have v1 too.
+    /// Fails if the provisioner restores snapshots with the API version v1beta1, and the cluster
+    /// may not serve v1.
+    ///
+    /// Provisioners before v3.0 use v1beta1. Only a csi-snapshotter v4.0 or later proves that the
+    /// cluster's snapshot CRDs have v1 too.
     fn check_snapshot_restores(&self) -> Result<(), String> {
         let driver = self.installation.driver_of(self.workload);
         let of_driver = driver.doing(Job::Snapshotter).map(|(_, container, _)| container);
@@ -117,7 +133,8 @@ impl VersionedSidecar<'_> {
         }
     }
 
-    /// Fails unless the user has stated a version of Kubernetes that has a resource in v1.
+    /// Fails unless `--kube-version` is at least `minimum`, the first Kubernetes version that
+    /// serves `resource` in v1.
     fn require_kube_version(&self, resource: &str, first: Version) -> Result<(), String> {
         let (major, minor, _) = first;
         let reason = format!(

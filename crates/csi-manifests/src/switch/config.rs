@@ -1,4 +1,4 @@
-//! Gives our containers the configuration file, through a ConfigMap.
+//! Mounts the configuration file into the csi-identity containers, from a new ConfigMap.
 
 use std::collections::BTreeMap;
 
@@ -12,27 +12,34 @@ use crate::paths::clean;
 use crate::sidecars::Job;
 use crate::workload::{Container, Workload};
 
+/// The directory in which a csi-identity container looks for `config.yaml`.
 const CONFIG_DIRECTORY: &str = "/etc/csi-identity";
+/// The name of the pod volume that provides the configuration file.
 const CONFIG_VOLUME: &str = "csi-identity-config";
 
-/// A valid configuration file.
+/// A configuration file of csi-identity, which `switch` mounts into the new containers.
+///
+/// The caller must already have validated the file.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Config {
-    /// The text of `config.yaml` and of the files next to it, by name.
+    /// The content of `config.yaml` and of the files that it refers to, by file name.
     pub files: BTreeMap<String, String>,
-    /// Whether the file sets `publish_identity`.
+    /// Whether the configuration file turns `publish_identity` on.
     pub publishes_identity: bool,
-    /// Whether the file sets `startup_taint`.
+    /// Whether the configuration file sets `startup_taint`.
     pub removes_taint: bool,
 }
 
 impl Config {
+    /// Whether the file sets `publish_identity` or `startup_taint`, which the registrar in the node
+    /// pods implements.
     pub(super) fn has_registrar_settings(&self) -> bool {
         self.publishes_identity || self.removes_taint
     }
 
-    /// Changes the specification of a pod, and returns the ConfigMap.
+    /// Mounts the configuration into each switched container of a pod, and returns the ConfigMap
+    /// that holds the files.
     pub(super) fn mount_in_pod(
         &self,
         workload: &Workload<'_>,
@@ -73,6 +80,10 @@ impl Config {
         )
     }
 
+    /// Adds the mount of the configuration to one container. A registrar also gets the environment
+    /// variables that the configuration requires.
+    ///
+    /// Fails if the container already has another configuration file.
     fn mount_in_container(&self, spec: &mut Value) -> Result<(), String> {
         let has_variable = |spec: &Value, name: &str| {
             entries(&spec["env"]).iter().any(|variable| variable["name"] == name)

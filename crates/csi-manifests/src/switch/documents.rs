@@ -1,4 +1,4 @@
-//! Keeps the text of each YAML document, so that only changed documents are written anew.
+//! Keeps the text of each YAML document, so that only changed documents are rewritten.
 
 use std::collections::HashMap;
 use std::{fmt, io};
@@ -7,24 +7,30 @@ use serde_json::Value;
 
 use crate::objects::{self, entries, invalid, is_marker, items, label, namespace};
 
-/// The documents of one or more files. `Display` writes them as one file.
+/// The YAML or JSON documents of one or more manifest files, which `switch` changes in place.
+///
+/// `Display` writes all documents as one YAML file. An unchanged document keeps its exact text.
 #[derive(Default)]
 #[non_exhaustive]
 pub struct Documents(Vec<Document>);
 
+/// One YAML or JSON document, as text and as parsed values.
 struct Document {
-    /// Includes the `---` before the document.
+    /// The text of the document, including the `---` that precedes it.
     text: String,
-    /// Empty for comments and CRDs. There are several if `...` separates them.
+    /// The parsed content of the text, which is usually one value.
+    ///
+    /// The list is empty for a CRD and for a text with only comments. It has several values if the
+    /// marker `...` separates them.
     values: Vec<Value>,
 }
 
 impl Documents {
-    /// Adds the documents of one YAML or JSON file.
+    /// Adds the documents of one YAML or JSON file. `file` is the content of the file.
     ///
     /// # Errors
     ///
-    /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered.
+    /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
         for (lines_before, text) in objects::split(file) {
             let values = if objects::is_crd(&text) {
@@ -38,12 +44,15 @@ impl Documents {
         Ok(())
     }
 
+    /// Returns a copy of each object in the documents, with each List replaced by its items.
     pub(super) fn objects(&mut self) -> Vec<Value> {
         self.0.iter_mut().flat_map(Document::objects_mut).map(|object| object.clone()).collect()
     }
 
-    /// Takes a new value for each of [`Self::objects`], and further objects. If an earlier run has added
-    /// one of those, a ConfigMap gets the new data, and a role gets the new rules too.
+    /// Writes changed objects back to their documents, and appends the added objects.
+    ///
+    /// `new_objects` has one value for each result of [`Self::objects`], in the same order. An
+    /// added object that already exists from an earlier run is merged into the existing object.
     pub(super) fn update(&mut self, objects: &[Value], added: Vec<Value>) -> io::Result<()> {
         let key = |object: &Value| (label(object), namespace(object).map(str::to_owned));
         let mut positions: HashMap<_, _> = objects.iter().map(key).zip(0..).collect();
@@ -70,12 +79,13 @@ impl Documents {
         self.append(objects)
     }
 
-    /// Replaces all documents with a text and some objects.
+    /// Discards all documents, and stores `first_document` followed by one document per object.
     pub(super) fn replace_all(&mut self, text: String, objects: Vec<Value>) -> io::Result<()> {
         self.0 = vec![Document { text, values: Vec::new() }];
         self.append(objects)
     }
 
+    /// Appends a new YAML document for each object.
     fn append(&mut self, objects: impl IntoIterator<Item = Value>) -> io::Result<()> {
         for object in objects {
             let mut document = Document { text: "---\n".to_owned(), values: vec![object] };
@@ -101,11 +111,15 @@ impl fmt::Display for Documents {
 }
 
 impl Document {
+    /// Returns the objects in the document, with each List replaced by its items.
     fn objects_mut(&mut self) -> impl Iterator<Item = &mut Value> {
         self.values.iter_mut().flat_map(items)
     }
 
-    /// Keeps the comments above the object, such as Helm's `# Source:`.
+    /// Regenerates the text of the document from its values.
+    ///
+    /// The comments above the first object stay, such as Helm's `# Source:`. Other comments are
+    /// lost.
     fn rewrite_text(&mut self) -> io::Result<()> {
         let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
         let header: String = self.text.split_inclusive('\n').take_while(is_header).collect();
@@ -115,6 +129,7 @@ impl Document {
     }
 }
 
+/// Serializes a value as YAML, without folding long strings.
 pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
     let mut options = serde_saphyr::SerializerOptions::default();
     // Folding would break long arguments into lines.
@@ -123,7 +138,7 @@ pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
         .map_err(|error| invalid(format!("cannot write {}: {error}", label(value))))
 }
 
-/// Adds the rules of a new role that an existing role lacks.
+/// Appends to an existing RBAC role each rule of `new_role` that the existing role lacks.
 fn add_missing_rules(existing: &mut Value, new: &Value) {
     let mut rules = entries(&existing["rules"]).to_vec();
     for rule in entries(&new["rules"]) {

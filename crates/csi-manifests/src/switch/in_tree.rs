@@ -1,20 +1,23 @@
-//! Finds the drivers that also manage in-tree volumes which our controllers cannot translate.
+//! Finds the drivers that may manage migrated in-tree volumes that our controllers do not support.
 
 use crate::installation::Installation;
 use crate::objects::{name, text};
 use crate::workload::Workload;
 
-/// The names of those drivers, and the words in the names of their images or containers.
+/// The CSI drivers whose migrated in-tree volumes our controllers cannot translate.
 const UNSUPPORTED_DRIVERS: [&str; 4] = [
     "file.csi.azure.com",
     "cinder.csi.openstack.org",
     "pxd.portworx.com",
     "csi.vsphere.vmware.com",
 ];
+/// The words in an image or container name that indicate one of the [`UNSUPPORTED_DRIVERS`].
 const UNSUPPORTED_DRIVER_WORDS: [&str; 5] =
     ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
 
-/// Returns the reason if the driver of a workload is such a driver, or if the input does not show the driver.
+/// Returns a message if the driver of a workload may manage unsupported in-tree volumes.
+///
+/// That is the case for the [`UNSUPPORTED_DRIVERS`], and if the input does not show the driver.
 pub(super) fn in_tree_volume_risk(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -39,7 +42,8 @@ pub(super) fn in_tree_volume_risk(
     )
 }
 
-/// Returns the name of the workload's driver, or else the names of all drivers in the input.
+/// Returns the name of the workload's driver. If that driver is unknown, the result has the names
+/// from all CSIDrivers and StorageClasses in the input.
 fn possible_driver_names<'a>(
     installation: &'a Installation<'a>,
     workload: &Workload<'_>,

@@ -1,8 +1,11 @@
 //! Writes the changes of the workloads as a kustomize Component.
 //!
-//! Each changed workload gets two patches. The first only tests that the sidecars still have their names, and
-//! the images and commands that we replace. So a changed chart fails to build instead of getting wrong defaults
-//! or outdated flags. The second is a strategic merge patch with the changed fields.
+//! Each changed workload gets two patches:
+//!
+//! 1. A JSON patch only tests that the sidecars still have their names, and the images and commands
+//!    that we replace. After a change of the chart, the build then fails instead of giving the
+//!    containers wrong defaults or outdated flags.
+//! 2. A strategic merge patch sets the changed fields.
 
 use std::io;
 
@@ -12,17 +15,19 @@ use super::documents::to_yaml;
 use super::pod::CONTAINER_LISTS;
 use crate::objects::{entries, label, name, namespace};
 
+/// The first lines of the generated kustomize Component.
 const COMPONENT_HEADER: &str = "\
 # Generate this file again when a sidecar's image or command, or the list of containers changes.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 ";
+/// The lines of the Component that include the added objects, such as roles.
 const RESOURCES_SECTION: &str = "\
 # Save the documents after this one in the following file.
 resources: [added.yaml]
 ";
 
-/// Returns the Component that turns the objects `before` into the objects `after`.
+/// Returns the YAML of a kustomize Component whose patches turn `old_objects` into `new_objects`.
 pub(super) fn build_component(
     before: &[Value],
     after: &[Value],
@@ -43,7 +48,10 @@ pub(super) fn build_component(
     Ok(format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n{patches}"))
 }
 
-/// Selects a workload. The namespace is left out if possible, because it may be set after the patches.
+/// Returns the `target` with which a kustomize patch selects a workload, as YAML on one line.
+///
+/// The target has a namespace only if another object has the same kind and name, because kustomize
+/// may set the namespace after it has applied the patches.
 fn patch_target(workload: &Value, all: &[Value]) -> String {
     // kustomize reads the name as a regular expression.
     let pattern = json!(name(workload).replace('.', "[.]"));
@@ -55,7 +63,8 @@ fn patch_target(workload: &Value, all: &[Value]) -> String {
     format!("{{{fields}}}")
 }
 
-/// Returns a JSON patch that fails unless each changed container has its old position, name, image and command.
+/// Returns a JSON patch that only tests that each changed container of a workload still has its old
+/// position, name, image and command.
 fn container_test_patch(old: &Value, new: &Value) -> Value {
     let pod = if old["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
     let mut tests = Vec::new();
@@ -77,6 +86,7 @@ fn container_test_patch(old: &Value, new: &Value) -> Value {
     tests.into()
 }
 
+/// Returns the strategic merge patch that turns the workload `old` into the workload `new`.
 fn strategic_merge_patch(old: &Value, new: &Value) -> Value {
     let mut patch = json!({"apiVersion": old["apiVersion"], "kind": old["kind"]});
     patch["metadata"] = changed_fields(&old["metadata"], &new["metadata"]).into();
@@ -85,7 +95,7 @@ fn strategic_merge_patch(old: &Value, new: &Value) -> Value {
     patch
 }
 
-/// Returns the part of a strategic merge patch for one changed field.
+/// Returns the value that a strategic merge patch needs for one changed field.
 fn field_patch(field: &str, old: &Value, new: &Value) -> Value {
     match (old, new, merge_key(field)) {
         (Value::Object(_), Value::Object(_), _) => changed_fields(old, new).into(),
@@ -94,15 +104,19 @@ fn field_patch(field: &str, old: &Value, new: &Value) -> Value {
     }
 }
 
-/// Returns the fields of a map that differ. A removed field is null.
+/// Returns the strategic merge patch for a map, which has only the fields that differ.
+///
+/// A removed field has the value null in the patch.
 fn changed_fields(old: &Value, new: &Value) -> Map<String, Value> {
     let fields = [new, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
     let changed = fields.filter(|field| old[*field] != new[*field]);
     changed.map(|field| (field.clone(), field_patch(field, &old[field], &new[field]))).collect()
 }
 
-/// Returns the changed entries of a list. kustomize moves the entries of a patch to the front, so the
-/// patch also names the unchanged entries before them, to keep their order.
+/// Returns the strategic merge patch for a list whose entries are identified by the field `key`.
+///
+/// The patch names all entries up to the last changed entry, even the unchanged ones. This keeps
+/// the order of the list, because kustomize moves the entries of a patch to the front.
 fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
     let count = new.iter().rposition(|entry| !old.contains(entry)).map_or(0, |last| last + 1);
     let entry_patch = |entry: &Value| {
@@ -116,7 +130,8 @@ fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
     new[..count].iter().map(entry_patch).collect()
 }
 
-/// Returns the field by which Kubernetes merges the entries of a list. Other lists are replaced.
+/// Returns the field by which a strategic merge patch identifies the entries of a list, such as
+/// `name` for `containers`. Returns `None` for a list that the patch replaces as a whole.
 fn merge_key(list: &str) -> Option<&'static str> {
     match list {
         "containers" | "initContainers" | "env" | "volumes" => Some("name"),

@@ -1,4 +1,5 @@
-//! Gives each of our controllers a port for its metrics, which `deploy/monitoring` then selects.
+//! Gives each switched controller a metrics port, which the PodMonitor in `deploy/monitoring`
+//! selects.
 
 use std::collections::HashSet;
 
@@ -13,14 +14,16 @@ use crate::objects::{entries, name, text};
 use crate::sidecar::{Origin, Sidecar};
 use crate::workload::{Container, Workload};
 
-/// The label of the pods with such ports. Its value names the driver.
+/// The pod label by which our PodMonitor finds the pods with metrics ports. Its value is the name
+/// of the driver.
 const DRIVER_LABEL: &str = "csi-identity/driver";
-/// The start of the names of the ports. A name has to be unique in its pod.
+/// The prefix of the name of each metrics port. The index of the container follows, because the
+/// name of a port must be unique in its pod.
 const PORT_NAME_PREFIX: &str = "csi-metrics-";
-/// The default port of livenessprobe, which its arguments may not mention.
+/// The default port of livenessprobe, which can be in use although no manifest mentions it.
 const LIVENESS_PORT: u16 = 9808;
 
-/// Chooses ports that nothing else in the manifests uses.
+/// Assigns metrics ports to controllers, and avoids the ports that the manifests already use.
 pub(super) struct MetricsPorts {
     /// The first port to try, or `None` if the user has not asked for metrics.
     first: Option<u16>,
@@ -29,6 +32,7 @@ pub(super) struct MetricsPorts {
 }
 
 impl MetricsPorts {
+    /// Collects the ports that pods with `hostNetwork` or a `hostPort` may already use.
     pub(super) fn new(installation: &Installation<'_>, first: Option<u16>) -> Self {
         let mut on_hosts = HashSet::new();
         for workload in installation.workloads.iter().chain(&installation.other_workloads) {
@@ -41,7 +45,9 @@ impl MetricsPorts {
         Self { first, on_hosts }
     }
 
-    /// Adds the ports to a workload that is already switched, or notes that its controllers have none.
+    /// Gives each switched controller in a workload a metrics port, and labels the workload's pods.
+    ///
+    /// Without `--metrics-port`, this method only notes which controllers have no metrics port.
     pub(super) fn add_to_workload(
         &mut self,
         object: &mut Value,
@@ -98,6 +104,7 @@ impl MetricsPorts {
     }
 }
 
+/// Adds a note to the summary that names the controllers that serve no metrics.
 fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut WorkloadNotes) {
     let mut names = Vec::new();
     for (container, sidecar) in controllers {
@@ -116,7 +123,11 @@ fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut Wo
     }
 }
 
-/// Returns a flag that opens a port and that the container does not use. Both flags serve the metrics.
+/// Returns the flag with which a container can get a metrics port: `metrics-address`, or else
+/// `http-endpoint`. Both flags serve the metrics.
+///
+/// Returns `None` if the container already has both flags, serves its metrics at a path other than
+/// `/metrics`, or does not run under the name of a sidecar.
 fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
     let has_usual_path = sidecar.flags.get("metrics-path").or(Setting::Given("/metrics"))
         == Setting::Given("/metrics");
@@ -129,7 +140,9 @@ fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
         .find(|flag| sidecar.flags.all(flag).next().is_none())
 }
 
-/// Makes a container listen on a port. With the declared port, the scheduler keeps pods of the host network apart.
+/// Adds the flag for a metrics port to a container's `command`, and declares the port in `ports`.
+///
+/// The declared port also makes the scheduler put pods with `hostNetwork` on different nodes.
 fn add_metrics_port(container: &mut Value, flag: &str, port: u16, index: usize) {
     if let Some(command) = container["command"].as_array_mut() {
         command.insert(command.len().min(1), format!("--{flag}=:{port}").into());
@@ -138,6 +151,7 @@ fn add_metrics_port(container: &mut Value, flag: &str, port: u16, index: usize) 
     prepend_if_missing(&mut container["ports"], declared);
 }
 
+/// Whether an earlier run of `switch` has already given the container a metrics port.
 fn has_metrics_port(container: &Value) -> bool {
     entries(&container["ports"])
         .iter()
@@ -148,7 +162,8 @@ fn uses_host_network(workload: &Workload<'_>) -> bool {
     workload.pod["hostNetwork"] == true
 }
 
-/// Returns every number in the containers that could be a port.
+/// Returns the ports that a workload may use: every number up to 65535 that occurs anywhere in its
+/// containers, and the default port of livenessprobe.
 fn mentioned_ports(workload: &Workload<'_>) -> HashSet<u16> {
     let specs: String = workload.container_specs().map(Value::to_string).collect();
     let numbers = specs
@@ -157,7 +172,8 @@ fn mentioned_ports(workload: &Workload<'_>) -> HashSet<u16> {
     numbers.chain([LIVENESS_PORT]).collect()
 }
 
-/// Returns the driver's name, or else the workload's name, as a valid value of a label.
+/// Returns the value for the pod label [`DRIVER_LABEL`]: the driver's name, or the workload's name
+/// if the driver is unknown. The name is shortened to a valid label value.
 fn driver_label_value(driver: &str, workload: &Value) -> String {
     let value: String =
         if driver.is_empty() { name(workload) } else { driver }.chars().take(63).collect();

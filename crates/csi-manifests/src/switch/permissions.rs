@@ -1,4 +1,7 @@
-//! Writes roles and bindings for the RBAC permissions that our containers lack.
+//! Generates roles and bindings for the RBAC permissions that the switched containers lack.
+//!
+//! The generated roles never grant access to Secrets. If the manifests cannot show whether a
+//! controller lacks a permission, the summary asks the user to check the permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +16,18 @@ use crate::objects::{entries, label, name, namespace, of_kind, text};
 use crate::rbac::{Account, Scope, Verdict, split_resource};
 use crate::workload::Workload;
 
+/// The prefix of the name of each role and binding that `switch` adds.
 const ROLE_NAME_PREFIX: &str = "csi-identity:";
 const RBAC_API_GROUP: &str = "rbac.authorization.k8s.io";
 
-/// The verbs, by resource.
+/// The rules of one RBAC role: the allowed verbs for each resource.
 type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
-/// Returns the objects that decide what a service account may do. The role of a Helm hook may be deleted
-/// while the driver runs. Without our own roles, a second run comes to the same result as the first.
+/// Indexes the objects whose RBAC permissions the switched containers can rely on.
+///
+/// Helm hooks are omitted, because Helm may delete the role of a hook while the driver runs. The
+/// roles from an earlier `switch` are omitted, so that a second run has the same result as the
+/// first.
 pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
     Index::new(objects, |object| {
         object["metadata"]["annotations"]["helm.sh/hook"].is_null()
@@ -28,7 +35,11 @@ pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
     })
 }
 
-/// Returns the objects to add for a workload that is already switched.
+/// Returns the roles and bindings that grant a switched workload the RBAC permissions that it
+/// lacks.
+///
+/// Fails if the namespace of a new role is unknown, or if the configuration file requires
+/// permissions for a node pod that has no usable service account.
 pub(super) fn missing_roles_and_bindings(
     objects: &Index<'_>,
     driver: Driver<'_>,
@@ -115,7 +126,10 @@ fn allows_any_verb(account: &Account<'_>, verbs: &[&str], need: &Need) -> bool {
     verbs.iter().any(|verb| account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
 }
 
-/// Finds the namespace of the objects that name none. A ClusterRoleBinding has to state it.
+/// Infers the namespace into which the objects without a namespace are installed.
+///
+/// The subjects of role bindings show this namespace, because a ClusterRoleBinding must state the
+/// namespace of each service account. The workload's own service account is tried first.
 fn release_namespace<'a>(objects: &'a [Value], workload: &Workload<'_>) -> Result<&'a str, String> {
     let bound_in = |accounts: &[&str]| {
         let subjects = objects.iter().flat_map(|binding| entries(&binding["subjects"]));
@@ -132,6 +146,9 @@ fn release_namespace<'a>(objects: &'a [Value], workload: &Workload<'_>) -> Resul
     })
 }
 
+/// Builds a role with these rules, and the binding of that role to the workload's service account.
+///
+/// The result is a Role in `role_namespace`, or a ClusterRole if `role_namespace` is `None`.
 fn role_and_binding(
     workload: &Workload<'_>,
     home: &str,

@@ -1,4 +1,5 @@
-//! Finds the pods that may run where our image does not: on Windows, or on another architecture.
+//! Finds the pods that our image cannot serve, because they run on Windows or on another CPU
+//! architecture.
 
 use serde_json::Value;
 
@@ -8,13 +9,15 @@ use crate::objects::{entries, text};
 use crate::sidecars::Job;
 use crate::workload::Workload;
 
-/// The architectures of our images.
+/// The CPU architectures for which csi-identity has images.
 const SUPPORTED_ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
-/// The other architectures of upstream images, as the names and tags of mirrors have them.
+/// The CPU architectures that have upstream images but no csi-identity image, spelled as in the
+/// names and tags of mirrored images.
 const UNSUPPORTED_ARCHITECTURES: [&str; 7] =
     ["arm", "armhf", "armv7", "ppc64le", "s390x", "riscv64", "loong64"];
 
-/// Returns the reason if our image cannot run on the nodes that a pod is meant for.
+/// Returns the reason if our image cannot run on the operating system or CPU architecture that a
+/// workload is meant for.
 pub(super) fn unsupported_platform_reason(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -48,7 +51,10 @@ pub(super) fn unsupported_platform_reason(
     ))
 }
 
-/// Returns the architectures that a pod selects, if it can run on neither amd64 nor arm64.
+/// Describes the CPU architectures that a workload selects, if they include neither amd64 nor
+/// arm64.
+///
+/// Returns `None` if the workload can run on amd64 or arm64.
 fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
     let excluded: Vec<_> = affinity_values(workload, "arch", "NotIn").collect();
     if SUPPORTED_ARCHITECTURES.iter().all(|architecture| excluded.contains(architecture)) {
@@ -60,7 +66,9 @@ fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
     (!selected.is_empty() && !has_supported).then(|| selected.join(", "))
 }
 
-/// Returns a warning if a pod names other architectures next to ours.
+/// Returns a warning if a workload selects a CPU architecture for which we have no image.
+///
+/// The warning is for workloads that also select amd64 or arm64, and are therefore switched.
 pub(super) fn architecture_warning(workload: &Workload<'_>) -> Option<String> {
     let mut architectures = selected_label_values(workload, "arch");
     architectures.retain(|architecture| !SUPPORTED_ARCHITECTURES.contains(architecture));
@@ -70,7 +78,7 @@ pub(super) fn architecture_warning(workload: &Workload<'_>) -> Option<String> {
     })
 }
 
-/// Fails if the old image of a sidecar is for another platform.
+/// Fails if the name or tag of a sidecar's image mentions Windows or an unsupported architecture.
 pub(super) fn check_image_platform(image: Image<'_>) -> Result<(), String> {
     let mut words = [image.name, image.tag].into_iter().flat_map(|part| part.split(['-', '_']));
     match words.find(|word| UNSUPPORTED_ARCHITECTURES.contains(word) || *word == "windows") {
@@ -79,7 +87,10 @@ pub(super) fn check_image_platform(image: Image<'_>) -> Result<(), String> {
     }
 }
 
-/// Returns the values of a node label, such as `os`, that a pod asks for.
+/// Returns the values that a workload requires for the node label `kubernetes.io/{label}`.
+///
+/// The values come from the `nodeSelector`. If the selector lacks the label, they come from the
+/// required node affinity.
 fn selected_label_values<'a>(workload: &Workload<'a>, label: &str) -> Vec<&'a str> {
     let selectors = workload.pod["nodeSelector"].as_object().into_iter().flatten();
     let selected =
@@ -88,7 +99,8 @@ fn selected_label_values<'a>(workload: &Workload<'a>, label: &str) -> Vec<&'a st
     if selected.is_empty() { affinity_values(workload, label, "In").collect() } else { selected }
 }
 
-/// Returns the values that the required node affinity has for a label and an operator.
+/// Returns the values that a workload's required node affinity lists for the node label
+/// `kubernetes.io/{label}` with this operator, such as `In` or `NotIn`.
 fn affinity_values<'a>(
     workload: &Workload<'a>,
     label: &str,
@@ -104,6 +116,7 @@ fn affinity_values<'a>(
     expressions.flat_map(|expression| entries(&expression["values"])).map(text)
 }
 
+/// Whether `key` is `kubernetes.io/{label}`, or the older `beta.kubernetes.io/{label}`.
 fn is_node_label(key: &str, label: &str) -> bool {
     key.trim_start_matches("beta.").strip_prefix("kubernetes.io/") == Some(label)
 }

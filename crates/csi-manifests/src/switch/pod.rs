@@ -1,4 +1,4 @@
-//! Replaces the sidecars of one pod, and notes what the user has to know about that pod.
+//! Replaces the sidecars of one workload, and notes what the user has to know about the workload.
 
 use std::collections::BTreeSet;
 
@@ -13,19 +13,23 @@ use crate::sidecar::{Origin, Sidecar};
 use crate::sidecars::{Job, Validate};
 use crate::workload::{Container, Workload};
 
+/// The fields of a pod's `spec` that list containers.
 pub(super) const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// The pod template of one workload, with everything that decides how it changes.
+/// Replaces the sidecars in the pod template of one workload with csi-identity.
 #[derive(Clone, Copy)]
 pub(super) struct PodSwitcher<'a> {
     pub(super) installation: &'a Installation<'a>,
+    /// The workload as the input has it, before any change.
     pub(super) workload: &'a Workload<'a>,
     pub(super) options: &'a Options,
     pub(super) validate: Validate<'a>,
 }
 
 impl<'a> PodSwitcher<'a> {
-    /// Changes `object`, which is a copy of the workload. Returns the ConfigMap that the pod now needs.
+    /// Replaces the sidecar containers in `object`, which must be a copy of the workload.
+    ///
+    /// Returns the ConfigMap with the configuration file, if the pod now mounts that file.
     pub(super) fn switch(
         self,
         object: &mut Value,
@@ -60,7 +64,10 @@ impl<'a> PodSwitcher<'a> {
         config.map(|config| config.mount_in_pod(workload, options, pod, notes)).transpose()
     }
 
-    /// Returns the upstream sidecars that can be replaced, and notes why the others stay.
+    /// Builds a new container for each upstream sidecar that can be replaced, and notes why each
+    /// other sidecar stays.
+    ///
+    /// Fails if a replacement depends on an upstream version that is unknown.
     fn build_replacements(self, notes: &mut WorkloadNotes) -> Result<Vec<Replacement<'a>>, String> {
         let mut replacements = Vec::new();
         let mut missing_versions = BTreeSet::new();
@@ -88,6 +95,7 @@ impl<'a> PodSwitcher<'a> {
         ))
     }
 
+    /// Checks that csi-identity can replace one sidecar, and builds the new container.
     fn build_replacement(
         self,
         container: &'a Container<'a>,
@@ -120,8 +128,10 @@ impl<'a> PodSwitcher<'a> {
         Ok(replacement)
     }
 
-    /// Returns the containers that an earlier run has switched, with the current image. Earlier releases
-    /// merged several sidecars into one such container.
+    /// Returns a copy of each container that an earlier run has switched, with the current image.
+    ///
+    /// Such a container can be an agent, because earlier releases merged several sidecars into one
+    /// container.
     fn update_switched_containers(self, notes: &mut WorkloadNotes) -> Result<Vec<Value>, String> {
         let image = &self.options.image;
         let mut updated = Vec::new();
@@ -148,7 +158,11 @@ impl<'a> PodSwitcher<'a> {
         Ok(updated)
     }
 
-    /// Finds a sidecar that is still in the pod, although it was merged into this agent.
+    /// Returns the name of another container that runs one of an agent's controllers for the same
+    /// driver socket.
+    ///
+    /// This happens if a sidecar is still in the pod, although an earlier release of `switch`
+    /// merged the sidecar into the agent.
     fn find_duplicate_sidecar(self, agent: &Container<'_>, merged: &Sidecar) -> Option<&'a str> {
         let mut others = self.workload.sidecars().filter(|(other, _)| other.name != agent.name);
         let duplicate = others.find(|(other, sidecar)| {
@@ -160,10 +174,13 @@ impl<'a> PodSwitcher<'a> {
         duplicate.map(|(other, _)| other.name)
     }
 
+    /// Whether the user has excluded this container with `--keep`.
     fn is_kept(self, container: &Container<'_>) -> bool {
         self.options.keep.iter().any(|name| name == container.name)
     }
 
+    /// Adds notes to the summary about the replaced containers and about the rollout of the
+    /// workload.
     fn note_replacements(self, replacements: &[Replacement<'_>], notes: &mut WorkloadNotes) {
         let workload = self.workload;
         let names: Vec<_> = replacements.iter().map(|replacement| replacement.name).collect();
@@ -188,7 +205,8 @@ impl<'a> PodSwitcher<'a> {
     }
 }
 
-/// Returns the reason if no container of a workload may change.
+/// Returns the reason if `switch` must leave a whole workload unchanged: our image does not support
+/// its platform, or it runs node pods and `--nodes` is not set.
 pub(super) fn reason_to_skip_workload(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -201,13 +219,14 @@ pub(super) fn reason_to_skip_workload(
     is_excluded.then(|| "node pods change only with --nodes".to_owned())
 }
 
-/// Returns all containers in the specification of a pod.
+/// Returns all containers and init containers in the `spec` of a pod.
 pub(super) fn containers_mut(pod: &mut Value) -> impl Iterator<Item = &mut Value> {
     let fields = pod.as_object_mut().into_iter().flatten();
     let lists = fields.filter(|(field, _)| CONTAINER_LISTS.contains(&field.as_str()));
     lists.filter_map(|(_, list)| list.as_array_mut()).flatten()
 }
 
+/// Returns the job of a sidecar, or the reason why csi-identity cannot replace the sidecar.
 fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
     let job = *sidecar.jobs.first().ok_or("csi-identity has no replacement for this sidecar")?;
     match (sidecar.origin, sidecar.flags.is_hidden()) {
@@ -218,6 +237,8 @@ fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
     }
 }
 
+/// Whether a workload runs a driver's node pods: it is a DaemonSet, belongs to a DaemonSet, or has
+/// a registrar.
 fn is_node_pod(workload: &Workload<'_>) -> bool {
     let owners = entries(&workload.object["metadata"]["ownerReferences"]);
     workload.object["kind"] == "DaemonSet"
@@ -225,7 +246,9 @@ fn is_node_pod(workload: &Workload<'_>) -> bool {
         || workload.doing(Job::Registrar).next().is_some()
 }
 
-/// Notes what to do with a workload from `kubectl get`, which another tool probably manages.
+/// Adds instructions to the summary for a workload that comes from `kubectl get`.
+///
+/// Helm, a GitOps tool or an operator probably manages such a workload, and would undo our changes.
 fn note_exported_workload(
     workload: &Workload<'_>,
     replacements: &[Replacement<'_>],
@@ -253,6 +276,8 @@ fn note_exported_workload(
     }
 }
 
+/// Returns a warning if the rollout of a workload can break FUSE mounts, or if the user has to
+/// delete its pods because of the update strategy `OnDelete`.
 fn rollout_warning(workload: &Workload<'_>) -> Option<&'static str> {
     let is_on_delete = workload.object["spec"]["updateStrategy"]["type"] == "OnDelete";
     match (is_node_pod(workload), is_on_delete) {

@@ -11,22 +11,24 @@ use crate::sidecars::go::normalize;
 use crate::sidecars::{Flag, Job, Translation, Validate, Version};
 use crate::workload::{Container, Workload};
 
-/// A sidecar that csi-identity can replace.
+/// The csi-identity container that replaces one upstream sidecar.
 pub(super) struct Replacement<'a> {
+    /// The name of the container, which does not change.
     pub(super) name: &'a str,
     pub(super) job: Job,
-    /// The new container. It has the `args` of the old container.
+    /// The manifest of the new container, which keeps the `args` of the old container.
     pub(super) spec: Value,
     /// What the arguments mean. A value that the manifests do not show keeps its `$(VARIABLE)`.
     pub(super) settings: Translation,
+    /// The notes about this container for the summary.
     pub(super) notes: WorkloadNotes,
 }
 
-/// Why a sidecar is not replaced.
+/// The reason why `switch` does not replace a sidecar.
 pub(super) enum ReplacementError {
-    /// The sidecar stays, for this reason.
+    /// The sidecar stays unchanged, and the summary shows this reason.
     Stays(String),
-    /// The user has to state the version of the sidecar.
+    /// The upstream version of the sidecar is unknown, so the user must pass `--sidecar-version`.
     NeedsVersion(Job),
 }
 
@@ -37,7 +39,9 @@ impl<T: Into<String>> From<T> for ReplacementError {
 }
 
 impl<'a> Replacement<'a> {
-    /// Returns the reason if the sidecar has a setting that our image does not support.
+    /// Copies the container of a sidecar, and gives the copy our image and command.
+    ///
+    /// Fails with the reason if the sidecar has a setting that our image does not support.
     pub(super) fn new(
         workload: &Workload<'a>,
         container: &Container<'a>,
@@ -71,8 +75,12 @@ impl<'a> Replacement<'a> {
         Ok(Self { name, job, spec, settings, notes })
     }
 
-    /// Adds the defaults of the old version to the command. They precede the sidecar's own `flags`, which
-    /// therefore override them, also if the chart's values change later.
+    /// Adds flags to the `command` that give our image the defaults of the old sidecar version.
+    ///
+    /// The added flags precede the sidecar's own `flags`. The own flags therefore override the
+    /// defaults, even if the chart's values change later.
+    ///
+    /// Fails if the version is unknown and the sidecar relies on a default that has changed.
     pub(super) fn keep_old_defaults(
         &mut self,
         version: Option<Version>,
@@ -119,7 +127,8 @@ impl<'a> Replacement<'a> {
         Ok(())
     }
 
-    /// Whether this is a controller that would run next to its old version during a rollout.
+    /// Whether the old and the new controller can both be active during a rollout, because the
+    /// controller uses no leader election and does not run per node.
     pub(super) fn overlaps_during_rollout(&self) -> bool {
         self.job.is_controller()
             && !self.settings.is_on("leader-election")
@@ -127,7 +136,9 @@ impl<'a> Replacement<'a> {
     }
 }
 
-/// Reads the arguments of a container as our image will read them.
+/// Translates the arguments of a sidecar container as our image will translate them at startup.
+///
+/// Fails with the reason if our image would reject the arguments.
 fn translate_arguments(
     job: Job,
     spec: &Value,
@@ -156,6 +167,8 @@ fn translate_arguments(
     Ok(settings)
 }
 
+/// Fails if a controller has a feature gate that is hidden, unknown, or set to an unsupported
+/// value.
 fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
     if !job.is_controller() {
         return Ok(());
@@ -173,6 +186,8 @@ fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
     Ok(())
 }
 
+/// Fails if a container has `runAsNonRoot` without `runAsUser`. The kubelet would not start our
+/// image then, because the image's user is root.
 fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &'static str> {
     let setting = |field: &str| {
         [container, workload.pod]
@@ -188,8 +203,9 @@ fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &
     }
 }
 
-/// Fails if a probe or hook runs a binary that our image lacks. Removes the usual hook, which only deletes the
-/// registration socket.
+/// Fails if a probe or lifecycle hook of a container runs a binary that our image lacks.
+///
+/// The usual `preStop` hook, which only deletes the registration socket, is removed instead.
 fn check_probes_and_hooks(spec: &mut Value, notes: &mut WorkloadNotes) -> Result<(), String> {
     for action in [
         "livenessProbe",

@@ -1,23 +1,27 @@
-//! Sorts the lines of the summary, so that the user first reads what needs attention.
+//! Formats the summary of `switch`, with the notes that need the user's attention first.
 
-/// What the user has to know about one workload.
+/// The lines that the summary of `switch` shows about one workload, by section.
 #[derive(Default)]
 pub(super) struct WorkloadNotes {
-    /// What the user has to do or check.
+    /// The notes about steps that the user has to take or check.
     pub(super) actions: Vec<String>,
-    /// The sidecars that stay, each with the reason.
+    /// The notes about what stays unchanged, such as a sidecar and the reason why it stays.
     pub(super) unchanged: Vec<String>,
+    /// The notes about the changes that `switch` has made.
     pub(super) changes: Vec<String>,
 }
 
+/// The report that tells the user what `switch` has changed, and what the user has to do.
 pub(super) struct Summary {
-    /// The lines about the options or the whole input.
+    /// The notes that concern the options or the whole input, and not one workload.
     pub(super) general: Vec<String>,
     /// The title of each workload, and its notes.
     pub(super) workloads: Vec<(String, WorkloadNotes)>,
 }
 
 impl Summary {
+    /// Returns the lines to print: the general notes, the required actions, what has not changed,
+    /// and the changes.
     pub(super) fn lines(&self) -> Vec<String> {
         [
             self.general.clone(),
@@ -28,7 +32,9 @@ impl Summary {
         .concat()
     }
 
-    /// Returns no lines if no workload has a note of this kind.
+    /// Formats one section of the summary: the heading, and the selected notes of each workload.
+    ///
+    /// A section without notes has no lines, not even a heading.
     fn section(&self, heading: &str, select: fn(&WorkloadNotes) -> &[String]) -> Vec<String> {
         let mut lines = Vec::new();
         for (title, notes) in &self.workloads {

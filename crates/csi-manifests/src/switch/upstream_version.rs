@@ -1,4 +1,5 @@
-//! Finds the upstream version of a sidecar, and the flags that give our image the defaults of that version.
+//! Finds the upstream version of a sidecar, and the flags that give our image the defaults of that
+//! version.
 
 use super::Options;
 use crate::flags::Flags;
@@ -7,7 +8,9 @@ use crate::sidecar::{Origin, Sidecar};
 use crate::sidecars::{Flag, Job, Version};
 use crate::workload::Container;
 
-/// Returns the version of a sidecar, or `None` if its tag may be something else, such as a product's version.
+/// Returns the upstream version of a sidecar, from `--sidecar-version` or else from the image tag.
+///
+/// Returns `None` if the tag may be something else, such as the version of a vendor's product.
 ///
 /// # Errors
 ///
@@ -31,18 +34,18 @@ pub(super) fn find_upstream_version(
     Err(reason)
 }
 
-/// Returns the flags and feature gates whose default in a version differs from ours, with that default.
+/// Returns the defaults of an upstream sidecar version that differ from the defaults of our image.
 pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<(&'static Flag, &'static str)> {
     let defaults = Flag::of(job).filter_map(|flag| Some((flag, flag.default_in(version)?)));
     defaults.filter(|(flag, value)| flag.default != Some(value)).collect()
 }
 
-/// Whether a sidecar relies on a default that is not the same in all versions.
+/// Whether a sidecar leaves a flag or feature gate unset whose default differs between versions.
 pub(super) fn defaults_depend_on_version(job: Job, flags: &Flags) -> bool {
     Flag::of(job).any(|flag| flag.earlier.is_some() && !flags.sets(flag))
 }
 
-/// Writes flags and feature gates as arguments.
+/// Formats defaults as command-line arguments. All feature gates share one `--feature-gates`.
 pub(super) fn to_arguments(values: &[(&Flag, &str)]) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut gates = Vec::new();
@@ -58,6 +61,10 @@ pub(super) fn to_arguments(values: &[(&Flag, &str)]) -> Vec<String> {
     arguments
 }
 
+/// Returns the upstream version that a sidecar's image tag shows, or `None` if the tag may have
+/// another meaning.
+///
+/// A csi-identity image counts as the newest known version, because it has that version's defaults.
 fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Version> {
     let image = container.image;
     let (_, newest) = sidecar.jobs[0].known_versions();
