@@ -35,16 +35,18 @@ impl<'a> Setting<'a> {
     /// Converts a value to a setting. An empty value is absent, and a value that contains
     /// [`HIDDEN`] is hidden.
     pub fn new(value: &'a str) -> Self {
-        match value {
-            "" => Self::Absent,
-            _ if value.contains(HIDDEN) => Self::Hidden,
-            _ => Self::Given(value),
+        if value.is_empty() {
+            Self::Absent
+        } else if value.contains(HIDDEN) {
+            Self::Hidden
+        } else {
+            Self::Given(value)
         }
     }
 
     /// Returns this setting, or `fallback` if this setting is absent.
-    pub fn or(self, other: Self) -> Self {
-        if self == Self::Absent { other } else { self }
+    pub fn or(self, fallback: Self) -> Self {
+        if self == Self::Absent { fallback } else { self }
     }
 
     /// Returns the value, or `None` if the setting is absent or hidden.
@@ -67,9 +69,13 @@ impl Flags {
     /// All flags count as hidden if [`HIDDEN`] occurs where the name of a flag could be, because
     /// the hidden text could set any flag.
     pub fn parse(arguments: &[String], syntax: Syntax) -> Self {
-        let (values, words) = go::split(arguments, syntax);
-        let words = words.iter().filter_map(|word| word.split('=').next());
-        if values.iter().map(|flag| &*flag.name).chain(words).any(|name| name.contains(HIDDEN)) {
+        let (values, positional_words) = go::split(arguments, syntax);
+        let has_hidden_flag = values.iter().any(|flag| flag.name.contains(HIDDEN));
+        let has_hidden_word = positional_words
+            .iter()
+            .filter_map(|word| word.split('=').next())
+            .any(|name| name.contains(HIDDEN));
+        if has_hidden_flag || has_hidden_word {
             return Self::hidden();
         }
         Self { values, is_hidden: false }
@@ -90,15 +96,19 @@ impl Flags {
 
     /// Returns the value of each occurrence of a flag. A flag without a value gives `true`.
     pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
-        let values = self.values.iter().filter(move |flag| flag.name == name);
-        values.map(|flag| flag.value.as_deref().unwrap_or("true"))
+        self.values
+            .iter()
+            .filter(move |flag| flag.name == name)
+            .map(|flag| flag.value.as_deref().unwrap_or("true"))
     }
 
     /// Returns the name and value of each entry in `--feature-gates`.
     pub fn gates(&self) -> impl Iterator<Item = (&str, &str)> {
-        let entries = self.all("feature-gates").flat_map(|gates| gates.split(','));
-        let pairs = entries.map(|entry| entry.split_once('=').unwrap_or((entry, "")));
-        pairs.map(|(gate, value)| (gate.trim(), value.trim())).filter(|pair| *pair != ("", ""))
+        self.all("feature-gates")
+            .flat_map(|gates| gates.split(','))
+            .map(|entry| entry.split_once('=').unwrap_or((entry, "")))
+            .map(|(gate, value)| (gate.trim(), value.trim()))
+            .filter(|(gate, value)| !gate.is_empty() || !value.is_empty())
     }
 
     /// Whether the arguments explicitly set this flag or feature gate.
@@ -121,12 +131,13 @@ impl Flags {
     ///
     /// Returns `None` if the value is invalid, or if the manifests do not show the value.
     pub fn gate(&self, name: &str, default: bool) -> Option<bool> {
-        let mut is_on = Some(default).filter(|_| !self.is_hidden);
+        let mut is_on = if self.is_hidden { None } else { Some(default) };
         for (gate, value) in self.gates() {
             if gate == name {
                 is_on = boolean(value);
             } else if gate.contains(HIDDEN) || gate.starts_with("All") {
-                // AllAlpha and AllBeta depend on the stage of each gate in each version.
+                // The effect of AllAlpha and AllBeta is unknown, because it depends on the stage
+                // of the feature gate in the sidecar's version.
                 is_on = None;
             }
         }
@@ -139,25 +150,27 @@ impl Flags {
 /// A reference to an undefined variable stays unchanged. If the container has `envFrom`, which may
 /// define the variable, the reference becomes [`HIDDEN`] instead.
 pub fn expand(text: &str, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
-    // Variables that each repeat the previous one would grow exponentially.
-    const MAX_BYTES: usize = 128 << 10;
+    // The size is limited, because the values grow exponentially if each variable refers several
+    // times to the previous variable.
+    const MAX_EXPANDED_BYTES: usize = 128 << 10;
     let mut expanded = String::new();
     let mut rest = text;
-    while let Some((before, after)) = rest.split_once('$') {
-        expanded += before;
-        let reference = after.strip_prefix('(').and_then(|inner| inner.split_once(')'));
-        if let Some((name, after)) = reference {
+    while let Some((before_dollar, after_dollar)) = rest.split_once('$') {
+        expanded += before_dollar;
+        let reference = after_dollar.strip_prefix('(').and_then(|inner| inner.split_once(')'));
+        if let Some((name, after_reference)) = reference {
             match variables.get(name) {
                 Some(value) => expanded += value,
                 None if has_env_from => expanded += HIDDEN,
                 None => expanded += &format!("$({name})"),
             }
-            rest = after;
+            rest = after_reference;
         } else {
+            // `$$` is an escaped dollar sign, so the second sign is skipped.
             expanded.push('$');
-            rest = after.strip_prefix('$').unwrap_or(after);
+            rest = after_dollar.strip_prefix('$').unwrap_or(after_dollar);
         }
-        if expanded.len() > MAX_BYTES {
+        if expanded.len() > MAX_EXPANDED_BYTES {
             return HIDDEN.to_owned();
         }
     }
@@ -172,7 +185,8 @@ mod tests {
     use super::*;
 
     fn parse_line(line: &str, syntax: Syntax) -> Flags {
-        Flags::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), syntax)
+        let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        Flags::parse(&arguments, syntax)
     }
 
     #[test]
@@ -222,8 +236,9 @@ mod tests {
                 format!("{dashes}{name}{separator}{value}")
             });
             let parsed = parse_line(&words.collect::<Vec<_>>().join(" "), Syntax::Go);
-            let last: BTreeMap<_, _> = flags.iter().map(|(name, value, ..)| (name, value)).collect();
-            for (name, value) in last {
+            let last_values: BTreeMap<_, _> =
+                flags.iter().map(|(name, value, ..)| (name, value)).collect();
+            for (name, value) in last_values {
                 prop_assert_eq!(parsed.get(name), Setting::Given(value));
             }
         }

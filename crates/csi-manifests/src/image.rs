@@ -20,11 +20,14 @@ pub struct Image<'a> {
 impl<'a> Image<'a> {
     /// Splits an image reference into its parts, and discards the digest.
     pub fn parse(reference: &'a str) -> Self {
-        let reference = reference.split('@').next().unwrap_or_default();
-        // A colon before a slash belongs to the port of the registry.
-        let tagged = reference.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-        let (repository, tag) = tagged.unwrap_or((reference, ""));
-        Self { repository, name: repository.rsplit('/').next().unwrap_or_default(), tag }
+        let without_digest = reference.split('@').next().unwrap_or_default();
+        // A colon before a slash starts the port of the registry, and not a tag.
+        let (repository, tag) = match without_digest.rsplit_once(':') {
+            Some((repository, tag)) if !tag.contains('/') => (repository, tag),
+            _ => (without_digest, ""),
+        };
+        let name = repository.rsplit('/').next().unwrap_or_default();
+        Self { repository, name, tag }
     }
 
     /// Returns the sidecar version in the tag, or `None` if the tag is not a version.
@@ -33,7 +36,7 @@ impl<'a> Image<'a> {
     pub fn version(&self) -> Option<Version> {
         let mut words = self.name.split(WORD_SEPARATORS);
         let is_openshift = words.any(|word| ["ose", "origin"].contains(&word));
-        parse_version(self.tag).filter(|_| !is_openshift)
+        if is_openshift { None } else { parse_version(self.tag) }
     }
 
     /// Recognizes a sidecar whose image name has an added prefix or a platform suffix, such as
@@ -41,17 +44,21 @@ impl<'a> Image<'a> {
     pub fn renamed_job(&self) -> Option<Job> {
         let platforms =
             ["amd64", "arm", "aarch64", "ppc64", "s390x", "linux", "rhel", "ubi", "fips"];
+        let is_platform = |word: &str| platforms.iter().any(|platform| word.starts_with(platform));
         let mut words: Vec<_> = self.name.split(WORD_SEPARATORS).collect();
-        while words.pop_if(|word| platforms.iter().any(|it| word.starts_with(it))).is_some() {}
+        while words.last().is_some_and(|word| is_platform(word)) {
+            words.pop();
+        }
+        // The length of the prefix is unknown, so each word may be the start of the sidecar's name.
         (0..words.len()).find_map(|start| job_named(&words[start..].join("-")))
     }
 
     /// Whether the image name looks like a vendor's build, and not like an upstream image or its
     /// mirror. The tag of a vendor's build may be the version of the vendor's product.
     pub fn has_vendor_name(&self) -> bool {
-        let upstream_starts = ["csi-", "external-", "node-", "liveness"];
+        let upstream_prefixes = ["csi-", "external-", "node-", "liveness"];
         let mirror_words = ["sig-storage", "k8s", "mirror", "google"];
-        !upstream_starts.iter().any(|start| self.name.starts_with(start))
+        !upstream_prefixes.iter().any(|prefix| self.name.starts_with(prefix))
             && !mirror_words.iter().any(|word| self.name.contains(word))
     }
 
@@ -76,20 +83,22 @@ impl<'a> Image<'a> {
 
 /// Parses the version in an image tag such as `v5.2.0` or `v5.2.0-eksbuild.3`.
 pub fn parse_version(tag: &str) -> Option<Version> {
-    let numbers = tag.strip_prefix('v').unwrap_or(tag).split(['-', '_', '+']).next()?.split('.');
-    match numbers.map(|number| number.parse().ok()).collect::<Option<Vec<_>>>()?[..] {
-        [major, minor, patch] => Some((major, minor, patch)),
-        _ => None,
-    }
+    let without_prefix = tag.strip_prefix('v').unwrap_or(tag);
+    let without_suffix = without_prefix.split(['-', '_', '+']).next()?;
+    let parts: Vec<_> = without_suffix.split('.').collect();
+    let [major, minor, patch] = parts[..] else { return None };
+    Some((major.parse().ok()?, minor.parse().ok()?, patch.parse().ok()?))
 }
 
 /// Returns the sidecar whose upstream image or binary has this name, such as `csi-attacher`.
 pub fn job_named(name: &str) -> Option<Job> {
     let name = name.strip_suffix(".exe").unwrap_or(name);
     let prefixes = ["csi-external-", "csi-", "external-"];
-    let short = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
-    // "provisioner" alone is also the name of other software.
-    Job::all().find(|job| short == Some(job.name()) || (name == job.name() && !job.is_controller()))
+    let without_prefix = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
+    // The name of a controller needs a prefix, because other software is also called "provisioner".
+    Job::all().find(|job| {
+        without_prefix == Some(job.name()) || (name == job.name() && !job.is_controller())
+    })
 }
 
 #[cfg(test)]

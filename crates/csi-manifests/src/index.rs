@@ -14,31 +14,30 @@ pub struct Index<'a> {
     pub all: &'a [Value],
     by_kind: HashMap<&'a str, Vec<&'a Value>>,
     by_name: HashMap<&'a str, Vec<&'a Value>>,
-    /// The bindings, by the names of their service accounts. Users and groups have the empty name.
-    by_subject: HashMap<&'a str, Vec<&'a Value>>,
+    /// The RoleBindings and ClusterRoleBindings, by the name of each service account that they
+    /// bind. Bindings for users and groups are stored under the empty name.
+    bindings_by_account: HashMap<&'a str, Vec<&'a Value>>,
     /// The Roles and ClusterRoles to which no binding refers.
     pub unbound_roles: Vec<&'a Value>,
 }
 
 impl<'a> Index<'a> {
     /// Indexes the objects for which `should_index` returns true.
-    pub fn new(all: &'a [Value], counts: impl Fn(&Value) -> bool) -> Self {
+    pub fn new(all: &'a [Value], should_index: impl Fn(&Value) -> bool) -> Self {
         let mut index = Self { all, ..Self::default() };
-        for object in all.iter().filter(|object| counts(object)) {
+        for object in all.iter().filter(|object| should_index(object)) {
             index.by_kind.entry(text(&object["kind"])).or_default().push(object);
             index.by_name.entry(name(object)).or_default().push(object);
         }
-        for binding in Vec::from_iter(index.bindings()) {
+        let bindings: Vec<_> = index.bindings().collect();
+        for binding in bindings {
             for subject in entries(&binding["subjects"]) {
                 let account =
                     if subject["kind"] == "ServiceAccount" { text(&subject["name"]) } else { "" };
-                index.by_subject.entry(account).or_default().push(binding);
+                index.bindings_by_account.entry(account).or_default().push(binding);
             }
         }
-        let bound = index.bindings().flat_map(|binding| index.roles_of(binding));
-        let bound: HashSet<_> = bound.map(ptr::from_ref).collect();
-        let roles = index.of_kind("ClusterRole").chain(index.of_kind("Role"));
-        index.unbound_roles = roles.filter(|role| !bound.contains(&ptr::from_ref(*role))).collect();
+        index.unbound_roles = index.find_unbound_roles();
         index
     }
 
@@ -66,10 +65,12 @@ impl<'a> Index<'a> {
         &self,
         kind: &str,
         name: &str,
-        place: Option<&str>,
+        wanted_namespace: Option<&str>,
     ) -> impl Iterator<Item = &'a Value> {
-        let named = self.by_name.get(name).into_iter().flatten().copied();
-        named.filter(move |object| object["kind"] == kind && may_be_equal(namespace(object), place))
+        let with_name = self.by_name.get(name).into_iter().flatten().copied();
+        with_name.filter(move |object| {
+            object["kind"] == kind && may_be_equal(namespace(object), wanted_namespace)
+        })
     }
 
     /// Returns all ClusterRoleBindings and RoleBindings.
@@ -81,23 +82,34 @@ impl<'a> Index<'a> {
     ///
     /// The result includes all bindings for users and groups, which can stand for service accounts.
     pub fn bindings_for(&self, account: &str) -> impl Iterator<Item = &'a Value> {
-        [account, ""].into_iter().filter_map(|name| self.by_subject.get(name)).flatten().copied()
+        [account, ""]
+            .into_iter()
+            .filter_map(|name| self.bindings_by_account.get(name))
+            .flatten()
+            .copied()
     }
 
     /// Returns the roles that match the `roleRef` of a binding. Several roles can match if the
     /// manifests omit namespaces.
     pub fn roles_of(&self, binding: &Value) -> impl Iterator<Item = &'a Value> {
-        let kind = text(&binding["roleRef"]["kind"]);
-        self.named(
-            kind,
-            text(&binding["roleRef"]["name"]),
-            namespace(binding).filter(|_| kind == "Role"),
-        )
+        let role_kind = text(&binding["roleRef"]["kind"]);
+        let role_name = text(&binding["roleRef"]["name"]);
+        let role_namespace = if role_kind == "Role" { namespace(binding) } else { None };
+        self.named(role_kind, role_name, role_namespace)
+    }
+
+    fn find_unbound_roles(&self) -> Vec<&'a Value> {
+        let bound_roles: HashSet<_> =
+            self.bindings().flat_map(|binding| self.roles_of(binding)).map(ptr::from_ref).collect();
+        self.of_kind("ClusterRole")
+            .chain(self.of_kind("Role"))
+            .filter(|role| !bound_roles.contains(&ptr::from_ref(*role)))
+            .collect()
     }
 }
 
 /// Whether two namespaces may be the same. `None` stands for a namespace that is chosen at
 /// installation, so it may equal any namespace.
-pub fn may_be_equal(one: Option<&str>, other: Option<&str>) -> bool {
-    one.is_none() || other.is_none() || one == other
+pub fn may_be_equal(left: Option<&str>, right: Option<&str>) -> bool {
+    left.is_none() || right.is_none() || left == right
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::Location;
 use crate::objects::{self, entries, label, name, namespace};
-use crate::yaml_outline::{self, OutlineNode};
+use crate::yaml_outline::{OutlineNode, RepeatedKey, parse_outline};
 
 /// The Kubernetes objects of all files that were read, with the location of each object.
 #[derive(Clone, Default)]
@@ -23,8 +23,8 @@ pub struct Input {
     /// The source of each object, at the same index as the object has in `objects`.
     sources: Vec<ObjectSource>,
     documents: Vec<SourceDocument>,
-    /// The position of each object, by its label and namespace.
-    positions: HashMap<(String, Option<String>), usize>,
+    /// The index of each object in `objects`, by its `Kind/name` label and its namespace.
+    object_indexes: HashMap<(String, Option<String>), usize>,
 }
 
 /// A part of the manifests that has no effect, such as the first value of a repeated YAML key.
@@ -53,9 +53,11 @@ struct SourceDocument {
 /// The position at which an object is written in the input.
 #[derive(Clone)]
 struct ObjectSource {
-    document: usize,
-    /// There are several if `...` separates them.
-    root: usize,
+    /// The index of the object's document in `Input::documents`.
+    document_index: usize,
+    /// The index of the top-level YAML map that contains the object. The text of one document has
+    /// several top-level maps if the marker `...` separates them.
+    root_index: usize,
     /// The path from the top-level map to the object: `["items", INDEX]` for an item of a List,
     /// and empty otherwise.
     path: Vec<String>,
@@ -69,28 +71,24 @@ impl Input {
     ///
     /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. No
     /// object of the file is added in that case.
-    pub fn read(&mut self, file: Option<&str>, text: &str) -> io::Result<()> {
-        let mut parsed = Vec::new();
-        for (lines_before, part) in objects::split(text.trim_start_matches('\u{feff}')) {
-            let kinds = part.lines().filter(|line| line.starts_with("kind:"));
-            if objects::is_crd(&part) && kinds.count() == 1 {
+    pub fn read(&mut self, file_name: Option<&str>, text: &str) -> io::Result<()> {
+        let mut parsed_documents = Vec::new();
+        for (lines_before, text) in objects::split(text.trim_start_matches('\u{feff}')) {
+            // A CRD with a second `kind` is parsed, because it may hide another object.
+            let kind_lines = text.lines().filter(|line| line.starts_with("kind:"));
+            if objects::is_crd(&text) && kind_lines.count() == 1 {
                 continue;
             }
-            let values = objects::parse(&part, lines_before);
-            objects::reject_unrendered(&part, values.as_deref().ok())?;
+            let values = objects::parse(&text, lines_before);
+            // This check comes before the syntax error, because its message is more helpful.
+            objects::reject_unrendered(&text, values.as_deref().ok())?;
+            let values = values?;
             let template =
-                part.lines().find_map(|line| line.strip_prefix("# Source: ")).map(str::to_owned);
-            parsed.push((
-                SourceDocument {
-                    file: file.map(str::to_owned),
-                    template,
-                    lines_before,
-                    text: part,
-                },
-                values?,
-            ));
+                text.lines().find_map(|line| line.strip_prefix("# Source: ")).map(str::to_owned);
+            let file = file_name.map(str::to_owned);
+            parsed_documents.push((SourceDocument { file, template, lines_before, text }, values));
         }
-        for (document, values) in parsed {
+        for (document, values) in parsed_documents {
             self.add_document(&document, values);
             self.documents.push(document);
         }
@@ -104,22 +102,21 @@ impl Input {
     /// address that is really inside the object. The second argument says whether the snippet may
     /// show the field's value.
     pub fn locator(&self) -> impl FnMut(&[*const Value], bool) -> Option<Location> {
-        let positions: HashMap<_, usize> =
+        let index_by_address: HashMap<_, usize> =
             self.objects.iter().map(ptr::from_ref).zip(0..).collect();
-        let mut outlines = HashMap::new();
-        move |places, shows_value| {
-            let position = *positions.get(places.first()?)?;
-            let path = places
-                .iter()
-                .rev()
-                .find_map(|place| path_to_value(&self.objects[position], *place))?;
-            let source = &self.sources[position];
-            let document = &self.documents[source.document];
-            let roots = outlines
-                .entry(source.document)
-                .or_insert_with(|| yaml_outline::parse_outline(&document.text));
-            let node =
-                roots.get(source.root)?.descend(&source.path).descend(&path).identifying_field();
+        let mut outline_cache = HashMap::new();
+        move |addresses, shows_value| {
+            let object_index = *index_by_address.get(addresses.first()?)?;
+            let object = &self.objects[object_index];
+            let path_in_object =
+                addresses.iter().rev().find_map(|address| path_to_value(object, *address))?;
+            let source = &self.sources[object_index];
+            let document = &self.documents[source.document_index];
+            let roots = outline_cache
+                .entry(source.document_index)
+                .or_insert_with(|| parse_outline(&document.text));
+            let object_node = roots.get(source.root_index)?.descend(&source.path);
+            let node = object_node.descend(&path_in_object).identifying_field();
             Some(document.locate(node, shows_value))
         }
     }
@@ -129,33 +126,28 @@ impl Input {
     /// The caller must append the document to `self.documents` next, because the sources of the
     /// objects refer to that index.
     fn add_document(&mut self, document: &SourceDocument, values: Vec<Value>) {
-        let roots = yaml_outline::parse_outline(&document.text);
-        let unknown = OutlineNode::default();
-        for (root, mut value) in values.into_iter().filter(Value::is_object).enumerate() {
-            let top = roots.get(root).unwrap_or(&unknown);
-            let items: Vec<_> = objects::items(&mut value).iter_mut().map(Value::take).collect();
-            let is_list = !value.is_null();
+        let document_index = self.documents.len();
+        let roots = parse_outline(&document.text);
+        let empty_node = OutlineNode::default();
+        for (root_index, mut root) in values.into_iter().filter(Value::is_object).enumerate() {
+            let root_node = roots.get(root_index).unwrap_or(&empty_node);
+            let items: Vec<_> = objects::items(&mut root).iter_mut().map(Value::take).collect();
+            // A single object is its own item, so taking the items has left null in its place.
+            let is_list = !root.is_null();
             if is_list {
-                self.record_losses_in_node(document, "List", top, "");
+                self.record_losses_in_node(document, "List", root_node, "");
             }
             for (index, mut object) in items.into_iter().enumerate() {
-                // The items of a list such as RoleList have no type of their own.
-                let kind = objects::text(&value["kind"]).trim_end_matches("List");
-                if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_empty()) {
-                    fields.entry("kind").or_insert(kind.into());
-                    fields.entry("apiVersion").or_insert(value["apiVersion"].clone());
-                }
+                inherit_type_from_list(&mut object, &root);
                 let path =
                     if is_list { vec!["items".to_owned(), index.to_string()] } else { Vec::new() };
-                let node = top.descend(&path);
+                let node = root_node.descend(&path);
                 if object["kind"].is_string() {
                     self.record_losses_in_tree(document, &label(&object), node, "");
                 }
                 let location = document.locate(node.identifying_field(), true);
-                self.add_object(
-                    object,
-                    ObjectSource { document: self.documents.len(), root, path, location },
-                );
+                let source = ObjectSource { document_index, root_index, path, location };
+                self.add_object(object, source);
             }
         }
     }
@@ -164,7 +156,7 @@ impl Input {
     ///
     /// An object without a kind is ignored, and so is a patch of an earlier workload.
     fn add_object(&mut self, object: Value, source: ObjectSource) {
-        let loss = |case, message, is_override| Loss {
+        let new_loss = |case, message, is_override| Loss {
             case,
             message,
             location: source.location.clone(),
@@ -172,35 +164,40 @@ impl Input {
         };
         let name = name(&object);
         if !object["kind"].is_string() {
-            let message = format!("the object {name} has no kind");
-            return self
-                .losses
-                .extend((!name.is_empty()).then(|| loss(name.to_owned(), message, false)));
+            if !name.is_empty() {
+                let message = format!("the object {name} has no kind");
+                self.losses.push(new_loss(name.to_owned(), message, false));
+            }
+            return;
         }
+
         let key = (label(&object), namespace(&object).map(str::to_owned));
-        let position = *self.positions.entry(key).or_insert(self.objects.len());
-        if name.is_empty() || position == self.objects.len() {
+        let index = *self.object_indexes.entry(key).or_insert(self.objects.len());
+        let is_new = index == self.objects.len();
+        if name.is_empty() || is_new {
             self.objects.push(object);
-            return self.sources.push(source);
+            self.sources.push(source);
+            return;
         }
-        if all_containers_have_images(&self.objects[position])
-            && !all_containers_have_images(&object)
-        {
+
+        let earlier = &self.objects[index];
+        let is_patch = all_containers_have_images(earlier) && !all_containers_have_images(&object);
+        if is_patch {
             let message =
                 format!("{} is only a patch here, which verify does not apply", label(&object));
-            return self.losses.push(loss(label(&object), message, true));
+            self.losses.push(new_loss(label(&object), message, true));
+            return;
         }
-        // Helm applies each hook at its own time.
-        if self.objects[position] != object
-            && object["metadata"]["annotations"]["helm.sh/hook"].is_null()
-        {
-            let earlier = &self.sources[position].location;
+        // A Helm hook may redefine an object, because Helm applies each hook at its own time.
+        let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
+        if *earlier != object && !is_helm_hook {
+            let earlier_location = &self.sources[index].location;
             let message =
-                format!("{} replaces a different definition at {earlier}", label(&object));
-            self.losses.push(loss(label(&object), message, true));
+                format!("{} replaces a different definition at {earlier_location}", label(&object));
+            self.losses.push(new_loss(label(&object), message, true));
         }
-        self.objects[position] = object;
-        self.sources[position] = source;
+        self.objects[index] = object;
+        self.sources[index] = source;
     }
 
     /// Records the repeated keys and the wrong indentation in a YAML node and all nodes below it.
@@ -210,23 +207,21 @@ impl Input {
     fn record_losses_in_tree(
         &mut self,
         document: &SourceDocument,
-        object: &str,
+        object_label: &str,
         node: &OutlineNode<'_>,
         field: &str,
     ) {
-        // Charts often repeat a label. In a malformed Secret, a key can be part of a value.
-        let is_secret = object.starts_with("Secret/") && !field.is_empty();
-        if is_secret || ["labels", "matchLabels", "selector", "annotations"].contains(&field) {
+        // In a malformed Secret, a key can be part of a secret value, which no message may show.
+        let is_inside_secret = object_label.starts_with("Secret/") && !field.is_empty();
+        // Charts often repeat a label, so these repetitions are not reported.
+        let has_labels = ["labels", "matchLabels", "selector", "annotations"].contains(&field);
+        if is_inside_secret || has_labels {
             return;
         }
-        self.record_losses_in_node(document, object, node, field);
+        self.record_losses_in_node(document, object_label, node, field);
         for child in node.children.iter().filter(|child| !child.children.is_empty()) {
-            self.record_losses_in_tree(
-                document,
-                object,
-                child,
-                child.key.as_deref().unwrap_or(field),
-            );
+            let child_field = child.key.as_deref().unwrap_or(field);
+            self.record_losses_in_tree(document, object_label, child, child_field);
         }
     }
 
@@ -235,49 +230,40 @@ impl Input {
     fn record_losses_in_node(
         &mut self,
         document: &SourceDocument,
-        object: &str,
+        object_label: &str,
         node: &OutlineNode<'_>,
         field: &str,
     ) {
-        let mut add = |node: &OutlineNode<'_>, key: &str, message, is_override| {
-            let location = document.locate(node, false);
+        for RepeatedKey { earlier, later } in node.repeated_keys() {
+            let key = later.key.as_deref().unwrap_or_default();
+            let separator_hint = missing_separator_hint(node, field, key);
+            let hint = separator_hint.unwrap_or("");
+            let line = document.lines_before + earlier.line;
             self.losses.push(Loss {
-                case: format!("{object}/{key}"),
-                message,
-                location,
-                is_override,
+                case: format!("{object_label}/{key}"),
+                message: format!(
+                    "{object_label} repeats the key {key}, so the value in line {line} is lost{hint}"
+                ),
+                location: document.locate(later, false),
+                is_override: separator_hint.is_none(),
             });
-        };
-        for (old, new) in node.repeated_keys() {
-            let key = new.key.as_deref().unwrap_or_default();
-            let missing = match (field, key) {
-                ("", "apiVersion" | "kind" | "metadata" | "items") => " (a --- may be missing)",
-                ("rules" | "subjects", _) | (_, "name" | "mountPath" | "key")
-                    if node.key.is_none() =>
-                {
-                    " (a dash may be missing)"
-                }
-                _ => "",
-            };
-            let line = document.lines_before + old.line;
-            let message = format!(
-                "{object} repeats the key {key}, so the value in line {line} is lost{missing}"
-            );
-            add(new, key, message, missing.is_empty());
-            if !missing.is_empty() {
+            // One missing separator also explains the remaining repeated keys.
+            if separator_hint.is_some() {
                 break;
             }
         }
-        let is_misread = |child: &&OutlineNode<'_>| {
+
+        // YAML reads a no-break space or a full-width space as part of the key.
+        let is_wrongly_indented = |child: &&OutlineNode<'_>| {
             child.key.as_ref().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
         };
-        if let Some(child) = node.children.iter().find(is_misread) {
-            add(
-                child,
-                "indentation",
-                format!("{object} is indented with a no-break or full-width space"),
-                false,
-            );
+        if let Some(child) = node.children.iter().find(is_wrongly_indented) {
+            self.losses.push(Loss {
+                case: format!("{object_label}/indentation"),
+                message: format!("{object_label} is indented with a no-break or full-width space"),
+                location: document.locate(child, false),
+                is_override: false,
+            });
         }
     }
 }
@@ -294,6 +280,31 @@ impl SourceDocument {
     }
 }
 
+/// Gives an item of a typed list, such as a RoleList, the `kind` and `apiVersion` that it lacks.
+fn inherit_type_from_list(item: &mut Value, list: &Value) {
+    let item_kind = objects::text(&list["kind"]).trim_end_matches("List");
+    if item_kind.is_empty() {
+        return;
+    }
+    if let Some(fields) = item.as_object_mut() {
+        fields.entry("kind").or_insert(item_kind.into());
+        fields.entry("apiVersion").or_insert(list["apiVersion"].clone());
+    }
+}
+
+/// Returns a hint for the user if a repeated key suggests that two YAML documents or two list
+/// entries were joined by mistake. `field` is the name of the field that contains `map`.
+fn missing_separator_hint(map: &OutlineNode<'_>, field: &str, key: &str) -> Option<&'static str> {
+    let is_list_entry = map.key.is_none();
+    match (field, key) {
+        ("", "apiVersion" | "kind" | "metadata" | "items") => Some(" (a --- may be missing)"),
+        ("rules" | "subjects", _) | (_, "name" | "mountPath" | "key") if is_list_entry => {
+            Some(" (a dash may be missing)")
+        }
+        _ => None,
+    }
+}
+
 /// Whether the pod template of a workload has containers, and each container names an image.
 fn all_containers_have_images(workload: &Value) -> bool {
     let containers = entries(&workload["spec"]["template"]["spec"]["containers"]);
@@ -303,13 +314,22 @@ fn all_containers_have_images(workload: &Value) -> bool {
 /// Returns the keys and list indexes that lead from `root` to the value at the address `target`.
 ///
 /// Returns `None` if `root` does not contain that value.
-fn path_to_value(value: &Value, place: *const Value) -> Option<Vec<String>> {
-    let through = |step: &dyn ToString, child| {
-        path_to_value(child, place).map(|rest| [vec![step.to_string()], rest].concat())
+fn path_to_value(root: &Value, target: *const Value) -> Option<Vec<String>> {
+    if ptr::eq(root, target) {
+        return Some(Vec::new());
+    }
+    let path_through_child = |step: &dyn ToString, child: &Value| {
+        let mut path = path_to_value(child, target)?;
+        path.insert(0, step.to_string());
+        Some(path)
     };
-    match value {
-        _ if ptr::eq(value, place) => Some(Vec::new()),
-        Value::Object(fields) => fields.iter().find_map(|(key, child)| through(key, child)),
-        _ => entries(value).iter().enumerate().find_map(|(index, child)| through(&index, child)),
+    match root {
+        Value::Object(fields) => {
+            fields.iter().find_map(|(key, child)| path_through_child(key, child))
+        }
+        Value::Array(items) => {
+            items.iter().enumerate().find_map(|(index, child)| path_through_child(&index, child))
+        }
+        _ => None,
     }
 }

@@ -49,13 +49,15 @@ pub struct Installation<'a> {
     pub other_workloads: Vec<Workload<'a>>,
     /// The name and capabilities of the running driver that the manifests are compared with.
     pub running: Declared<'a>,
-    names: Vec<&'a str>,
-    /// The CSIDriver and the classes, by the name of their driver.
-    by_driver: HashMap<&'a str, Vec<&'a Value>>,
-    /// The name of the driver, by the address of a workload that has exactly one driver.
-    owners: HashMap<*const Value, &'a str>,
-    /// The positions of the workloads, by their driver. `None` if the manifests do not show the driver.
-    members: HashMap<Option<&'a str>, Vec<usize>>,
+    driver_names: Vec<&'a str>,
+    /// The CSIDriver objects, StorageClasses and other classes, by the name of their driver.
+    objects_by_driver: HashMap<&'a str, Vec<&'a Value>>,
+    /// The driver name of each workload that belongs to exactly one driver. The key is the address
+    /// of the workload's object.
+    driver_by_workload: HashMap<*const Value, &'a str>,
+    /// The indexes in `workloads` of each driver's workloads, by driver name. The key `None` has
+    /// the workloads whose driver is unknown.
+    workloads_by_driver: HashMap<Option<&'a str>, Vec<usize>>,
 }
 
 /// One CSI driver in the manifests, with access to its workloads and classes.
@@ -67,7 +69,7 @@ pub struct Driver<'a> {
     pub object: Option<&'a Value>,
     /// The capabilities that the driver declares. They are known only if this driver is running.
     pub declared: Declared<'a>,
-    all: &'a Installation<'a>,
+    installation: &'a Installation<'a>,
 }
 
 impl<'a> Installation<'a> {
@@ -77,68 +79,36 @@ impl<'a> Installation<'a> {
         let (workloads, other_workloads): (Vec<_>, _) = Workload::all(objects)
             .into_iter()
             .partition(|workload| workload.sidecars().any(|(_, sidecar)| !sidecar.jobs.is_empty()));
+        let driver_names = find_driver_names(objects, &workloads, running);
 
-        let mut names: Vec<_> = of_kind(objects, "CSIDriver").map(name).collect();
-        let of_classes = of_kind(objects, "StorageClass").map(|class| text(&class["provisioner"]));
-        let deployed: HashSet<_> =
-            workloads.iter().flat_map(Workload::mentioned).map(String::as_str).collect();
-        let mut known: HashSet<_> = names.iter().copied().collect();
-        let candidates = of_classes.chain(running.name()).filter(|name| !name.is_empty());
-        names.extend(candidates.filter(|name| deployed.contains(name) && known.insert(name)));
-        if names.is_empty() {
-            names.extend(running.name());
+        let mut driver_by_workload = HashMap::new();
+        let mut workloads_by_driver = HashMap::<_, Vec<_>>::new();
+        for (index, drivers) in
+            drivers_of_each_workload(&workloads, &driver_names).iter().enumerate()
+        {
+            if drivers.is_empty() {
+                workloads_by_driver.entry(None).or_default().push(index);
+            }
+            if let [only_driver] = drivers[..] {
+                driver_by_workload.insert(ptr::from_ref(workloads[index].object), only_driver);
+            }
+            for driver in drivers {
+                workloads_by_driver.entry(Some(*driver)).or_default().push(index);
+            }
         }
 
-        let mentioned = |workload: &Workload<'_>| -> Vec<_> {
-            let own = workload.mentioned().iter().filter_map(|word| known.get(word.as_str()));
-            if names.len() == 1 { names.clone() } else { own.copied().collect() }
-        };
-        let direct: Vec<_> = workloads.iter().map(mentioned).collect();
-        // A controller often has the name only in its code, but shares its image with the node pods.
-        let mut by_image = HashMap::<_, BTreeSet<&str>>::new();
-        for (workload, own) in workloads.iter().zip(&direct) {
-            workload
-                .drivers()
-                .for_each(|driver| by_image.entry(driver.image).or_default().extend(own));
-        }
-        let mut owners = HashMap::new();
-        let mut members = HashMap::<_, Vec<_>>::new();
-        for (position, (workload, mut own)) in workloads.iter().zip(direct).enumerate() {
-            let related =
-                workload.drivers().flat_map(|driver| by_image[&driver.image].iter().take(2));
-            let related: BTreeSet<_> = related.collect();
-            if own.is_empty() && related.len() == 1 {
-                own.extend(related);
-            }
-            match own[..] {
-                [] => members.entry(None).or_default().push(position),
-                [only] => _ = owners.insert(ptr::from_ref(workload.object), only),
-                _ => {}
-            }
-            own.into_iter().for_each(|name| members.entry(Some(name)).or_default().push(position));
-        }
-        let mut by_driver = HashMap::<_, Vec<_>>::new();
-        for object in objects {
-            let of_class = ["provisioner", "driver", "driverName"]
-                .iter()
-                .find_map(|field| object[field].as_str());
-            if let Some(driver) = (object["kind"] == "CSIDriver").then(|| name(object)).or(of_class)
-            {
-                by_driver.entry(driver).or_default().push(object);
-            }
-        }
         Self {
             objects: Index::new(objects, |_| true),
             losses: &[],
             parser: None,
             sockets: OnceCell::new(),
-            members,
             workloads,
             other_workloads,
             running,
-            names,
-            by_driver,
-            owners,
+            driver_names,
+            objects_by_driver: group_objects_by_driver(objects),
+            driver_by_workload,
+            workloads_by_driver,
         }
     }
 
@@ -147,9 +117,10 @@ impl<'a> Installation<'a> {
     /// A pod without sidecars counts if the manifests have a CSIDriver and the pod mentions the
     /// kubelet's `plugins_registry`, because a driver can register itself.
     pub fn has_pod(&self) -> bool {
-        let registers = |workload: &Workload<'_>| workload.mentioned().contains("plugins_registry");
+        let registers_itself =
+            |workload: &Workload<'_>| workload.mentioned().contains("plugins_registry");
         !self.workloads.is_empty()
-            || (self.objects.has("CSIDriver") && self.other_workloads.iter().any(registers))
+            || (self.objects.has("CSIDriver") && self.other_workloads.iter().any(registers_itself))
     }
 
     /// Returns the workloads that are part of the drivers' deployment.
@@ -157,13 +128,14 @@ impl<'a> Installation<'a> {
     /// The result omits the workloads without sidecars that were exported from a cluster, because
     /// an export also contains unrelated software.
     pub fn own_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
-        let others = self.other_workloads.iter().filter(|other| !is_exported(other.object));
-        self.workloads.iter().chain(others)
+        let without_sidecars =
+            self.other_workloads.iter().filter(|workload| !is_exported(workload.object));
+        self.workloads.iter().chain(without_sidecars)
     }
 
     /// Returns the title for a report about the manifests, such as `manifests of disk.example.org`.
     pub fn title(&self) -> String {
-        let names = self.names.join(", ");
+        let names = self.driver_names.join(", ");
         if names.is_empty() {
             "manifests".into()
         } else {
@@ -173,7 +145,7 @@ impl<'a> Installation<'a> {
 
     /// Returns all drivers in the manifests.
     pub fn drivers(&'a self) -> impl Iterator<Item = Driver<'a>> {
-        self.names.iter().map(|name| self.driver_named(name))
+        self.driver_names.iter().map(|name| self.driver_named(name))
     }
 
     /// Returns the driver to which a workload belongs.
@@ -181,28 +153,29 @@ impl<'a> Installation<'a> {
     /// If the driver is unknown, or the workload has several drivers, the result is a placeholder
     /// with an empty name and without a CSIDriver object.
     pub fn driver_of(&'a self, workload: &Workload<'_>) -> Driver<'a> {
-        match self.owners.get(&ptr::from_ref(workload.object)) {
+        match self.driver_by_workload.get(&ptr::from_ref(workload.object)) {
             Some(name) => self.driver_named(name),
-            _ => Driver { name: "", object: None, declared: Declared(None), all: self },
+            None => Driver { name: "", object: None, declared: Declared(None), installation: self },
         }
     }
 
     /// Returns the workloads of a driver. `None` selects the workloads whose driver is unknown.
     fn workloads_of(&'a self, driver: Option<&'a str>) -> impl Iterator<Item = &'a Workload<'a>> {
-        self.members.get(&driver).into_iter().flatten().map(|position| &self.workloads[*position])
+        let indexes = self.workloads_by_driver.get(&driver).into_iter().flatten();
+        indexes.map(|index| &self.workloads[*index])
     }
 
     /// Returns the objects of one kind, such as `StorageClass`, that belong to a driver.
     fn objects_of(&'a self, driver: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-        let objects = self.by_driver.get(driver).into_iter().flatten().copied();
+        let objects = self.objects_by_driver.get(driver).into_iter().flatten().copied();
         objects.filter(move |object| object["kind"] == kind)
     }
 
-    fn driver_named(&'a self, driver: &'a str) -> Driver<'a> {
-        let object = self.objects_of(driver, "CSIDriver").next();
-        let is_running = self.running.name() == Some(driver);
+    fn driver_named(&'a self, name: &'a str) -> Driver<'a> {
+        let object = self.objects_of(name, "CSIDriver").next();
+        let is_running = self.running.name() == Some(name);
         let declared = if is_running { self.running } else { Declared(None) };
-        Driver { name: driver, object, declared, all: self }
+        Driver { name, object, declared, installation: self }
     }
 }
 
@@ -214,12 +187,12 @@ impl<'a> Driver<'a> {
 
     /// Returns the workloads that are known to belong to this driver.
     pub fn workloads(self) -> impl Iterator<Item = &'a Workload<'a>> {
-        self.all.workloads_of(Some(self.name))
+        self.installation.workloads_of(Some(self.name))
     }
 
     /// Returns the driver's classes of one kind, such as `StorageClass` or `VolumeSnapshotClass`.
     pub fn classes(self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-        self.all.objects_of(self.name, kind)
+        self.installation.objects_of(self.name, kind)
     }
 
     /// Whether the manifests have a class of this kind, such as `StorageClass`, for the driver.
@@ -246,7 +219,7 @@ impl<'a> Driver<'a> {
         self,
         job: Job,
     ) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
-        self.all.workloads_of(Some(self.name)).flat_map(move |workload| {
+        self.workloads().flat_map(move |workload| {
             workload.doing(job).map(move |(container, sidecar)| (workload, container, sidecar))
         })
     }
@@ -261,16 +234,102 @@ impl<'a> Driver<'a> {
         if self.doing(job).next().is_some() {
             return Ok(true);
         }
-        for workload in self.all.workloads_of(None) {
+        for workload in self.installation.workloads_of(None) {
             if workload.doing(job).next().is_some() {
                 return Err(format!("the manifests do not show the driver of {}", workload.label));
             }
         }
-        // Without any controller, the controller pod is probably in another file.
+        // If the driver has no controller at all, its controller pod is probably in another file.
         if CONTROLLERS.into_iter().any(|controller| self.doing(controller).next().is_some()) {
             Ok(false)
         } else {
             Err(format!("the manifests have no controller of {}", self.name))
         }
     }
+}
+
+/// Returns the names of the drivers that the manifests deploy.
+///
+/// Each CSIDriver object names a driver. The provisioner of a StorageClass and the running driver
+/// count if a workload mentions their name. If that gives no name, the running driver is used.
+fn find_driver_names<'a>(
+    objects: &'a [Value],
+    workloads: &[Workload<'_>],
+    running: Declared<'a>,
+) -> Vec<&'a str> {
+    let mut names: Vec<_> = of_kind(objects, "CSIDriver").map(name).collect();
+    let mut known_names: HashSet<_> = names.iter().copied().collect();
+    let mentioned_words: HashSet<_> =
+        workloads.iter().flat_map(Workload::mentioned).map(String::as_str).collect();
+    let provisioners = of_kind(objects, "StorageClass").map(|class| text(&class["provisioner"]));
+    for candidate in provisioners.chain(running.name()) {
+        let is_deployed = !candidate.is_empty() && mentioned_words.contains(candidate);
+        if is_deployed && known_names.insert(candidate) {
+            names.push(candidate);
+        }
+    }
+    if names.is_empty() {
+        names.extend(running.name());
+    }
+    names
+}
+
+/// Returns, for each workload, the names of the drivers to which the workload belongs.
+///
+/// The overview of this module lists the rules.
+fn drivers_of_each_workload<'a>(
+    workloads: &[Workload<'_>],
+    driver_names: &[&'a str],
+) -> Vec<Vec<&'a str>> {
+    if let [only_driver] = driver_names {
+        return vec![vec![*only_driver]; workloads.len()];
+    }
+
+    let known_names: HashSet<&'a str> = driver_names.iter().copied().collect();
+    let mut drivers_per_workload: Vec<Vec<&'a str>> = Vec::new();
+    for workload in workloads {
+        let words = workload.mentioned().iter();
+        let mentioned_drivers = words.filter_map(|word| known_names.get(word.as_str()));
+        drivers_per_workload.push(mentioned_drivers.copied().collect());
+    }
+
+    // A controller pod often has the driver name only in its binary, but runs the same image as the
+    // node pods, which mention the name.
+    let mut drivers_by_image = HashMap::<_, BTreeSet<&'a str>>::new();
+    for (workload, drivers) in workloads.iter().zip(&drivers_per_workload) {
+        for container in workload.drivers() {
+            drivers_by_image.entry(container.image).or_default().extend(drivers);
+        }
+    }
+    for (workload, drivers) in workloads.iter().zip(&mut drivers_per_workload) {
+        if !drivers.is_empty() {
+            continue;
+        }
+        // Two names for each image are enough to show that the driver is ambiguous.
+        let drivers_with_same_image: BTreeSet<_> = workload
+            .drivers()
+            .flat_map(|container| drivers_by_image[&container.image].iter().take(2))
+            .collect();
+        if drivers_with_same_image.len() == 1 {
+            drivers.extend(drivers_with_same_image);
+        }
+    }
+    drivers_per_workload
+}
+
+/// Groups the CSIDriver objects, StorageClasses and other classes by the name of their driver.
+fn group_objects_by_driver(objects: &[Value]) -> HashMap<&str, Vec<&Value>> {
+    let mut objects_by_driver = HashMap::<_, Vec<_>>::new();
+    for object in objects {
+        let driver_name = if object["kind"] == "CSIDriver" {
+            Some(name(object))
+        } else {
+            // The kinds of classes name their driver in different fields.
+            ["provisioner", "driver", "driverName"].iter().find_map(|field| object[field].as_str())
+        };
+        if let Some(driver_name) = driver_name {
+            objects_by_driver.entry(driver_name).or_default().push(object);
+        }
+    }
+    objects_by_driver
 }

@@ -35,7 +35,8 @@ pub mod switch;
 mod location;
 mod yaml_outline;
 
-// The model of a deployment, on which csi-testkit builds its rules. Other crates should not use it.
+// The hidden modules model the deployment of a driver. csi-testkit builds its rules on them, and
+// other crates should not use them.
 #[doc(hidden)]
 pub mod declared;
 #[doc(hidden)]

@@ -24,6 +24,9 @@ impl fmt::Display for Location {
             Some(file) => write!(f, "{file}:{}", self.line)?,
             None => write!(f, "line {} of the input", self.line)?,
         }
-        self.template.iter().try_for_each(|template| write!(f, ", rendered from {template}"))
+        if let Some(template) = &self.template {
+            write!(f, ", rendered from {template}")?;
+        }
+        Ok(())
     }
 }

@@ -7,6 +7,7 @@ mod csi_controllers;
 mod upstream;
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
+use serde_json::Value;
 
 use crate::flags::Setting;
 use crate::installation::Driver;
@@ -17,6 +18,7 @@ use crate::sidecar::{Job, Origin, Sidecar};
 use crate::sidecars::Version;
 use crate::workload::{Container, Workload};
 
+// Resources are written as for kubectl: `PLURAL.GROUP/SUBRESOURCE`.
 const EVENTS: &str = "events";
 const NODES: &str = "nodes";
 const PVS: &str = "persistentvolumes";
@@ -68,7 +70,10 @@ pub enum Harm {
     ///
     /// Without `watch`, the informer lists the objects again after each error. Without `list`, the
     /// informer starts only if `streams` is true.
-    Informer { streams: bool },
+    Informer {
+        /// Whether the informer can receive its initial list through a watch request.
+        streams: bool,
+    },
 }
 
 /// An RBAC permission that a container needs: some verbs on one resource.
@@ -95,53 +100,65 @@ pub fn of(
     container: &Container<'_>,
     sidecar: &Sidecar,
 ) -> Option<Vec<Need>> {
-    let mut table = NeedCollector { driver, workload, container, sidecar, needs: Vec::new() };
+    let mut collector = NeedCollector { driver, workload, container, sidecar, needs: Vec::new() };
     match sidecar.origin {
-        Origin::Upstream(version) => upstream::add_upstream_needs(&mut table, version),
-        Origin::Unversioned => upstream::add_needs_common_to_all_versions(&mut table),
+        Origin::Upstream(version) => upstream::add_upstream_needs(&mut collector, version),
+        Origin::Unversioned => upstream::add_needs_common_to_all_versions(&mut collector),
         Origin::StandIn | Origin::Agent | Origin::BuiltIn => {
-            csi_controllers::add_csi_identity_needs(&mut table);
+            csi_controllers::add_csi_identity_needs(&mut collector);
         }
         Origin::Other if sidecar.is_controller() => return None,
         Origin::Other => {}
     }
-    // Kubernetes creates no VolumeAttachments for such a driver, so nothing waits for its attacher.
+    // Kubernetes creates no VolumeAttachments for a driver with `attachRequired: false`, so no
+    // volume waits for the attacher of that driver.
     if sidecar.jobs == [Job::Attacher] && *driver.spec("attachRequired") == false {
-        table.needs.iter_mut().for_each(|need| need.harm = Harm::Degrades);
+        for need in &mut collector.needs {
+            need.harm = Harm::Degrades;
+        }
     }
-    Some(table.needs)
+    Some(collector.needs)
 }
 
 /// Returns the RBAC permissions that a csi-identity container needs in addition to [`of`].
 ///
 /// These permissions serve features that the manifests do not show: classes that the user creates
 /// later, and the keys `publish_identity` and `startup_taint` of the configuration file.
-pub fn beyond_manifests(sidecar: &Sidecar, publishes: bool, untaints: bool) -> Vec<Need> {
-    let with_class = |job, gate| {
-        let is_on = When::from_bool(sidecar.does(job))
-            .and(When::from_setting(sidecar.flags.gate(gate, true)));
-        is_on.and(When::Unknown("the cluster has such a class"))
+pub fn beyond_manifests(
+    sidecar: &Sidecar,
+    publishes_identity: bool,
+    removes_taint: bool,
+) -> Vec<Need> {
+    let mut needs = Vec::new();
+    let mut add = |when: When, resource: &'static str, verbs: &'static [&'static str]| {
+        if when != When::Never {
+            needs.push(Need { resource, verbs, scope: Scope::Cluster, when, harm: Harm::Fails });
+        }
     };
-    let groups = with_class(Job::Snapshotter, "CSIVolumeGroupSnapshot")
-        .and(When::from_setting(sidecar.flags.switch("enable-volume-group-snapshots", true)));
-    let registrar = |is_set| When::from_bool(is_set && sidecar.does(Job::Registrar));
-    let rows: [(When, &str, &[&str]); 7] = [
-        (with_class(Job::Resizer, "VolumeAttributesClass"), ATTRIBUTES_CLASSES, &["get"]),
-        (groups, GROUP_SNAPSHOT_CLASSES, &["get"]),
-        (groups, GROUP_SNAPSHOT_CONTENTS, &["get", "list", "watch", "patch"]),
-        (groups, GROUP_SNAPSHOT_CONTENT_STATUS, &["patch"]),
-        (registrar(publishes), CSI_NODES, &["get", "list", "watch", "patch"]),
-        (registrar(untaints), NODES, &["list", "watch", "patch"]),
-        (registrar(untaints), CSI_NODES, &["get"]),
-    ];
-    let need = |(when, resource, verbs)| Need {
-        resource,
-        verbs,
-        scope: Scope::Cluster,
-        when,
-        harm: Harm::Fails,
+    let may_use_class = |job, gate| {
+        let gate_is_on = When::from_setting(sidecar.flags.gate(gate, true));
+        let class_exists = When::Unknown("the cluster has such a class");
+        When::from_bool(sidecar.does(job)).and(gate_is_on).and(class_exists)
     };
-    rows.into_iter().map(need).filter(|need| need.when != When::Never).collect()
+
+    add(may_use_class(Job::Resizer, "VolumeAttributesClass"), ATTRIBUTES_CLASSES, &["get"]);
+
+    let group_flag = sidecar.flags.switch("enable-volume-group-snapshots", true);
+    let takes_group_snapshots = may_use_class(Job::Snapshotter, "CSIVolumeGroupSnapshot")
+        .and(When::from_setting(group_flag));
+    add(takes_group_snapshots, GROUP_SNAPSHOT_CLASSES, &["get"]);
+    add(takes_group_snapshots, GROUP_SNAPSHOT_CONTENTS, &["get", "list", "watch", "patch"]);
+    add(takes_group_snapshots, GROUP_SNAPSHOT_CONTENT_STATUS, &["patch"]);
+
+    let is_registrar = sidecar.does(Job::Registrar);
+    if is_registrar && publishes_identity {
+        add(When::Always, CSI_NODES, &["get", "list", "watch", "patch"]);
+    }
+    if is_registrar && removes_taint {
+        add(When::Always, NODES, &["list", "watch", "patch"]);
+        add(When::Always, CSI_NODES, &["get"]);
+    }
+    needs
 }
 
 impl When {
@@ -156,17 +173,17 @@ impl When {
     }
 
     /// Converts `true` to `Always`, and `false` to `Never`.
-    fn from_bool(is_so: bool) -> Self {
-        if is_so { Self::Always } else { Self::Never }
+    fn from_bool(condition: bool) -> Self {
+        if condition { Self::Always } else { Self::Never }
     }
 
     /// Converts the value of a flag or feature gate to a condition. `None` means that the manifests
     /// do not show the value, and gives `Unknown`.
     fn from_setting(is_on: Option<bool>) -> Self {
-        is_on.map_or(
-            Self::Unknown("flags that the manifests do not show ask for it"),
-            Self::from_bool,
-        )
+        match is_on {
+            Some(is_on) => Self::from_bool(is_on),
+            None => Self::Unknown("flags that the manifests do not show ask for it"),
+        }
     }
 }
 
@@ -177,6 +194,14 @@ struct NeedCollector<'a> {
     container: &'a Container<'a>,
     sidecar: &'a Sidecar,
     needs: Vec<Need>,
+}
+
+/// The Secret that the parameters of a StorageClass or VolumeSnapshotClass refer to.
+///
+/// The name and the namespace may be templates such as `${pvc.namespace}`.
+struct SecretReference<'a> {
+    name: &'a str,
+    namespace: &'a str,
 }
 
 impl NeedCollector<'_> {
@@ -217,8 +242,8 @@ impl NeedCollector<'_> {
 
     /// Whether the running driver declares a Controller capability. Returns `if_unknown` if the
     /// driver's capabilities are not known.
-    fn driver_declares(&self, rpc: Rpc, otherwise: When) -> When {
-        self.driver.declared.controller(rpc).map_or(otherwise, When::from_bool)
+    fn driver_declares(&self, rpc: Rpc, if_unknown: When) -> When {
+        self.driver.declared.controller(rpc).map_or(if_unknown, When::from_bool)
     }
 
     /// Whether the driver attaches volumes with ControllerPublishVolume.
@@ -226,9 +251,9 @@ impl NeedCollector<'_> {
     /// If the driver's capabilities are not known, `attachRequired: false` in the CSIDriver rules
     /// attaching out.
     fn driver_attaches(&self) -> When {
-        let is_possible = When::from_bool(*self.driver.spec("attachRequired") != false);
-        let unknown = When::Unknown("the driver declares PUBLISH_UNPUBLISH_VOLUME");
-        self.driver_declares(Rpc::PublishUnpublishVolume, unknown.and(is_possible))
+        let attach_required = When::from_bool(*self.driver.spec("attachRequired") != false);
+        let has_capability = When::Unknown("the driver declares PUBLISH_UNPUBLISH_VOLUME");
+        self.driver_declares(Rpc::PublishUnpublishVolume, has_capability.and(attach_required))
     }
 
     /// Whether the driver can clone volumes.
@@ -239,19 +264,18 @@ impl NeedCollector<'_> {
     /// Whether the provisioner restores snapshots, which is assumed if the driver or the pod has a
     /// snapshotter.
     fn restores_snapshots(&self) -> When {
-        When::from_bool(
-            self.driver.has(Job::Snapshotter) == Ok(true)
-                || self.workload.doing(Job::Snapshotter).count() > 0,
-        )
+        let driver_has_snapshotter = self.driver.has(Job::Snapshotter) == Ok(true);
+        let pod_has_snapshotter = self.workload.doing(Job::Snapshotter).next().is_some();
+        When::from_bool(driver_has_snapshotter || pod_has_snapshotter)
     }
 
     /// Whether the provisioner uses topology: its feature gate is on, and the driver has a
     /// topology.
     fn uses_topology(&self) -> When {
-        let likely =
+        let if_unknown =
             When::Likely("the driver declares a topology, because the feature gate Topology is on");
-        let declared = self.driver.declared.topology().map_or(likely, When::from_bool);
-        When::from_setting(self.sidecar.uses_topology()).and(declared)
+        let has_topology = self.driver.declared.topology().map_or(if_unknown, When::from_bool);
+        When::from_setting(self.sidecar.uses_topology()).and(has_topology)
     }
 
     /// Whether the controller manages the volumes of all nodes, and not only of its own node.
@@ -262,8 +286,10 @@ impl NeedCollector<'_> {
     /// Returns the namespace that a flag or variable selects, or the pod's namespace if the setting
     /// is absent. Returns `None` if the manifests do not show the namespace.
     fn selected_namespace(&self, setting: Setting<'_>) -> Option<String> {
-        let own = self.workload.namespace.map_or(Setting::Hidden, Setting::Given);
-        setting.or(own).given().filter(|name| !name.contains('$')).map(str::to_owned)
+        let pod_namespace = self.workload.namespace.map_or(Setting::Hidden, Setting::Given);
+        let namespace = setting.or(pod_namespace).given()?;
+        let is_unexpanded = namespace.contains('$');
+        if is_unexpanded { None } else { Some(namespace.to_owned()) }
     }
 
     /// Adds the permissions on Leases that the container needs for leader election.
@@ -273,59 +299,81 @@ impl NeedCollector<'_> {
     fn add_leases(&mut self) {
         let flag = self.sidecar.flags.get("leader-election-namespace");
         let namespace = self.selected_namespace(flag.or(self.container.variable("POD_NAMESPACE")));
-        let when = When::from_setting(self.sidecar.elects_leader());
-        let lease = Scope::Object(namespace.clone(), None);
-        self.add_in(lease, when, Harm::Fails, LEASES, &["get", "update"]);
-        self.add_in(Scope::Namespace(namespace), when, Harm::Fails, LEASES, &["create"]);
+        let elects_leader = When::from_setting(self.sidecar.elects_leader());
+        let one_lease = Scope::Object(namespace.clone(), None);
+        self.add_in(one_lease, elects_leader, Harm::Fails, LEASES, &["get", "update"]);
+        self.add_in(Scope::Namespace(namespace), elects_leader, Harm::Fails, LEASES, &["create"]);
     }
 
     /// Adds the permission to read each Secret that a class of the driver names for one purpose.
     ///
     /// The purpose is part of the parameter's key, such as `provisioner` in
     /// `csi.storage.k8s.io/provisioner-secret-name`.
-    fn add_class_secrets(&mut self, when: When, kind: &'static str, purpose: &str) {
-        for class in self.driver.classes(kind) {
+    fn add_class_secrets(&mut self, when: When, class_kind: &'static str, purpose: &str) {
+        for class in self.driver.classes(class_kind) {
             if purpose == "controller-expand" && class["allowVolumeExpansion"] != true {
                 continue;
             }
-            let secret = |prefix: &str| {
-                let key = |part| format!("{RESERVED}{prefix}secret-{part}");
-                let pair = ["name", "namespace"].map(|part| text(&class["parameters"][key(part)]));
-                Some(pair).filter(|pair| !pair.contains(&""))
-            };
-            // A StorageClass can have one Secret for all purposes.
-            let default = secret("").filter(|_| kind == "StorageClass");
-            if let Some([name, namespace]) = secret(&format!("{purpose}-")).or(default) {
-                // A template such as ${pvc.namespace} has another value for each PVC.
-                let fixed = |value: &str| (!value.contains("${")).then(|| value.to_owned());
-                let scope = Scope::Object(fixed(namespace), fixed(name));
-                let per_pvc = When::Unknown("no Role in the namespace of each PVC grants it");
-                let when = if fixed(namespace).is_some() { when } else { when.and(per_pvc) };
-                self.add_in(scope, when, Harm::Fails, "secrets", &["get"]);
+            let mut secret = SecretReference::from_class(class, &format!("{purpose}-"));
+            // A StorageClass can name one default Secret for all purposes.
+            if secret.is_none() && class_kind == "StorageClass" {
+                secret = SecretReference::from_class(class, "");
             }
+            let Some(secret) = secret else { continue };
+
+            let namespace = unless_template(secret.namespace);
+            let when = if namespace.is_some() {
+                when
+            } else {
+                when.and(When::Unknown("no Role in the namespace of each PVC grants it"))
+            };
+            let scope = Scope::Object(namespace, unless_template(secret.name));
+            self.add_in(scope, when, Harm::Fails, "secrets", &["get"]);
         }
     }
 
     /// Adds the permission to read the Secrets that one controller passes to the driver.
     fn add_secrets_for_job(&mut self, job: Job) {
         match job {
-            // pkg/controller/controller.go getCredentials
+            // Upstream reads these Secrets in pkg/controller/controller.go getCredentials.
             Job::Provisioner => self.add_class_secrets(When::Always, "StorageClass", "provisioner"),
-            // pkg/controller/csi_handler.go getCredentialsFromPV
+            // Upstream reads these Secrets in pkg/controller/csi_handler.go getCredentialsFromPV.
             Job::Attacher => {
-                self.add_class_secrets(self.driver_attaches(), "StorageClass", "controller-publish");
+                let attaches = self.driver_attaches();
+                self.add_class_secrets(attaches, "StorageClass", "controller-publish");
             }
-            // pkg/resizer/csi_resizer.go getCredentials
+            // Upstream reads these Secrets in pkg/resizer/csi_resizer.go getCredentials.
             Job::Resizer => {
-                let unknown = When::Unknown("the Controller service declares EXPAND_VOLUME");
-                let expands = self.driver_declares(Rpc::ExpandVolume, unknown);
+                let if_unknown = When::Unknown("the Controller service declares EXPAND_VOLUME");
+                let expands = self.driver_declares(Rpc::ExpandVolume, if_unknown);
                 self.add_class_secrets(expands, "StorageClass", "controller-expand");
             }
-            // pkg/utils/util.go GetCredentials
+            // Upstream reads these Secrets in pkg/utils/util.go GetCredentials.
             Job::Snapshotter => {
                 self.add_class_secrets(When::Always, "VolumeSnapshotClass", "snapshotter");
             }
             Job::Registrar | Job::LivenessProbe => {}
         }
     }
+}
+
+impl<'a> SecretReference<'a> {
+    /// Reads the parameters `csi.storage.k8s.io/{prefix}secret-name` and `...secret-namespace` of a
+    /// class. Returns `None` unless the class sets both parameters.
+    fn from_class(class: &'a Value, prefix: &str) -> Option<Self> {
+        let parameter =
+            |part: &str| text(&class["parameters"][format!("{RESERVED}{prefix}secret-{part}")]);
+        let name = parameter("name");
+        let namespace = parameter("namespace");
+        if name.is_empty() || namespace.is_empty() {
+            return None;
+        }
+        Some(Self { name, namespace })
+    }
+}
+
+/// Returns the value of a class parameter, or `None` if the value is a template such as
+/// `${pvc.namespace}`, which expands differently for each PVC.
+fn unless_template(value: &str) -> Option<String> {
+    if value.contains("${") { None } else { Some(value.to_owned()) }
 }

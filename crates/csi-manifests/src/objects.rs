@@ -30,14 +30,17 @@ pub fn split(file: &str) -> Vec<(usize, String)> {
     if let Some(objects) = split_json_stream(file) {
         return objects;
     }
+    // A directive such as %YAML belongs to the document that starts after the directive.
+    let is_same_document =
+        |line: &&str, next_line: &&str| !is_marker(next_line) || line.starts_with('%');
     let lines: Vec<_> = file.split_inclusive('\n').collect();
-    let mut end = 0;
-    // A directive such as %YAML belongs to the document after it.
-    let parts = lines.chunk_by(|line, next| !is_marker(next) || line.starts_with('%'));
-    Vec::from_iter(parts.map(|lines| {
-        end += lines.len();
-        (end - lines.len(), lines.concat())
-    }))
+    let mut documents = Vec::new();
+    let mut lines_before = 0;
+    for document_lines in lines.chunk_by(is_same_document) {
+        documents.push((lines_before, document_lines.concat()));
+        lines_before += document_lines.len();
+    }
+    documents
 }
 
 /// Splits a file that has several consecutive JSON objects, as `jq` prints them.
@@ -58,19 +61,19 @@ fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
         lines_before += part.matches('\n').count();
         start = stream.byte_offset();
     }
-    (parts.len() > 1).then_some(parts)
+    if parts.len() > 1 { Some(parts) } else { None }
 }
 
 /// Whether a line starts with the YAML document marker `---`.
 pub fn is_marker(line: &str) -> bool {
-    let rest = line.strip_prefix("---");
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
+    let Some(rest) = line.strip_prefix("---") else { return false };
+    rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n'])
 }
 
 /// Returns the objects in a document: the items of a List, or else the document itself.
 pub fn items(document: &mut Value) -> &mut [Value] {
-    let is_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
-    if !is_list || !document["items"].is_array() {
+    let may_be_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
+    if !may_be_list || !document["items"].is_array() {
         return std::slice::from_mut(document);
     }
     document["items"].as_array_mut().map(Vec::as_mut_slice).unwrap_or_default()
@@ -85,17 +88,7 @@ pub fn items(document: &mut Value) -> &mut [Value] {
 /// Fails if the text is neither YAML nor JSON. The message has the line number in the file, but
 /// does not quote the line.
 pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
-    let mut options = serde_saphyr::Options::default();
-    // Charts often repeat a label, and kubectl takes the last value.
-    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
-    // Kubernetes reads `defaultMode: 0644` as octal.
-    options.legacy_octal_numbers = true;
-    // The default limits are too small for a cluster's CRDs. The limits on aliases stay.
-    if let Some(budget) = &mut options.budget {
-        budget.max_documents = usize::MAX;
-        budget.max_events = usize::MAX;
-        budget.max_nodes = usize::MAX;
-    }
+    let options = yaml_options();
     let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
     loop {
         let error = match serde_saphyr::from_multiple_with_options(&text, options.clone()) {
@@ -103,19 +96,28 @@ pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
             Err(error) => error,
         };
         let Some(offset) = offset_of_overflowing_number(&text, &error) else {
-            // The parser's message would show the line, which may contain a secret.
-            let line = error.location().map(|place| place.line() as usize);
-            let line = line.map(|line| {
-                format!(
-                    " in line {}{}",
-                    lines_before + line,
-                    misleading_character_hint(&text, line)
-                )
-            });
-            return Err(invalid(format!("invalid YAML{}", line.unwrap_or_default())));
+            return Err(syntax_error(&text, &error, lines_before));
         };
+        // The YAML tag makes the next attempt read the number as a string, as Kubernetes does.
         text.to_mut().insert_str(offset, "!!str ");
     }
+}
+
+/// Returns the options with which the YAML parser reads manifests as Kubernetes does.
+fn yaml_options() -> serde_saphyr::Options {
+    let mut options = serde_saphyr::Options::default();
+    // Charts often repeat a label, and kubectl takes the last value.
+    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+    // Kubernetes reads `defaultMode: 0644` as octal.
+    options.legacy_octal_numbers = true;
+    // The default size limits are too small for a cluster's CRDs. The limits on aliases still
+    // apply.
+    if let Some(budget) = &mut options.budget {
+        budget.max_documents = usize::MAX;
+        budget.max_events = usize::MAX;
+        budget.max_nodes = usize::MAX;
+    }
+    options
 }
 
 /// Returns the byte offset of the value that caused a parse error, if that value is a number that
@@ -124,26 +126,44 @@ pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
 /// The commit hash `1234e56789` is an example. Kubernetes reads this value as a string.
 fn offset_of_overflowing_number(text: &str, error: &Error) -> Option<usize> {
     let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
-    let (offset, first) = text.char_indices().nth(location.span().offset().try_into().ok()?)?;
-    first.is_ascii_digit().then_some(offset)
+    let character_index = location.span().offset().try_into().ok()?;
+    let (byte_offset, first_character) = text.char_indices().nth(character_index)?;
+    first_character.is_ascii_digit().then_some(byte_offset)
+}
+
+/// Converts an error of the YAML parser to an error that has only the line number and a hint.
+///
+/// The parser's own message would quote the line, which may contain a secret.
+fn syntax_error(text: &str, error: &Error, lines_before: usize) -> io::Error {
+    let details = match error.location() {
+        Some(location) => {
+            let line = location.line() as usize;
+            format!(" in line {}{}", lines_before + line, misleading_character_hint(text, line))
+        }
+        None => String::new(),
+    };
+    invalid(format!("invalid YAML{details}"))
 }
 
 /// Returns a hint if a syntax error may come from a character that looks like a space or a colon,
 /// such as a tab. Returns the empty string otherwise.
 ///
 /// The previous line is searched too, because the parser may notice the character one line late.
-fn misleading_character_hint(text: &str, line: usize) -> &'static str {
-    let lines = text.lines().take(line).skip(line.saturating_sub(2));
-    let mut keys = lines.filter_map(|line| line.split('#').next()?.split(": ").next());
-    let cause = keys.find_map(|key| match key {
-        _ if key.contains('\t') => Some(": expected spaces, got a tab"),
-        _ if key.contains(['\u{a0}', '\u{3000}']) => {
-            Some(": expected spaces, got a no-break or full-width space")
+fn misleading_character_hint(text: &str, error_line: usize) -> &'static str {
+    for line in text.lines().take(error_line).skip(error_line.saturating_sub(2)) {
+        let without_comment = line.split('#').next().unwrap_or_default();
+        let key = without_comment.split(": ").next().unwrap_or_default();
+        if key.contains('\t') {
+            return ": expected spaces, got a tab";
         }
-        _ if key.contains('\u{ff1a}') => Some(": expected a colon, got a full-width colon"),
-        _ => None,
-    });
-    cause.unwrap_or_default()
+        if key.contains(['\u{a0}', '\u{3000}']) {
+            return ": expected spaces, got a no-break or full-width space";
+        }
+        if key.contains('\u{ff1a}') {
+            return ": expected a colon, got a full-width colon";
+        }
+    }
+    ""
 }
 
 /// Whether the text of a document is a CustomResourceDefinition (CRD).
@@ -166,13 +186,17 @@ pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()
             "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`",
         ));
     }
-    let actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
+    let template_actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
     let is_template = match objects {
         Some(objects) => objects.iter().any(|object| name(object).contains("{{")),
-        None => actions.iter().any(|action| text.contains(action)),
+        None => template_actions.iter().any(|action| text.contains(action)),
     };
-    let reason = "expected Kubernetes objects, got a Helm template; render it with `helm template`";
-    if is_template { Err(invalid(reason)) } else { Ok(()) }
+    if is_template {
+        return Err(invalid(
+            "expected Kubernetes objects, got a Helm template; render it with `helm template`",
+        ));
+    }
+    Ok(())
 }
 
 /// Whether a document is an input file of kustomize, such as `kustomization.yaml`.
@@ -180,13 +204,13 @@ pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()
 /// The `kind` cannot show this, because the field is optional in a kustomization, and Flux has an
 /// object of the same kind.
 fn is_kustomization(document: &Value) -> bool {
-    let lists =
-        ["resources", "bases", "components", "helmCharts", "patches", "patchesStrategicMerge"];
-    let has_list = lists.iter().any(|field| document[field].is_array());
-    match document["apiVersion"].as_str() {
-        Some(version) => version.starts_with("kustomize.config.k8s.io/"),
-        None => has_list && name(document).is_empty(),
+    if let Some(api_version) = document["apiVersion"].as_str() {
+        return api_version.starts_with("kustomize.config.k8s.io/");
     }
+    let kustomize_lists =
+        ["resources", "bases", "components", "helmCharts", "patches", "patchesStrategicMerge"];
+    let has_kustomize_list = kustomize_lists.iter().any(|field| document[field].is_array());
+    has_kustomize_list && name(document).is_empty()
 }
 
 /// Returns an I/O error of the kind `InvalidData` with this message.

@@ -60,21 +60,33 @@ impl Mount<'_> {
 
 /// Returns the volume mounts of a container.
 pub fn mounts<'a>(workload: &Workload<'a>, container: &Container<'a>) -> Vec<Mount<'a>> {
-    let mount = |spec: &'a Value| {
-        let mut volumes = entries(&workload.pod["volumes"]).iter();
-        let volume = volumes.find(|volume| volume["name"] == spec["name"]).unwrap_or(&Value::Null);
-        let sub_path = text(&spec["subPath"]);
-        let source = match volume["hostPath"]["path"].as_str() {
-            _ if spec["subPathExpr"].is_string() => Place::Unknown,
-            Some(path) => Place::Host(clean(&format!("{path}/{sub_path}"))),
-            None if volume.get("emptyDir").is_some() => {
-                Place::EmptyDir(text(&spec["name"]).to_owned(), clean(sub_path))
-            }
-            None => Place::Unknown,
-        };
-        Mount { spec, path: clean(text(&spec["mountPath"])), source }
+    entries(&container.spec["volumeMounts"])
+        .iter()
+        .map(|spec| Mount {
+            spec,
+            path: clean(text(&spec["mountPath"])),
+            source: mount_source(workload, spec),
+        })
+        .collect()
+}
+
+/// Returns the directory on the host or in a volume that an entry of `volumeMounts` refers to.
+fn mount_source(workload: &Workload<'_>, mount: &Value) -> Place {
+    if mount["subPathExpr"].is_string() {
+        return Place::Unknown;
+    }
+    let volumes = entries(&workload.pod["volumes"]);
+    let Some(volume) = volumes.iter().find(|volume| volume["name"] == mount["name"]) else {
+        return Place::Unknown;
     };
-    entries(&container.spec["volumeMounts"]).iter().map(mount).collect()
+    let sub_path = text(&mount["subPath"]);
+    if let Some(host_path) = volume["hostPath"]["path"].as_str() {
+        Place::Host(clean(&format!("{host_path}/{sub_path}")))
+    } else if volume.get("emptyDir").is_some() {
+        Place::EmptyDir(text(&mount["name"]).to_owned(), clean(sub_path))
+    } else {
+        Place::Unknown
+    }
 }
 
 /// Resolves a path in a container to its location on the host or in a volume.
@@ -82,15 +94,18 @@ pub fn mounts<'a>(workload: &Workload<'a>, container: &Container<'a>) -> Vec<Mou
 /// If several mounts contain the path, the innermost mount applies.
 pub fn locate<'a>(workload: &Workload<'a>, container: &Container<'a>, path: &Path) -> Place {
     let mounts = mounts(workload, container);
-    let above =
-        mounts.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.path).ok()?)));
-    let Some((mount, rest)) = above.min_by_key(|(_, rest)| rest.components().count()) else {
-        return Place::Container;
-    };
-    let below = |directory: &Path| clean(&directory.join(rest).to_string_lossy());
+    let innermost_mount = mounts
+        .iter()
+        .filter_map(|mount| {
+            let relative_path = path.strip_prefix(&mount.path).ok()?;
+            Some((mount, relative_path))
+        })
+        .min_by_key(|(_, relative_path)| relative_path.components().count());
+    let Some((mount, relative_path)) = innermost_mount else { return Place::Container };
+    let path_below = |directory: &Path| clean(&directory.join(relative_path).to_string_lossy());
     match &mount.source {
-        Place::Host(directory) => Place::Host(below(directory)),
-        Place::EmptyDir(name, directory) => Place::EmptyDir(name.clone(), below(directory)),
+        Place::Host(directory) => Place::Host(path_below(directory)),
+        Place::EmptyDir(name, directory) => Place::EmptyDir(name.clone(), path_below(directory)),
         other => other.clone(),
     }
 }
@@ -138,7 +153,9 @@ pub fn clean(path: &str) -> PathBuf {
     for component in Path::new(path).components() {
         match component {
             Component::Normal(name) => cleaned.push(name),
-            Component::ParentDir => _ = cleaned.pop(),
+            Component::ParentDir => {
+                cleaned.pop();
+            }
             _ => {}
         }
         if cleaned == Path::new("/var/run") {

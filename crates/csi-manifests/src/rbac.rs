@@ -50,23 +50,30 @@ pub struct Account<'a> {
 
 impl<'a> Account<'a> {
     /// Finds the bindings of a service account. The namespace `None` matches any namespace.
-    pub fn new(objects: &'a Index<'a>, account: &str, home: Option<&str>) -> Self {
+    pub fn new(
+        objects: &'a Index<'a>,
+        account_name: &str,
+        account_namespace: Option<&str>,
+    ) -> Self {
         let mut bindings = Vec::new();
         let mut is_bound_in_cluster = false;
-        for binding in objects.bindings_for(account) {
-            let subjects = entries(&binding["subjects"]).iter();
-            let own: Vec<_> = subjects
-                .filter(|subject| subject_includes_account(subject, binding, account, home))
+        for binding in objects.bindings_for(account_name) {
+            let matching_subjects: Vec<_> = entries(&binding["subjects"])
+                .iter()
+                .filter(|subject| {
+                    subject_includes_account(subject, binding, account_name, account_namespace)
+                })
                 .collect();
-            if own.is_empty() {
+            if matching_subjects.is_empty() {
                 continue;
             }
             bindings.push(binding);
-            is_bound_in_cluster |= binding["kind"] == "ClusterRoleBinding"
+            if binding["kind"] == "ClusterRoleBinding"
                 && !is_unrelated_cluster_role(objects, text(&binding["roleRef"]["name"]))
-                && own.iter().any(|subject| {
-                    subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
-                });
+                && matching_subjects.into_iter().any(is_specific_subject)
+            {
+                is_bound_in_cluster = true;
+            }
         }
         Self { objects, bindings, is_bound_in_cluster }
     }
@@ -80,7 +87,7 @@ impl<'a> Account<'a> {
             match self.verdict_of_binding(binding, verb, resource, scope) {
                 Verdict::Allowed => return Verdict::Allowed,
                 Verdict::Denied => {}
-                unknown => verdict = unknown,
+                Verdict::Unknown(reason) => verdict = Verdict::Unknown(reason),
             }
         }
         verdict
@@ -90,26 +97,31 @@ impl<'a> Account<'a> {
     ///
     /// The preferences are, in this order: a Role before a ClusterRole, a role that is named after
     /// the container, and the role with the most rules.
-    pub fn role_for(&self, container: &str, scope: &Scope) -> Option<&'a Value> {
-        // Other users must not get the permission too.
-        let own =
-            self.bindings_in_scope(scope).filter(|binding| binds_only_service_accounts(binding));
-        let roles = own.flat_map(|binding| self.objects.roles_of(binding));
-        let job = container.rsplit('-').next().unwrap_or_default();
-        roles
+    pub fn role_for(&self, container_name: &str, scope: &Scope) -> Option<&'a Value> {
+        let job_name = container_name.rsplit('-').next().unwrap_or_default();
+        self.bindings_in_scope(scope)
+            // Users and groups must not get the permission too.
+            .filter(|binding| binds_only_service_accounts(binding))
+            .flat_map(|binding| self.objects.roles_of(binding))
             .filter(|role| role["aggregationRule"].is_null() && !is_built_in(name(role)))
             .max_by_key(|role| {
-                (role["kind"] == "Role", name(role).contains(job), entries(&role["rules"]).len())
+                let is_namespaced = role["kind"] == "Role";
+                let is_named_after_job = name(role).contains(job_name);
+                (is_namespaced, is_named_after_job, entries(&role["rules"]).len())
             })
     }
 
     /// Returns the account's bindings that can grant access to the objects in `scope`.
     fn bindings_in_scope(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
-        self.bindings.iter().copied().filter(move |binding| match scope {
-            _ if binding["kind"] == "ClusterRoleBinding" => true,
-            Scope::Cluster => false,
-            Scope::Namespace(place) | Scope::Object(place, _) => {
-                may_be_equal(namespace(binding), place.as_deref())
+        self.bindings.iter().copied().filter(move |binding| {
+            if binding["kind"] == "ClusterRoleBinding" {
+                return true;
+            }
+            match scope {
+                Scope::Cluster => false,
+                Scope::Namespace(scope_namespace) | Scope::Object(scope_namespace, _) => {
+                    may_be_equal(namespace(binding), scope_namespace.as_deref())
+                }
             }
         })
     }
@@ -122,44 +134,40 @@ impl<'a> Account<'a> {
         resource: &str,
         scope: &Scope,
     ) -> Verdict {
-        let kind = text(&binding["roleRef"]["kind"]);
-        let wanted = text(&binding["roleRef"]["name"]);
         let mut roles: Vec<_> = self.objects.roles_of(binding).collect();
-        let mut verdict = match roles.first() {
-            None if wanted == "cluster-admin" => return Verdict::Allowed,
-            None if UNRELATED_BUILT_IN_ROLES.iter().any(|known| wanted.starts_with(known)) => {
-                Verdict::Denied
-            }
-            None => self.verdict_of_missing_role(kind, wanted, verb, resource),
-            // In a cluster, a controller has filled in the rules.
-            Some(role)
-                if role["aggregationRule"].is_object() && entries(&role["rules"]).is_empty() =>
-            {
-                Verdict::Unknown(format!("{} may aggregate roles of the cluster", label(role)))
-            }
-            Some(_) => Verdict::Denied,
+        let Some(bound_role) = roles.first().copied() else {
+            return self.verdict_of_missing_role(binding, verb, resource);
         };
-        let mut next = 0;
-        while let Some(role) = roles.get(next).copied() {
-            next += 1;
-            if has_matching_rule(role, verb, resource, |names| {
-                resource_names_cover_request(names, verb, scope)
-            }) {
+        // In a cluster, a controller fills in the rules of an aggregated role. An aggregated role
+        // without rules is not an export, and may get rules from roles outside the manifests.
+        let awaits_aggregation =
+            bound_role["aggregationRule"].is_object() && entries(&bound_role["rules"]).is_empty();
+        let mut verdict = if awaits_aggregation {
+            Verdict::Unknown(format!("{} may aggregate roles of the cluster", label(bound_role)))
+        } else {
+            Verdict::Denied
+        };
+
+        // The list grows during the loop, because each role can aggregate further roles.
+        let mut next_index = 0;
+        while let Some(role) = roles.get(next_index).copied() {
+            next_index += 1;
+            let covers_request = |names: &[Value]| resource_names_cover_request(names, verb, scope);
+            if has_matching_rule(role, verb, resource, covers_request) {
                 return Verdict::Allowed;
             }
-            if matches!(scope, Scope::Object(_, None))
-                && has_matching_rule(role, verb, resource, |_| true)
-            {
+            let is_name_unknown = matches!(scope, Scope::Object(_, None));
+            if is_name_unknown && has_matching_rule(role, verb, resource, |_| true) {
                 verdict = Verdict::Unknown(format!("{} limits {resource} by name", label(role)));
             }
             if role["aggregationRule"].is_null() {
                 continue;
             }
-            for part in
-                self.objects.of_kind("ClusterRole").filter(|part| aggregates_role(role, part))
-            {
-                if !roles.iter().any(|known| std::ptr::eq(*known, part)) {
-                    roles.push(part);
+            for candidate in self.objects.of_kind("ClusterRole") {
+                if aggregates_role(role, candidate)
+                    && !roles.iter().any(|listed| std::ptr::eq(*listed, candidate))
+                {
+                    roles.push(candidate);
                 }
             }
         }
@@ -171,33 +179,24 @@ impl<'a> Account<'a> {
     /// The role may exist in the cluster, so the verdict is usually `Unknown`. A role that is not
     /// built in is taken not to exist, and gives `Denied`, in two cases: the input is an export of
     /// the cluster's roles, or the input has the permission in a role to which no binding refers.
-    fn verdict_of_missing_role(
-        &self,
-        kind: &str,
-        role: &str,
-        verb: &str,
-        resource: &str,
-    ) -> Verdict {
-        let has_permission =
-            |unbound: &&Value| !is_built_in(name(unbound)) && role_allows(unbound, verb, resource);
-        let is_absent = self.objects.has_exported(kind)
-            || self.objects.unbound_roles.iter().any(has_permission);
-        if is_absent && !is_built_in(role) {
+    fn verdict_of_missing_role(&self, binding: &Value, verb: &str, resource: &str) -> Verdict {
+        let role_kind = text(&binding["roleRef"]["kind"]);
+        let role_name = text(&binding["roleRef"]["name"]);
+        if role_name == "cluster-admin" {
+            return Verdict::Allowed;
+        }
+        if is_unrelated_built_in_role(role_name) {
             return Verdict::Denied;
         }
-        Verdict::Unknown(format!("{kind}/{role} is bound, but is not in the manifests"))
+        let has_permission =
+            |role: &&Value| !is_built_in(name(role)) && role_allows(role, verb, resource);
+        let is_absent_from_cluster = self.objects.has_exported(role_kind)
+            || self.objects.unbound_roles.iter().any(has_permission);
+        if is_absent_from_cluster && !is_built_in(role_name) {
+            return Verdict::Denied;
+        }
+        Verdict::Unknown(format!("{role_kind}/{role_name} is bound, but is not in the manifests"))
     }
-}
-
-/// Whether a ClusterRole has a purpose that is unrelated to the sidecars' API requests, such as
-/// admitting privileged pods.
-fn is_unrelated_cluster_role(objects: &Index<'_>, wanted: &str) -> bool {
-    let only_admits = |role: &Value| {
-        let rules = entries(&role["rules"]);
-        !rules.is_empty() && rules.iter().all(|rule| entries(&rule["verbs"]) == ["use"])
-    };
-    UNRELATED_BUILT_IN_ROLES.iter().any(|known| wanted.starts_with(known))
-        || objects.named("ClusterRole", wanted, None).any(only_admits)
 }
 
 /// Whether a role allows a verb on all objects of a resource. Rules with `resourceNames` do not
@@ -207,9 +206,11 @@ pub fn role_allows(role: &Value, verb: &str, resource: &str) -> bool {
 }
 
 /// Whether Kubernetes or OpenShift itself creates a role with this name.
-pub fn is_built_in(role: &str) -> bool {
-    let names = ["cluster-admin", "admin", "edit", "view"];
-    role.starts_with("system:") || names.contains(&role) || UNRELATED_BUILT_IN_ROLES.contains(&role)
+pub fn is_built_in(role_name: &str) -> bool {
+    let user_facing_roles = ["cluster-admin", "admin", "edit", "view"];
+    role_name.starts_with("system:")
+        || user_facing_roles.contains(&role_name)
+        || UNRELATED_BUILT_IN_ROLES.contains(&role_name)
 }
 
 /// Splits a resource in kubectl's notation into the API group and the resource of an RBAC rule.
@@ -217,9 +218,31 @@ pub fn is_built_in(role: &str) -> bool {
 /// For example, `volumeattachments.storage.k8s.io/status` gives `storage.k8s.io` and
 /// `volumeattachments/status`.
 pub fn split_resource(resource: &str) -> (&str, String) {
-    let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-    let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+    let subresource_start = resource.find('/').unwrap_or(resource.len());
+    let (qualified_name, subresource) = resource.split_at(subresource_start);
+    let (plural, group) = qualified_name.split_once('.').unwrap_or((qualified_name, ""));
     (group, format!("{plural}{subresource}"))
+}
+
+fn is_unrelated_built_in_role(role_name: &str) -> bool {
+    UNRELATED_BUILT_IN_ROLES.iter().any(|prefix| role_name.starts_with(prefix))
+}
+
+/// Whether a ClusterRole has a purpose that is unrelated to the sidecars' API requests, such as
+/// admitting privileged pods.
+fn is_unrelated_cluster_role(objects: &Index<'_>, role_name: &str) -> bool {
+    let only_admits_pods = |role: &Value| {
+        let rules = entries(&role["rules"]);
+        !rules.is_empty() && rules.iter().all(|rule| entries(&rule["verbs"]) == ["use"])
+    };
+    is_unrelated_built_in_role(role_name)
+        || objects.named("ClusterRole", role_name, None).any(only_admits_pods)
+}
+
+/// Whether the subject of a binding is one account, or the group of one namespace's service
+/// accounts (`system:serviceaccounts:NAMESPACE`). Wider groups are not specific.
+fn is_specific_subject(subject: &Value) -> bool {
+    subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
 }
 
 fn binds_only_service_accounts(binding: &Value) -> bool {
@@ -231,22 +254,26 @@ fn binds_only_service_accounts(binding: &Value) -> bool {
 fn subject_includes_account(
     subject: &Value,
     binding: &Value,
-    account: &str,
-    home: Option<&str>,
+    account_name: &str,
+    account_namespace: Option<&str>,
 ) -> bool {
     let subject_name = text(&subject["name"]);
-    let parts: Vec<_> = subject_name.split(':').collect();
-    match (text(&subject["kind"]), &parts[..]) {
+    let name_parts: Vec<_> = subject_name.split(':').collect();
+    match (text(&subject["kind"]), &name_parts[..]) {
         ("ServiceAccount", _) => {
-            let given = subject["namespace"].as_str().filter(|given| !given.is_empty());
-            let default = namespace(binding).filter(|_| binding["kind"] == "RoleBinding");
-            subject_name == account && may_be_equal(given.or(default), home)
+            let stated_namespace = subject["namespace"].as_str().filter(|name| !name.is_empty());
+            let default_namespace =
+                if binding["kind"] == "RoleBinding" { namespace(binding) } else { None };
+            subject_name == account_name
+                && may_be_equal(stated_namespace.or(default_namespace), account_namespace)
         }
-        ("User", ["system", "serviceaccount", place, user]) => {
-            *user == account && may_be_equal(Some(place), home)
+        ("User", ["system", "serviceaccount", user_namespace, user_name]) => {
+            *user_name == account_name && may_be_equal(Some(user_namespace), account_namespace)
         }
         ("Group", ["system", "serviceaccounts" | "authenticated"]) => true,
-        ("Group", ["system", "serviceaccounts", place]) => may_be_equal(Some(place), home),
+        ("Group", ["system", "serviceaccounts", group_namespace]) => {
+            may_be_equal(Some(group_namespace), account_namespace)
+        }
         _ => false,
     }
 }
@@ -258,39 +285,42 @@ fn has_matching_rule(
     role: &Value,
     verb: &str,
     resource: &str,
-    fits: impl Fn(&[Value]) -> bool,
+    accepts_names: impl Fn(&[Value]) -> bool,
 ) -> bool {
     let (group, resource) = split_resource(resource);
-    let wildcard = format!("*{}", resource.find('/').map_or("", |slash| &resource[slash..]));
-    let has = |list: &Value, wanted: &str| {
+    // The entry `*/status` matches the status subresource of every resource.
+    let subresource = resource.find('/').map_or("", |slash| &resource[slash..]);
+    let wildcard = format!("*{subresource}");
+    let list_matches = |list: &Value, wanted: &str| {
         // The API server reads null as the empty string, which is the core group.
         entries(list).iter().any(|entry| entry == "*" || text(entry) == wanted)
     };
     entries(&role["rules"]).iter().any(|rule| {
+        let resources = &rule["resources"];
         let names = entries(&rule["resourceNames"]);
-        has(&rule["verbs"], verb)
-            && has(&rule["apiGroups"], group)
-            && (has(&rule["resources"], &resource) || has(&rule["resources"], &wildcard))
-            && (names.is_empty() || fits(names))
+        list_matches(&rule["verbs"], verb)
+            && list_matches(&rule["apiGroups"], group)
+            && (list_matches(resources, &resource) || list_matches(resources, &wildcard))
+            && (names.is_empty() || accepts_names(names))
     })
 }
 
 /// Whether the `resourceNames` of a rule include the object that a request accesses.
 fn resource_names_cover_request(names: &[Value], verb: &str, scope: &Scope) -> bool {
-    // A request to create an object has no name yet.
-    matches!(scope, Scope::Object(_, Some(name)) if verb != "create" && names.iter().any(|entry| entry == name))
+    let Scope::Object(_, Some(object_name)) = scope else { return false };
+    // RBAC cannot limit `create` by name, because the request has no object name yet.
+    verb != "create" && names.iter().any(|listed_name| listed_name == object_name)
 }
 
 /// Whether the `aggregationRule` of `role` selects the ClusterRole `candidate` by its labels.
 ///
 /// Selectors with `matchExpressions` are not evaluated and select nothing. The verdict for a role
 /// without rules then stays `Unknown`.
-fn aggregates_role(role: &Value, part: &Value) -> bool {
+fn aggregates_role(role: &Value, candidate: &Value) -> bool {
+    let candidate_labels = &candidate["metadata"]["labels"];
     entries(&role["aggregationRule"]["clusterRoleSelectors"]).iter().any(|selector| {
-        let has_label = |(key, value): (&String, &Value)| part["metadata"]["labels"][key] == *value;
+        let Some(wanted_labels) = selector["matchLabels"].as_object() else { return false };
         entries(&selector["matchExpressions"]).is_empty()
-            && selector["matchLabels"]
-                .as_object()
-                .is_some_and(|labels| labels.iter().all(has_label))
+            && wanted_labels.iter().all(|(key, value)| candidate_labels[key] == *value)
     })
 }

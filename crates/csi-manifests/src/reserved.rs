@@ -12,7 +12,8 @@ const ALL_VERSIONS: Version = (0, 0, 0);
 
 /// The `csi.storage.k8s.io/` parameters that the sidecars accept in one kind of class.
 pub struct Reserved {
-    plain: &'static [&'static str],
+    /// The parameters that do not refer to a Secret, such as `fstype`.
+    non_secrets: &'static [&'static str],
     /// The prefixes of the parameters `secret-name` and `secret-namespace`, such as `provisioner-`.
     /// Each prefix has the first upstream version that accepts the prefix.
     pub secrets: &'static [(&'static str, Version)],
@@ -22,7 +23,7 @@ pub struct Reserved {
 ///
 /// The source is removePrefixedParameters in pkg/controller/controller.go of external-provisioner.
 pub const FOR_VOLUMES: Reserved = Reserved {
-    plain: &["fstype"],
+    non_secrets: &["fstype"],
     secrets: &[
         ("", ALL_VERSIONS),
         ("provisioner-", ALL_VERSIONS),
@@ -39,7 +40,7 @@ pub const FOR_VOLUMES: Reserved = Reserved {
 ///
 /// The source is RemovePrefixedParameters in pkg/utils/util.go of external-snapshotter.
 pub const FOR_SNAPSHOTS: Reserved = Reserved {
-    plain: &[],
+    non_secrets: &[],
     secrets: &[
         ("snapshotter-", ALL_VERSIONS),
         ("snapshotter-list-", ALL_VERSIONS),
@@ -52,12 +53,14 @@ impl Reserved {
     /// Returns the first sidecar version that accepts a reserved parameter, or `None` if no version
     /// does. `parameter` is the key without the prefix [`RESERVED`].
     pub fn known_since(&self, parameter: &str) -> Option<Version> {
-        if self.plain.contains(&parameter) {
+        if self.non_secrets.contains(&parameter) {
             return Some(ALL_VERSIONS);
         }
-        let purpose =
+        let prefix =
             parameter.strip_suffix("secret-name").or(parameter.strip_suffix("secret-namespace"))?;
-        self.secrets.iter().find(|(known, _)| *known == purpose).map(|(_, since)| *since)
+        let (_, first_version) =
+            self.secrets.iter().find(|(known_prefix, _)| *known_prefix == prefix)?;
+        Some(*first_version)
     }
 
     /// Whether the newest sidecar accepts a class parameter with this key. Every key without the

@@ -39,8 +39,9 @@ pub struct Sidecar {
     pub jobs: Vec<Job>,
     pub origin: Origin,
     pub flags: Flags,
-    /// Whether it is a driver for shared storage, which always elects a leader and has no flag for that.
-    is_shared: bool,
+    /// Whether the container is a driver for shared storage that links our libraries. Such a driver
+    /// always elects a leader, and has no flag for leader election.
+    is_shared_storage_driver: bool,
 }
 
 impl Sidecar {
@@ -49,94 +50,28 @@ impl Sidecar {
     /// `binary` is the first word of the container's `command`, and `arguments` are the remaining
     /// words with the `args`. Returns `None` if the container is not a sidecar.
     pub fn recognize(
-        container: &str,
+        container_name: &str,
         image: Image<'_>,
         binary: Option<&str>,
         arguments: &[String],
         is_switched: bool,
     ) -> Option<Self> {
-        let binary = binary.and_then(|path| path.rsplit(['/', '\\']).next());
         let flags = Flags::parse(arguments, Syntax::Gnu);
-        if let Some(ours) = Self::recognize_agent_or_built_in(image, arguments, &flags) {
-            return Some(ours);
-        }
-        let has_address = flags.all("csi-address").next().is_some();
-        let of_image = job_named(image.name).or(image.renamed_job().filter(|_| has_address));
-        let of_binary = binary.and_then(job_named);
-        // All images of an OpenShift release have the same name, and differ only in their digest.
-        let of_container = job_named(&container.replace("liveness-probe", "livenessprobe"))
-            .filter(|_| has_address && image.tag.is_empty() && binary.is_none());
-        if let Some(job) = of_binary.or(of_image).or(of_container) {
-            let origin = match image.version().filter(|_| of_image == Some(job)) {
-                _ if is_switched || image.is_ours() => Origin::StandIn,
-                Some(version) if version < job.known_versions().0 => Origin::Other,
-                version => version.map_or(Origin::Unversioned, Origin::Upstream),
-            };
-            let flags = match job {
-                // A shell or another wrapper starts the sidecar.
-                _ if binary.is_some() && of_binary.is_none() => Flags::hidden(),
-                _ => Flags::parse(arguments, Syntax::of(job)),
-            };
-            return Some(Self { jobs: vec![job], origin, flags, is_shared: false });
-        }
-
-        // A vendor's image. Its name may tell the job, but nothing tells how it reads its flags.
-        let is_in_script = |job: &Job| {
-            let mut words = arguments.iter().flat_map(|script| script.split([' ', '/', '\n']));
-            binary.is_some_and(|shell| shell.ends_with("sh"))
-                && words.any(|word| job_named(word) == Some(*job))
-        };
-        let jobs: Vec<_> = Job::all()
-            .filter(|job| {
-                let is_in_name = image.name.contains(job.name()) || container.contains(job.name());
-                job_named(container) == Some(*job)
-                    || is_in_script(job)
-                    || (has_address && (is_in_name || listed_controllers(&flags).contains(job)))
-                    || (*job == Job::Registrar && has_registration_path(&flags))
-            })
-            .collect();
-        if !jobs.is_empty() {
-            return Some(Self {
-                jobs,
-                origin: Origin::Other,
-                flags: Flags::hidden(),
-                is_shared: false,
-            });
-        }
-        let is_other =
-            ["health-monitor", "snapshot-metadata"].iter().any(|name| image.name.contains(name));
-        (has_address && is_other).then_some(Self {
-            jobs,
-            origin: Origin::Other,
+        let has_csi_address = flags.all("csi-address").next().is_some();
+        let candidate = SidecarCandidate {
+            container_name,
+            image,
+            binary_name: binary.and_then(|path| path.rsplit(['/', '\\']).next()),
+            arguments,
             flags,
-            is_shared: false,
-        })
-    }
-
-    /// Recognizes `csi-identity agent`, and drivers with our libraries, by their flags.
-    fn recognize_agent_or_built_in(
-        image: Image<'_>,
-        arguments: &[String],
-        flags: &Flags,
-    ) -> Option<Self> {
-        let mut jobs = listed_controllers(flags);
-        let has = |flag| flags.all(flag).next().is_some();
-        let is_agent = arguments.first().is_some_and(|command| command == "agent");
-        let has_register = flags.switch("register", false) == Some(true);
-        // Other software may have --register or --kubelet-registration-path, but not both.
-        let is_recognized =
-            is_agent || !jobs.is_empty() || (has_register && has_registration_path(flags));
-        if is_recognized && (has_register || has_registration_path(flags)) {
-            jobs.push(Job::Registrar);
-        }
-        let origin = if is_agent { Origin::Agent } else { Origin::BuiltIn };
-        if is_agent && has("http-endpoint") && (!jobs.is_empty() || image.name == "csi-identity") {
-            jobs.push(Job::LivenessProbe);
-        }
-        // Upstream's combined sidecar has --controllers too.
-        let is_ours = !jobs.is_empty() && (is_agent || !has("csi-address"));
-        let is_shared = !is_agent && !jobs.contains(&Job::Registrar) && !has("state-dir");
-        is_ours.then(|| Self { jobs, origin, flags: flags.clone(), is_shared })
+            has_csi_address,
+            is_switched,
+        };
+        candidate
+            .recognize_agent_or_built_in()
+            .or_else(|| candidate.recognize_by_upstream_name())
+            .or_else(|| candidate.recognize_vendor_sidecar())
+            .or_else(|| candidate.recognize_sidecar_without_job())
     }
 
     /// Whether the container does this job, such as provisioning.
@@ -158,10 +93,12 @@ impl Sidecar {
     /// unknown flags and may need unknown RBAC permissions.
     pub fn has_unknown_version(&self) -> bool {
         match self.origin {
-            Origin::Upstream(version) => {
-                self.jobs.iter().any(|job| version > job.known_versions().1)
-            }
-            _ => !self.is_ours(),
+            Origin::Upstream(version) => self.jobs.iter().any(|job| {
+                let (_, newest) = job.known_versions();
+                version > newest
+            }),
+            Origin::Unversioned | Origin::Other => true,
+            Origin::StandIn | Origin::Agent | Origin::BuiltIn => false,
         }
     }
 
@@ -171,7 +108,11 @@ impl Sidecar {
     pub fn is_per_node(&self) -> Option<bool> {
         match self.origin {
             Origin::Agent | Origin::BuiltIn => {
-                Some(!self.elects_leader()? && !self.flags.switch("single-replica", false)?)
+                if self.elects_leader()? {
+                    return Some(false);
+                }
+                let is_single_replica = self.flags.switch("single-replica", false)?;
+                Some(!is_single_replica)
             }
             _ => self.flags.switch("node-deployment", false),
         }
@@ -179,7 +120,7 @@ impl Sidecar {
 
     /// Whether the container uses leader election, or `None` if the manifests do not show the flag.
     pub fn elects_leader(&self) -> Option<bool> {
-        self.flags.switch("leader-election", self.is_shared)
+        self.flags.switch("leader-election", self.is_shared_storage_driver)
     }
 
     /// Adjusts the sidecar for a container in a DaemonSet.
@@ -187,15 +128,15 @@ impl Sidecar {
     /// A driver that runs on every node is assumed to manage local volumes, so the driver does not
     /// elect a leader by default.
     pub fn in_daemon_set(self) -> Self {
-        Self { is_shared: false, ..self }
+        Self { is_shared_storage_driver: false, ..self }
     }
 
     /// Whether the provisioner publishes CSIStorageCapacity objects for a driver that declares
     /// GET_CAPACITY. Returns `None` if the manifests do not show the flags that decide this.
     pub fn publishes_capacity(&self) -> Option<bool> {
-        let is_automatic =
+        let is_on_by_default =
             matches!(self.origin, Origin::Agent | Origin::BuiltIn) && self.is_per_node()?;
-        self.flags.switch("enable-capacity", is_automatic)
+        self.flags.switch("enable-capacity", is_on_by_default)
     }
 
     /// Whether a feature gate is on. If the flags do not set the gate, the default of the given
@@ -205,7 +146,8 @@ impl Sidecar {
     /// value.
     pub fn gate_in(&self, version: Version, name: &str) -> Option<bool> {
         let gate = self.jobs.iter().find_map(|job| Flag::gate(*job, name))?;
-        self.flags.gate(name, gate.default_in(version) == Some("true"))
+        let is_on_by_default = gate.default_in(version) == Some("true");
+        self.flags.gate(name, is_on_by_default)
     }
 
     /// Whether the provisioner has the feature gate `Topology` on, and so uses a driver's topology.
@@ -215,8 +157,155 @@ impl Sidecar {
         match self.origin {
             Origin::Upstream(version) => self.gate_in(version, "Topology"),
             Origin::Unversioned | Origin::Other => None,
-            _ => self.flags.gate("Topology", true),
+            Origin::StandIn | Origin::Agent | Origin::BuiltIn => self.flags.gate("Topology", true),
         }
+    }
+}
+
+/// A container that may be a sidecar, with the properties by which sidecars are recognized.
+struct SidecarCandidate<'a> {
+    container_name: &'a str,
+    image: Image<'a>,
+    /// The file name of the binary in the container's `command`, or `None` if the container runs
+    /// the entrypoint of its image.
+    binary_name: Option<&'a str>,
+    arguments: &'a [String],
+    /// The `arguments`, parsed with the GNU syntax because the binary is not known yet.
+    flags: Flags,
+    /// Whether the arguments have `--csi-address`, which is typical of the upstream sidecars.
+    has_csi_address: bool,
+    /// Whether `switch` has given the container the csi-identity image.
+    is_switched: bool,
+}
+
+impl SidecarCandidate<'_> {
+    /// Recognizes `csi-identity agent`, or a driver that links our libraries, by its flags.
+    fn recognize_agent_or_built_in(&self) -> Option<Sidecar> {
+        let flags = &self.flags;
+        let has_flag = |name| flags.all(name).next().is_some();
+        let is_agent = self.arguments.first().is_some_and(|command| command == "agent");
+        let mut jobs = listed_controllers(flags);
+
+        let has_register = flags.switch("register", false) == Some(true);
+        let has_path = has_registration_path(flags);
+        // Other software may have --register or --kubelet-registration-path, but not both.
+        let has_our_flags = is_agent || !jobs.is_empty() || (has_register && has_path);
+        if has_our_flags && (has_register || has_path) {
+            jobs.push(Job::Registrar);
+        }
+        let is_our_agent = is_agent && (!jobs.is_empty() || self.image.name == "csi-identity");
+        if is_our_agent && has_flag("http-endpoint") {
+            jobs.push(Job::LivenessProbe);
+        }
+
+        // The combined upstream sidecar has --controllers too, but together with --csi-address.
+        let is_combined_upstream_sidecar = !is_agent && self.has_csi_address;
+        if jobs.is_empty() || is_combined_upstream_sidecar {
+            return None;
+        }
+        let origin = if is_agent { Origin::Agent } else { Origin::BuiltIn };
+        let is_shared_storage_driver =
+            !is_agent && !jobs.contains(&Job::Registrar) && !has_flag("state-dir");
+        Some(Sidecar { jobs, origin, flags: flags.clone(), is_shared_storage_driver })
+    }
+
+    /// Recognizes a container whose binary, image or name is that of an upstream sidecar.
+    ///
+    /// The container runs either the upstream sidecar, or csi-identity under the sidecar's name.
+    fn recognize_by_upstream_name(&self) -> Option<Sidecar> {
+        let job_of_binary = self.binary_name.and_then(job_named);
+        let job_of_image = self.job_of_image();
+        let job = job_of_binary.or(job_of_image).or(self.job_of_container_name())?;
+
+        // The tag is the sidecar's version only if the image is named after that sidecar.
+        let version = if job_of_image == Some(job) { self.image.version() } else { None };
+        let (oldest, _) = job.known_versions();
+        let origin = if self.is_switched || self.image.is_ours() {
+            Origin::StandIn
+        } else {
+            match version {
+                None => Origin::Unversioned,
+                Some(version) if version < oldest => Origin::Other,
+                Some(version) => Origin::Upstream(version),
+            }
+        };
+
+        // If a shell or another wrapper starts the sidecar, the sidecar's flags are unknown.
+        let has_wrapper = self.binary_name.is_some() && job_of_binary.is_none();
+        let flags = if has_wrapper {
+            Flags::hidden()
+        } else {
+            Flags::parse(self.arguments, Syntax::of(job))
+        };
+        Some(Sidecar { jobs: vec![job], origin, flags, is_shared_storage_driver: false })
+    }
+
+    /// Returns the sidecar after which the image is named. An image name with an added prefix or
+    /// suffix counts only if the container has `--csi-address`.
+    fn job_of_image(&self) -> Option<Job> {
+        if let Some(job) = job_named(self.image.name) {
+            return Some(job);
+        }
+        if self.has_csi_address { self.image.renamed_job() } else { None }
+    }
+
+    /// Returns the sidecar after which the container is named, if the container has
+    /// `--csi-address`, no image tag and no `command`.
+    ///
+    /// This recognizes the sidecars of OpenShift. All images of an OpenShift release have the same
+    /// name, and differ only in their digest.
+    fn job_of_container_name(&self) -> Option<Job> {
+        if self.has_csi_address && self.image.tag.is_empty() && self.binary_name.is_none() {
+            job_named(&self.container_name.replace("liveness-probe", "livenessprobe"))
+        } else {
+            None
+        }
+    }
+
+    /// Recognizes a vendor's own image that seems to do the job of a sidecar.
+    ///
+    /// The flags of the result are hidden, because nothing shows how the image reads its flags.
+    fn recognize_vendor_sidecar(&self) -> Option<Sidecar> {
+        let jobs: Vec<_> = Job::all().filter(|job| self.seems_to_do(*job)).collect();
+        if jobs.is_empty() {
+            return None;
+        }
+        let flags = Flags::hidden();
+        Some(Sidecar { jobs, origin: Origin::Other, flags, is_shared_storage_driver: false })
+    }
+
+    /// Whether the names, the shell script or the flags of a container suggest that it does a job.
+    fn seems_to_do(&self, job: Job) -> bool {
+        let is_in_name =
+            self.image.name.contains(job.name()) || self.container_name.contains(job.name());
+        let is_in_flags = listed_controllers(&self.flags).contains(&job);
+        job_named(self.container_name) == Some(job)
+            || self.shell_script_starts(job)
+            || (self.has_csi_address && (is_in_name || is_in_flags))
+            || (job == Job::Registrar && has_registration_path(&self.flags))
+    }
+
+    /// Whether the container runs a shell script that mentions the binary of this sidecar.
+    fn shell_script_starts(&self, job: Job) -> bool {
+        let is_shell = self.binary_name.is_some_and(|name| name.ends_with("sh"));
+        let mut words = self.arguments.iter().flat_map(|script| script.split([' ', '/', '\n']));
+        is_shell && words.any(|word| job_named(word) == Some(job))
+    }
+
+    /// Recognizes the health monitor and the snapshot metadata sidecar, which have no [`Job`].
+    fn recognize_sidecar_without_job(&self) -> Option<Sidecar> {
+        let has_known_name = ["health-monitor", "snapshot-metadata"]
+            .iter()
+            .any(|name| self.image.name.contains(name));
+        if !self.has_csi_address || !has_known_name {
+            return None;
+        }
+        Some(Sidecar {
+            jobs: Vec::new(),
+            origin: Origin::Other,
+            flags: self.flags.clone(),
+            is_shared_storage_driver: false,
+        })
     }
 }
 
@@ -230,7 +319,12 @@ fn has_registration_path(flags: &Flags) -> bool {
 /// The result is empty if any entry is not a CSI controller, because other software has a flag of
 /// the same name.
 fn listed_controllers(flags: &Flags) -> Vec<Job> {
-    let names = flags.all("controllers").flat_map(|list| list.split(','));
-    let jobs = names.map(|name| CONTROLLERS.into_iter().find(|job| job.name() == name));
-    jobs.collect::<Option<_>>().unwrap_or_default()
+    let mut jobs = Vec::new();
+    for name in flags.all("controllers").flat_map(|list| list.split(',')) {
+        let Some(job) = CONTROLLERS.into_iter().find(|job| job.name() == name) else {
+            return Vec::new();
+        };
+        jobs.push(job);
+    }
+    jobs
 }

@@ -30,9 +30,11 @@ use serde_json::Value;
 
 pub use self::config::Config;
 pub use self::documents::Documents;
+use self::in_tree::in_tree_volume_risk;
 use self::metrics::MetricsPorts;
-use self::pod::PodSwitcher;
-use self::summary::{Summary, WorkloadNotes};
+use self::permissions::{index_lasting_objects, missing_roles_and_bindings};
+use self::pod::{PodSwitcher, reason_to_skip_workload};
+use self::summary::{Summary, WorkloadNotes, WorkloadSummary};
 use crate::image::{job_named, parse_version};
 use crate::installation::Installation;
 use crate::objects::{invalid, is_exported};
@@ -99,55 +101,60 @@ pub fn switch(
     options: &Options,
     validate: Validate<'_>,
 ) -> io::Result<Vec<String>> {
-    let before = documents.objects();
-    if !before.iter().any(|object| object["kind"].is_string()) {
+    let old_objects = documents.objects();
+    if !old_objects.iter().any(|object| object["kind"].is_string()) {
         return Err(invalid("expected Kubernetes objects, got none"));
     }
-    let installation = Installation::new(&before, None);
-    let general = check_options(&installation, options).map_err(invalid)?;
-    let mut summary = Summary { general, workloads: Vec::new() };
+    let installation = Installation::new(&old_objects, None);
+    let general_notes = check_options(&installation, options).map_err(invalid)?;
+    let mut summary = Summary { general: general_notes, workloads: Vec::new() };
 
-    let positions: HashMap<_, usize> = before.iter().map(ptr::from_ref).zip(0..).collect();
-    let mut after = before.clone();
-    let mut added = Vec::new();
-    let mut notes_by_position = Vec::new();
-    let mut ports = MetricsPorts::new(&installation, options.metrics_port);
+    // The first pass changes the containers. Each new object has the same index as its old object.
+    let index_by_address: HashMap<_, usize> =
+        old_objects.iter().map(ptr::from_ref).zip(0..).collect();
+    let mut new_objects = old_objects.clone();
+    let mut added_objects = Vec::new();
+    let mut notes_by_index = Vec::new();
+    let mut metrics_ports = MetricsPorts::new(&installation, options.metrics_port);
     for workload in &installation.workloads {
-        let position = positions[&ptr::from_ref(workload.object)];
-        let pod = PodSwitcher { installation: &installation, workload, options, validate };
+        let index = index_by_address[&ptr::from_ref(workload.object)];
+        let new_object = &mut new_objects[index];
         let mut notes = WorkloadNotes::default();
+        let switcher = PodSwitcher { installation: &installation, workload, options, validate };
         let config_map =
-            pod.switch(&mut after[position], &mut notes).map_err(error_about_workload(workload))?;
-        added.extend(config_map);
-        if pod::reason_to_skip_workload(&installation, workload, options).is_none() {
-            let driver = installation.driver_of(workload).name;
-            ports
-                .add_to_workload(&mut after[position], driver, &mut notes)
+            switcher.switch(new_object, &mut notes).map_err(error_about_workload(workload))?;
+        added_objects.extend(config_map);
+        if reason_to_skip_workload(&installation, workload, options).is_none() {
+            let driver_name = installation.driver_of(workload).name;
+            metrics_ports
+                .add_to_workload(new_object, driver_name, &mut notes)
                 .map_err(error_about_workload(workload))?;
         }
-        notes_by_position.push((position, notes));
+        notes_by_index.push((index, notes));
     }
 
-    // The permissions depend on the new containers.
-    let rbac = permissions::index_lasting_objects(&after);
-    let switched = Installation::new(&after, None);
-    for (position, mut notes) in notes_by_position {
-        let workload = Workload::new(&after[position]);
-        if pod::reason_to_skip_workload(&switched, &workload, options).is_none() {
-            let driver = switched.driver_of(&workload);
-            let roles = permissions::missing_roles_and_bindings(
-                &rbac, driver, &workload, options, &mut notes,
-            );
-            added.extend(roles.map_err(error_about_workload(&workload))?);
+    // The second pass adds the RBAC permissions, because they depend on the new containers.
+    let rbac_objects = index_lasting_objects(&new_objects);
+    let new_installation = Installation::new(&new_objects, None);
+    for (index, mut notes) in notes_by_index {
+        let workload = Workload::new(&new_objects[index]);
+        if reason_to_skip_workload(&new_installation, &workload, options).is_none() {
+            let driver = new_installation.driver_of(&workload);
+            let roles_and_bindings =
+                missing_roles_and_bindings(&rbac_objects, driver, &workload, options, &mut notes)
+                    .map_err(error_about_workload(&workload))?;
+            added_objects.extend(roles_and_bindings);
         }
-        summary.workloads.push((workload_title(&workload), notes));
+        summary.workloads.push(WorkloadSummary { title: workload_title(&workload), notes });
     }
 
     match options.format {
-        Format::Manifests => documents.update(&after, added)?,
+        Format::Manifests => documents.update(&new_objects, added_objects)?,
         Format::Kustomize => {
-            let component = kustomize::build_component(&before, &after, !added.is_empty())?;
-            documents.replace_all(component, added)?;
+            let has_added_objects = !added_objects.is_empty();
+            let component =
+                kustomize::build_component(&old_objects, &new_objects, has_added_objects)?;
+            documents.replace_all(component, added_objects)?;
         }
     }
     Ok(summary.lines())
@@ -160,11 +167,13 @@ pub fn switch(
 /// Fails if the name of the sidecar or the version is invalid.
 pub fn sidecar_version(text: &str) -> Result<(Job, Version), String> {
     let (name, version) = text.split_once('=').unwrap_or((text, ""));
-    let job = job_named(name).or(job_named(&format!("csi-{name}"))).ok_or_else(|| {
-        format!("expected one of {}", Job::all().map(Job::binary).collect::<Vec<_>>().join(", "))
-    })?;
-    let version =
-        parse_release(version).ok_or(format!("expected a version, as in {name}=v4.0.1"))?;
+    let Some(job) = job_named(name).or(job_named(&format!("csi-{name}"))) else {
+        let valid_names: Vec<_> = Job::all().map(Job::binary).collect();
+        return Err(format!("expected one of {}", valid_names.join(", ")));
+    };
+    let Some(version) = parse_release(version) else {
+        return Err(format!("expected a version, as in {name}=v4.0.1"));
+    };
     Ok((job, version))
 }
 
@@ -196,9 +205,9 @@ fn check_options(
     if workloads.is_empty() {
         return Ok(vec![NO_SIDECARS_NOTE.to_owned()]);
     }
-    let sidecars = || workloads.iter().flat_map(Workload::sidecars);
+    let all_sidecars = || workloads.iter().flat_map(Workload::sidecars);
     for name in &options.keep {
-        if !sidecars().any(|(container, _)| container.name == name) {
+        if !all_sidecars().any(|(container, _)| container.name == name) {
             return Err(format!(
                 "--keep: expected the name of a sidecar's container, got {name:?}"
             ));
@@ -206,12 +215,12 @@ fn check_options(
     }
     let mut notes = Vec::new();
     for job in options.versions.keys() {
-        if !sidecars().any(|(_, sidecar)| sidecar.does(*job)) {
+        if !all_sidecars().any(|(_, sidecar)| sidecar.does(*job)) {
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));
         }
     }
-    let has_risk = |workload| in_tree::in_tree_volume_risk(installation, workload).is_some();
-    if options.no_in_tree_volumes && !workloads.iter().any(has_risk) {
+    let has_in_tree_risk = |workload| in_tree_volume_risk(installation, workload).is_some();
+    if options.no_in_tree_volumes && !workloads.iter().any(has_in_tree_risk) {
         notes.push("--no-in-tree-volumes has no effect on this driver".to_owned());
     }
     if !options.nodes && options.config.as_ref().is_some_and(Config::has_registrar_settings) {
@@ -246,8 +255,11 @@ fn error_about_workload(workload: &Workload<'_>) -> impl Fn(String) -> io::Error
 /// A missing array is created. The entry comes first because a kustomize patch also puts it first.
 fn prepend_if_missing(list: &mut Value, entry: Value) {
     match list {
-        Value::Array(entries) if entries.contains(&entry) => {}
-        Value::Array(entries) => entries.insert(0, entry),
+        Value::Array(entries) => {
+            if !entries.contains(&entry) {
+                entries.insert(0, entry);
+            }
+        }
         _ => *list = vec![entry].into(),
     }
 }

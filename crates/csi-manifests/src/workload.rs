@@ -29,7 +29,8 @@ pub struct Workload<'a> {
     /// The containers that keep running: the regular containers, and the init containers with
     /// `restartPolicy: Always`.
     pub containers: Vec<Container<'a>>,
-    mentioned: OnceCell<HashSet<String>>,
+    /// The cached result of [`Self::mentioned`].
+    mentioned_words: OnceCell<HashSet<String>>,
 }
 
 /// One container of a workload, with its command line and environment variables expanded.
@@ -39,8 +40,8 @@ pub struct Container<'a> {
     pub spec: &'a Value,
     pub name: &'a str,
     pub image: Image<'a>,
-    /// The command and its arguments, with the variables expanded.
-    words: Vec<String>,
+    /// The `command` followed by the `args`, with each `$(VARIABLE)` expanded.
+    command_line: Vec<String>,
     /// The expanded value of each environment variable in `env`, by name.
     variables: BTreeMap<&'a str, String>,
     /// Whether the container has `envFrom`, which can define any environment variable.
@@ -61,18 +62,25 @@ impl<'a> Workload<'a> {
             .iter()
             .filter(|object| WORKLOAD_KINDS.contains(&text(&object["kind"])))
             .collect();
-        let present: HashSet<_> =
+        let kinds_and_names: HashSet<_> =
             workloads.iter().map(|object| (text(&object["kind"]), name(object))).collect();
-        let is_copy = |object: &Value| {
+        let has_listed_owner = |object: &Value| {
             entries(&object["metadata"]["ownerReferences"]).iter().any(|owner| {
                 let kind = text(&owner["kind"]);
                 let owner_name = text(&owner["name"]);
-                let deployment = owner_name.rsplit_once('-').unwrap_or_default().0;
-                present.contains(&(kind, owner_name))
-                    || (kind == "ReplicaSet" && present.contains(&("Deployment", deployment)))
+                // The name of a ReplicaSet is the name of its Deployment with a hash as a suffix.
+                let (deployment, _hash) = owner_name.rsplit_once('-').unwrap_or_default();
+                kinds_and_names.contains(&(kind, owner_name))
+                    || (kind == "ReplicaSet"
+                        && kinds_and_names.contains(&("Deployment", deployment)))
             })
         };
-        workloads.iter().filter(|object| !is_copy(object)).map(|object| Self::new(object)).collect()
+        workloads
+            .iter()
+            .copied()
+            .filter(|object| !has_listed_owner(object))
+            .map(Self::new)
+            .collect()
     }
 
     /// Parses the containers of one Pod, or of one object with a pod template.
@@ -82,9 +90,9 @@ impl<'a> Workload<'a> {
         let namespace = namespace(object);
         let native_sidecars =
             entries(&pod["initContainers"]).iter().filter(|spec| spec["restartPolicy"] == "Always");
-        let containers = entries(&pod["containers"]).iter().chain(native_sidecars);
+        let container_specs = entries(&pod["containers"]).iter().chain(native_sidecars);
         let mut containers: Vec<_> =
-            containers.map(|spec| Container::new(spec, namespace)).collect();
+            container_specs.map(|spec| Container::new(spec, namespace)).collect();
         if object["kind"] == "DaemonSet" {
             for container in &mut containers {
                 container.sidecar = container.sidecar.take().map(Sidecar::in_daemon_set);
@@ -96,15 +104,16 @@ impl<'a> Workload<'a> {
             namespace,
             pod,
             containers,
-            mentioned: OnceCell::new(),
+            mentioned_words: OnceCell::new(),
         }
     }
 
     /// Returns the containers that are CSI sidecars.
     pub fn sidecars(&self) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
-        self.containers
-            .iter()
-            .filter_map(|container| Some((container, container.sidecar.as_ref()?)))
+        self.containers.iter().filter_map(|container| {
+            let sidecar = container.sidecar.as_ref()?;
+            Some((container, sidecar))
+        })
     }
 
     /// Returns the sidecar containers that do this job, such as provisioning.
@@ -117,10 +126,9 @@ impl<'a> Workload<'a> {
     /// These are the containers that are not sidecars, the drivers that link our libraries, and the
     /// sidecars whose command line the manifests do not show.
     pub fn drivers(&self) -> impl Iterator<Item = &Container<'a>> {
-        self.containers.iter().filter(|container| {
-            container.sidecar.as_ref().is_none_or(|sidecar| {
-                sidecar.origin == Origin::BuiltIn || sidecar.flags.is_hidden()
-            })
+        self.containers.iter().filter(|container| match &container.sidecar {
+            None => true,
+            Some(sidecar) => sidecar.origin == Origin::BuiltIn || sidecar.flags.is_hidden(),
         })
     }
 
@@ -137,37 +145,45 @@ impl<'a> Workload<'a> {
 
     /// Whether the workload runs several pods: it is a DaemonSet, or has more than one replica.
     pub fn has_replicas(&self) -> bool {
-        self.object["kind"] == "DaemonSet" || self.object["spec"]["replicas"].as_u64() > Some(1)
+        let replicas = self.object["spec"]["replicas"].as_u64();
+        self.object["kind"] == "DaemonSet" || replicas.is_some_and(|replicas| replicas > 1)
     }
 
     /// Whether the pods have no service account token: `automountServiceAccountToken` is false, and
     /// no container mounts a token itself.
     pub fn lacks_token(&self, objects: &Index<'_>) -> bool {
-        let mut accounts = objects.named("ServiceAccount", self.service_account(), None);
-        let account = accounts.find(|account| namespace(account) == self.namespace);
-        let of_account =
+        let account = objects
+            .named("ServiceAccount", self.service_account(), None)
+            .find(|account| namespace(account) == self.namespace);
+        let account_setting =
             account.and_then(|account| account["automountServiceAccountToken"].as_bool());
-        let mut mounts =
-            self.containers.iter().flat_map(|container| entries(&container.spec["volumeMounts"]));
-        self.pod["automountServiceAccountToken"].as_bool().or(of_account) == Some(false)
-            && !mounts.any(|mount| text(&mount["mountPath"]).contains("/run/secrets"))
+        let pod_setting = self.pod["automountServiceAccountToken"].as_bool();
+        let mounts_token_itself = self
+            .containers
+            .iter()
+            .flat_map(|container| entries(&container.spec["volumeMounts"]))
+            .any(|mount| text(&mount["mountPath"]).contains("/run/secrets"));
+        pod_setting.or(account_setting) == Some(false) && !mounts_token_itself
     }
 
     /// Whether the pods are meant for Windows nodes.
     pub fn is_for_windows(&self) -> bool {
+        let is_windows_path = |path: &str| path.contains('\\') || path.get(1..2) == Some(":");
         self.pod["nodeSelector"]["kubernetes.io/os"] == "windows"
             || self.pod["os"]["name"] == "windows"
             || self.pod["securityContext"]["windowsOptions"]["hostProcess"] == true
-            || self.host_paths().any(|path| path.contains('\\') || path.get(1..2) == Some(":"))
+            || self.host_paths().any(is_windows_path)
     }
 
     /// Returns all words and path segments in the pod's command lines, environment variables and
     /// hostPath volumes. Callers search the result for names, such as the name of a driver.
     pub fn mentioned(&self) -> &HashSet<String> {
-        self.mentioned.get_or_init(|| {
-            let tokens = self.containers.iter().flat_map(Container::tokens);
-            let texts = tokens.chain(self.host_paths().collect::<Vec<_>>());
-            texts.flat_map(|text| text.split(['/', '\\'])).map(str::to_owned).collect()
+        self.mentioned_words.get_or_init(|| {
+            let mut texts: Vec<&str> = self.containers.iter().flat_map(Container::tokens).collect();
+            for host_path in self.host_paths() {
+                texts.push(host_path);
+            }
+            texts.into_iter().flat_map(|text| text.split(['/', '\\'])).map(str::to_owned).collect()
         })
     }
 
@@ -183,41 +199,29 @@ impl<'a> Container<'a> {
     /// Parses a container, expands its variables, and recognizes whether it is a sidecar.
     ///
     /// `pod_namespace` becomes the value of variables that refer to `metadata.namespace`.
-    pub fn new(spec: &'a Value, namespace: Option<&str>) -> Self {
+    pub fn new(spec: &'a Value, pod_namespace: Option<&str>) -> Self {
         let has_env_from = !entries(&spec["envFrom"]).is_empty();
-        let mut variables = BTreeMap::new();
-        let read = |value: &Value, variables: &BTreeMap<&str, String>| match value {
-            Value::String(text) => expand(text, variables, has_env_from),
-            Value::Null => String::new(),
-            other => other.to_string(),
-        };
-        for variable in entries(&spec["env"]) {
-            let source = &variable["valueFrom"];
-            let value = match namespace {
-                _ if source.is_null() => read(&variable["value"], &variables),
-                Some(own) if source["fieldRef"]["fieldPath"] == "metadata.namespace" => own.into(),
-                _ => HIDDEN.to_owned(),
-            };
-            variables.insert(text(&variable["name"]), value);
-        }
+        let variables = read_variables(spec, pod_namespace, has_env_from);
         let command = entries(&spec["command"]);
-        let words = command.iter().chain(entries(&spec["args"]));
-        let words: Vec<_> = words.map(|word| read(word, &variables)).collect();
-        let (binary, arguments) = words.split_at(command.len().min(1));
+        let command_line: Vec<_> = command
+            .iter()
+            .chain(entries(&spec["args"]))
+            .map(|word| expand_value(word, &variables, has_env_from))
+            .collect();
+        let (binary, arguments) = if command.is_empty() {
+            (None, &command_line[..])
+        } else {
+            (Some(command_line[0].as_str()), &command_line[1..])
+        };
         let name = text(&spec["name"]);
         let image = Image::parse(text(&spec["image"]));
-        // A tool that restores the upstream image may leave our variable in the container.
-        let is_switched = variables
-            .get(REPLACES)
-            .is_some_and(|replaced| *replaced != spec["image"] && !image.is_upstream_release());
-        let sidecar = Sidecar::recognize(
-            name,
-            image,
-            binary.first().map(String::as_str),
-            arguments,
-            is_switched,
-        );
-        Self { spec, name, image, words, variables, has_env_from, sidecar, is_switched }
+        // The variable alone is no proof, because a tool that restores the upstream image may leave
+        // the variable in the container.
+        let is_switched = variables.get(REPLACES).is_some_and(|replaced_image| {
+            *replaced_image != spec["image"] && !image.is_upstream_release()
+        });
+        let sidecar = Sidecar::recognize(name, image, binary, arguments, is_switched);
+        Self { spec, name, image, command_line, variables, has_env_from, sidecar, is_switched }
     }
 
     /// Returns the value of an environment variable. A variable that is not in `env` counts as
@@ -232,48 +236,47 @@ impl<'a> Container<'a> {
 
     /// Returns the command line without the binary, with each `$(VARIABLE)` expanded.
     pub fn arguments(&self) -> &[String] {
-        &self.words[entries(&self.spec["command"]).len().min(1)..]
+        let has_binary = !entries(&self.spec["command"]).is_empty();
+        if has_binary { &self.command_line[1..] } else { &self.command_line }
     }
 
     /// Returns the last entry of `command` or `args` that sets this flag, or null if no entry does.
     pub fn argument(&self, flag: &str) -> &'a Value {
+        let flag_name = flag.trim_start_matches('-');
+        let sets_flag =
+            |word: &&Value| text(word).trim_start_matches('-').split('=').next() == Some(flag_name);
         let mut words = entries(&self.spec["command"]).iter().chain(entries(&self.spec["args"]));
-        let has_flag = |word: &&Value| {
-            text(word).trim_start_matches('-').split('=').next()
-                == Some(flag.trim_start_matches('-'))
-        };
-        words.rfind(has_flag).unwrap_or(&Value::Null)
+        words.rfind(sets_flag).unwrap_or(&Value::Null)
     }
 
     /// Parses the command line with the GNU syntax, whether or not the container is a sidecar.
     ///
     /// Callers use the result to read flags that many drivers have, such as `--endpoint`.
     pub fn flags(&self) -> Flags {
-        Flags::parse(&self.words, Syntax::Gnu)
+        Flags::parse(&self.command_line, Syntax::Gnu)
     }
 
     /// Whether the sidecar connects to the API server with a kubeconfig or `--master`, and so may
     /// not use the pod's service account.
     pub fn has_kubeconfig(&self, sidecar: &Sidecar) -> bool {
         let flags = self.flags();
-        let has_flag = ["kubeconfig", "master"]
-            .iter()
-            .any(|flag| flags.all(flag).any(|value| !value.is_empty()));
-        has_flag
-            || (sidecar.does(Job::Provisioner)
-                && matches!(self.variable("KUBECONFIG"), Setting::Given(_)))
+        let has_value = |flag| flags.all(flag).any(|value| !value.is_empty());
+        let reads_variable = sidecar.does(Job::Provisioner);
+        has_value("kubeconfig")
+            || has_value("master")
+            || (reads_variable && matches!(self.variable("KUBECONFIG"), Setting::Given(_)))
     }
 
     /// Splits the command line and the values of all environment variables into tokens, such as
     /// paths, names and numbers.
     pub fn tokens(&self) -> impl Iterator<Item = &str> {
-        let texts = self.words.iter().chain(self.variables.values());
+        let texts = self.command_line.iter().chain(self.variables.values());
         texts.flat_map(|text| text.split([' ', '\n', '\t', '=', ',', ':', ';', '"', '\'']))
     }
 
     /// Whether the command line or an environment variable has this word or path segment.
     pub fn mentions(&self, word: &str) -> bool {
-        self.tokens().flat_map(|token| token.split(['/', '\\'])).any(|part| part == word)
+        self.tokens().flat_map(|token| token.split(['/', '\\'])).any(|segment| segment == word)
     }
 
     /// Returns the address of the driver's socket from the sidecar's flags, variables or defaults.
@@ -281,14 +284,47 @@ impl<'a> Container<'a> {
     /// Returns `None` if the manifests do not show the address, or if an agent has no address.
     pub fn socket(&self, sidecar: &Sidecar) -> Option<String> {
         let flag = |name| sidecar.flags.get(name);
-        let own = flag("endpoint").or(flag("e")).or(flag("csi-address"));
+        let our_endpoint = flag("endpoint")
+            .or(flag("e"))
+            .or(flag("csi-address"))
+            .or(self.variable("CSI_ENDPOINT"));
         let address = match sidecar.origin {
-            Origin::Agent => own.or(self.variable("CSI_ENDPOINT")),
-            Origin::BuiltIn => {
-                own.or(self.variable("CSI_ENDPOINT")).or(Setting::Given("/csi/csi.sock"))
-            }
+            Origin::Agent => our_endpoint,
+            Origin::BuiltIn => our_endpoint.or(Setting::Given("/csi/csi.sock")),
             _ => flag("csi-address").or(Setting::Given("/run/csi/socket")),
         };
         address.given().map(str::to_owned)
+    }
+}
+
+/// Returns the value of each variable in a container's `env`, by name.
+///
+/// A value from `valueFrom` is [`HIDDEN`], except for the pod's namespace if that is known.
+fn read_variables<'a>(
+    container: &'a Value,
+    pod_namespace: Option<&str>,
+    has_env_from: bool,
+) -> BTreeMap<&'a str, String> {
+    let mut variables = BTreeMap::new();
+    for variable in entries(&container["env"]) {
+        let source = &variable["valueFrom"];
+        let value = if source.is_null() {
+            expand_value(&variable["value"], &variables, has_env_from)
+        } else if source["fieldRef"]["fieldPath"] == "metadata.namespace" {
+            pod_namespace.unwrap_or(HIDDEN).to_owned()
+        } else {
+            HIDDEN.to_owned()
+        };
+        variables.insert(text(&variable["name"]), value);
+    }
+    variables
+}
+
+/// Converts the YAML value of an argument or variable to text, and expands each `$(VARIABLE)`.
+fn expand_value(value: &Value, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
+    match value {
+        Value::String(text) => expand(text, variables, has_env_from),
+        Value::Null => String::new(),
+        other => other.to_string(),
     }
 }

@@ -22,38 +22,57 @@ pub(crate) struct OutlineNode<'a> {
     /// The fields of a map or the entries of a list. A repeated key occurs several times.
     pub(crate) children: Vec<OutlineNode<'a>>,
     /// The value of the node, or `None` if the node is a map, a list or an alias.
-    scalar: Option<(Cow<'a, str>, bool)>,
+    scalar: Option<YamlScalar<'a>>,
     is_map: bool,
+}
+
+/// A YAML value that is neither a map nor a list, such as a string or a number.
+#[derive(Debug)]
+struct YamlScalar<'a> {
+    text: Cow<'a, str>,
+    /// Whether the value is written in quotes or as a block, and not as plain text.
+    is_quoted: bool,
+}
+
+/// Two fields of one YAML map that have the same key. The later value replaces the earlier value.
+pub(crate) struct RepeatedKey<'a> {
+    pub(crate) earlier: &'a OutlineNode<'a>,
+    pub(crate) later: &'a OutlineNode<'a>,
 }
 
 /// Parses YAML text, and returns the root node of each document that is a map.
 ///
 /// The text must already have passed `objects::parse`, because only that parser limits the depth.
 pub(crate) fn parse_outline(text: &str) -> Vec<OutlineNode<'_>> {
-    let mut open = vec![OutlineNode::default()];
+    // The stack holds the maps and lists that have started but not ended. Its first node collects
+    // the documents.
+    let mut stack = vec![OutlineNode::default()];
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
-        let mut node = OutlineNode { line: span.start.line(), ..OutlineNode::default() };
-        match event {
-            Event::MappingStart { .. } | Event::SequenceStart { .. } => {
-                open.push(OutlineNode {
-                    is_map: matches!(event, Event::MappingStart { .. }),
-                    ..node
-                });
+        let new_node = OutlineNode { line: span.start.line(), ..OutlineNode::default() };
+        let finished_node = match event {
+            Event::MappingStart { .. } => {
+                stack.push(OutlineNode { is_map: true, ..new_node });
                 continue;
             }
-            Event::MappingEnd { .. } => node = open.pop().unwrap_or_default().with_paired_fields(),
-            Event::SequenceEnd { .. } => node = open.pop().unwrap_or_default(),
-            Event::Scalar { value, style, .. } => {
-                node.scalar = Some((value, !matches!(style, ScalarStyle::Plain { .. })));
+            Event::SequenceStart { .. } => {
+                stack.push(new_node);
+                continue;
             }
-            Event::Alias { .. } => {}
+            Event::MappingEnd { .. } => stack.pop().unwrap_or_default().with_paired_fields(),
+            Event::SequenceEnd { .. } => stack.pop().unwrap_or_default(),
+            Event::Scalar { value, style, .. } => {
+                let is_quoted = !matches!(style, ScalarStyle::Plain { .. });
+                OutlineNode { scalar: Some(YamlScalar { text: value, is_quoted }), ..new_node }
+            }
+            Event::Alias { .. } => new_node,
             _ => continue,
-        }
-        if let Some(parent) = open.last_mut() {
-            parent.children.push(node);
+        };
+        if let Some(parent) = stack.last_mut() {
+            parent.children.push(finished_node);
         }
     }
-    open.into_iter().take(1).flat_map(|stream| stream.children).filter(|root| root.is_map).collect()
+    let documents = stack.into_iter().next().unwrap_or_default().children;
+    documents.into_iter().filter(|root| root.is_map).collect()
 }
 
 impl OutlineNode<'_> {
@@ -62,11 +81,12 @@ impl OutlineNode<'_> {
     /// If the text has only the start of the path, for example because of a YAML alias, the result
     /// is the last node on the path that exists.
     pub(crate) fn descend(&self, path: &[String]) -> &Self {
-        let child = path.first().and_then(|step| match self.is_map {
-            true => self.field(step),
-            false => self.children.get(step.parse::<usize>().ok()?),
-        });
-        child.map_or(self, |child| child.descend(&path[1..]))
+        let mut node = self;
+        for step in path {
+            let Some(child) = node.child(step) else { break };
+            node = child;
+        }
+        node
     }
 
     /// Returns the node to which a message about this node should point.
@@ -74,8 +94,11 @@ impl OutlineNode<'_> {
     /// The result is `metadata.name` for an object, `name` for a list entry that has a name, and
     /// the node itself otherwise.
     pub(crate) fn identifying_field(&self) -> &Self {
-        let owner = self.field("metadata").unwrap_or(self);
-        owner.field("name").filter(|_| self.key.is_none()).unwrap_or(self)
+        if self.key.is_some() {
+            return self;
+        }
+        let parent_of_name = self.field("metadata").unwrap_or(self);
+        parent_of_name.field("name").unwrap_or(self)
     }
 
     /// Formats the node as one short line of YAML for a message, such as `replicas: 2`.
@@ -83,29 +106,50 @@ impl OutlineNode<'_> {
     /// The value becomes `...` if it is long, has several lines, or `shows_value` is false. A
     /// command-line flag keeps its name in that case.
     pub(crate) fn snippet(&self, shows_value: bool) -> String {
-        let start = self.key.as_ref().map_or("-".to_owned(), |key| format!("{key}:"));
-        let Some((value, is_quoted)) = &self.scalar else { return start };
-        if shows_value && value.len() <= MAX_SNIPPET_BYTES && !value.contains('\n') {
+        let prefix = match &self.key {
+            Some(key) => format!("{key}:"),
+            None => "-".to_owned(),
+        };
+        let Some(YamlScalar { text, is_quoted }) = &self.scalar else { return prefix };
+        if shows_value && text.len() <= MAX_SNIPPET_BYTES && !text.contains('\n') {
             let quote = if *is_quoted { "\"" } else { "" };
-            return format!("{start} {quote}{value}{quote}").trim_end().to_owned();
+            return format!("{prefix} {quote}{text}{quote}").trim_end().to_owned();
         }
-        let is_flag = self.key.is_none() && value.starts_with('-');
-        match leading_name(value) {
-            name if is_flag && name == value => format!("- {name}"),
-            name if is_flag => format!("- {name}..."),
-            _ => format!("{start} ..."),
+        let is_flag = self.key.is_none() && text.starts_with('-');
+        if !is_flag {
+            return format!("{prefix} ...");
         }
+        let flag_name = leading_name(text);
+        if flag_name == text { format!("- {flag_name}") } else { format!("- {flag_name}...") }
     }
 
     /// Returns each field of this map whose value is lost, because a later field has the same key.
     ///
     /// Nothing is lost if the earlier value is empty, or equals the later value.
-    pub(crate) fn repeated_keys(&self) -> Vec<(&Self, &Self)> {
-        let mut seen = HashMap::new();
-        let fields =
-            self.children.iter().filter(|field| field.key.as_ref().is_some_and(|key| key != "<<"));
-        let pairs = fields.filter_map(|field| Some((seen.insert(&field.key, field)?, field)));
-        pairs.filter(|(old, new)| !old.is_empty() && !old.has_same_content(new)).collect()
+    pub(crate) fn repeated_keys(&self) -> Vec<RepeatedKey<'_>> {
+        let mut last_field_by_key = HashMap::new();
+        let mut repeated_keys = Vec::new();
+        for later in &self.children {
+            let Some(key) = &later.key else { continue };
+            // A repeated merge key adds fields, and does not replace the earlier merge key.
+            if key == "<<" {
+                continue;
+            }
+            let Some(earlier) = last_field_by_key.insert(key, later) else { continue };
+            if !earlier.is_empty() && !earlier.has_same_content(later) {
+                repeated_keys.push(RepeatedKey { earlier, later });
+            }
+        }
+        repeated_keys
+    }
+
+    /// Returns the field of a map whose key is `step`, or the list entry whose index is `step`.
+    fn child(&self, step: &str) -> Option<&Self> {
+        if self.is_map {
+            return self.field(step);
+        }
+        let index: usize = step.parse().ok()?;
+        self.children.get(index)
     }
 
     /// Returns the last field with this key, because the last value of a repeated key applies.
@@ -115,7 +159,7 @@ impl OutlineNode<'_> {
 
     /// Returns the text of a scalar node, or the empty string for any other node.
     fn scalar_text(&self) -> &str {
-        self.scalar.as_ref().map_or("", |(value, _)| value)
+        self.scalar.as_ref().map_or("", |scalar| &scalar.text)
     }
 
     /// Whether the node has no children, and its value is empty or null.
@@ -125,23 +169,21 @@ impl OutlineNode<'_> {
 
     /// Whether two nodes have the same key, value and children. Lines and quotes may differ.
     fn has_same_content(&self, other: &Self) -> bool {
-        (&self.key, self.scalar_text(), self.children.len())
-            == (&other.key, other.scalar_text(), other.children.len())
-            && self
-                .children
-                .iter()
-                .zip(&other.children)
-                .all(|(one, other)| one.has_same_content(other))
+        let mut child_pairs = self.children.iter().zip(&other.children);
+        self.key == other.key
+            && self.scalar_text() == other.scalar_text()
+            && self.children.len() == other.children.len()
+            && child_pairs.all(|(child, other_child)| child.has_same_content(other_child))
     }
 
     /// Joins the children of a map into fields. The parser emits each key and each value as a
     /// separate node.
     fn with_paired_fields(mut self) -> Self {
-        let mut parts = std::mem::take(&mut self.children).into_iter();
-        while let (Some(OutlineNode { scalar, line, .. }), Some(value)) =
-            (parts.next(), parts.next())
-        {
-            self.children.push(OutlineNode { key: scalar.map(|(key, _)| key), line, ..value });
+        let mut nodes = std::mem::take(&mut self.children).into_iter();
+        while let Some(key_node) = nodes.next() {
+            let Some(value_node) = nodes.next() else { break };
+            let key = key_node.scalar.map(|scalar| scalar.text);
+            self.children.push(OutlineNode { key, line: key_node.line, ..value_node });
         }
         self
     }

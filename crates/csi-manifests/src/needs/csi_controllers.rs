@@ -18,120 +18,121 @@ use crate::sidecar::{Job, Origin};
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
 /// Adds the RBAC permissions for all jobs of a container that runs csi-identity.
-pub(super) fn add_csi_identity_needs(table: &mut NeedCollector<'_>) {
-    for job in &table.sidecar.jobs {
+pub(super) fn add_csi_identity_needs(needs: &mut NeedCollector<'_>) {
+    for job in &needs.sidecar.jobs {
         match job {
-            Job::Provisioner => add_provisioner_needs(table),
-            Job::Attacher => add_attacher_needs(table),
-            Job::Resizer => add_resizer_needs(table),
-            Job::Snapshotter => add_snapshotter_needs(table),
-            Job::Registrar => add_registrar_needs(table),
+            Job::Provisioner => add_provisioner_needs(needs),
+            Job::Attacher => add_attacher_needs(needs),
+            Job::Resizer => add_resizer_needs(needs),
+            Job::Snapshotter => add_snapshotter_needs(needs),
+            Job::Registrar => add_registrar_needs(needs),
             Job::LivenessProbe => {}
         }
-        table.add_secrets_for_job(*job);
+        needs.add_secrets_for_job(*job);
     }
-    if table.sidecar.is_controller() {
-        table.add(Always, Degrades, EVENTS, &["list", "create", "patch"]);
-        table.add_leases();
+    if needs.sidecar.is_controller() {
+        needs.add(Always, Degrades, EVENTS, &["list", "create", "patch"]);
+        needs.add_leases();
     }
 }
 
-fn add_provisioner_needs(table: &mut NeedCollector<'_>) {
-    table.add(Always, Fails, PVS, &["get", "list", "watch", "create", "delete"]);
-    table.add(table.gate_is_on("HonorPVReclaimPolicy", true), Fails, PVS, &["patch"]);
-    table.add(Always, Fails, PVCS, LIST_WATCH);
-    table.add(Always, Fails, STORAGE_CLASSES, LIST_WATCH);
-    table.add(Always, Degrades, PVCS, &["get", "update"]);
-    table.add(Always, Degrades, STORAGE_CLASSES, &["get"]);
-    table.add(table.driver_clones(), Fails, PVCS, &["get", "update"]);
-    table.add(table.restores_snapshots(), Fails, SNAPSHOTS, &["get"]);
-    table.add(table.restores_snapshots(), Fails, SNAPSHOT_CONTENTS, &["get"]);
-    table.add(table.restores_snapshots(), Degrades, SNAPSHOTS, &["list", "update"]);
-    table.add(
-        table.driver_attaches().and(table.serves_all_nodes()),
-        Fails,
-        ATTACHMENTS,
-        LIST_WATCH,
-    );
-    add_attributes_class_needs(table);
-    for resource in [NODES, CSI_NODES] {
-        table.add(
-            table.uses_topology().and(table.serves_all_nodes()),
-            Fails,
-            resource,
-            &["get", "list"],
-        );
-        // To find the node of a clone's source, and the PVCs whose node is deleted
-        table.add(
-            When::from_setting(table.sidecar.is_per_node()),
-            Degrades,
-            resource,
-            &["get", "list"],
-        );
-    }
+fn add_provisioner_needs(needs: &mut NeedCollector<'_>) {
+    needs.add(Always, Fails, PVS, &["get", "list", "watch", "create", "delete"]);
+    needs.add(needs.gate_is_on("HonorPVReclaimPolicy", true), Fails, PVS, &["patch"]);
+    needs.add(Always, Fails, PVCS, LIST_WATCH);
+    needs.add(Always, Fails, STORAGE_CLASSES, LIST_WATCH);
+    needs.add(Always, Degrades, PVCS, &["get", "update"]);
+    needs.add(Always, Degrades, STORAGE_CLASSES, &["get"]);
+    needs.add(needs.driver_clones(), Fails, PVCS, &["get", "update"]);
+    needs.add(needs.restores_snapshots(), Fails, SNAPSHOTS, &["get"]);
+    needs.add(needs.restores_snapshots(), Fails, SNAPSHOT_CONTENTS, &["get"]);
+    needs.add(needs.restores_snapshots(), Degrades, SNAPSHOTS, &["list", "update"]);
+    let watches_attachments = needs.driver_attaches().and(needs.serves_all_nodes());
+    needs.add(watches_attachments, Fails, ATTACHMENTS, LIST_WATCH);
+    add_attributes_class_needs(needs);
 
-    let is_used = When::from_bool(*table.driver.spec("storageCapacity") == true);
-    let capacity = When::from_setting(table.sidecar.publishes_capacity()).and(is_used);
-    let variable = match table.sidecar.origin {
-        Origin::StandIn => table.container.variable("NAMESPACE"),
+    let reads_node_topology = needs.uses_topology().and(needs.serves_all_nodes());
+    let is_per_node = When::from_setting(needs.sidecar.is_per_node());
+    for resource in [NODES, CSI_NODES] {
+        needs.add(reads_node_topology, Fails, resource, &["get", "list"]);
+        // A per-node provisioner reads nodes to find the node of a clone's source, and to find the
+        // PVCs whose node was deleted.
+        needs.add(is_per_node, Degrades, resource, &["get", "list"]);
+    }
+    add_capacity_needs(needs);
+}
+
+/// Adds the permissions with which the provisioner publishes CSIStorageCapacity objects.
+fn add_capacity_needs(needs: &mut NeedCollector<'_>) {
+    let flags = &needs.sidecar.flags;
+    let scheduler_uses_capacity = When::from_bool(*needs.driver.spec("storageCapacity") == true);
+    let publishes_capacity =
+        When::from_setting(needs.sidecar.publishes_capacity()).and(scheduler_uses_capacity);
+    let namespace_variable = match needs.sidecar.origin {
+        Origin::StandIn => needs.container.variable("NAMESPACE"),
         _ => Setting::Absent,
     };
     let namespace =
-        table.selected_namespace(table.sidecar.flags.get("capacity-namespace").or(variable));
+        needs.selected_namespace(flags.get("capacity-namespace").or(namespace_variable));
     let verbs = &["list", "watch", "create", "update", "delete"];
-    table.add_in(Scope::Namespace(namespace.clone()), capacity, Fails, CAPACITIES, verbs);
-    // Without the permission, the objects get no owner.
-    let level = table.sidecar.flags.get("capacity-ownerref-level").given();
-    let has_owner = When::from_bool(level.is_some_and(|level| !level.starts_with('-')));
-    let pod = Scope::Object(namespace, None);
-    table.add_in(pod, capacity.and(has_owner), Degrades, "pods", &["get"]);
-    table.add(capacity.and(table.serves_all_nodes()), Fails, CSI_NODES, LIST_WATCH);
+    needs.add_in(Scope::Namespace(namespace.clone()), publishes_capacity, Fails, CAPACITIES, verbs);
+
+    // If the provisioner may not read its own pod, the CSIStorageCapacity objects get no owner.
+    let owner_level = flags.get("capacity-ownerref-level").given();
+    let sets_owner = When::from_bool(owner_level.is_some_and(|level| !level.starts_with('-')));
+    let own_pod = Scope::Object(namespace, None);
+    needs.add_in(own_pod, publishes_capacity.and(sets_owner), Degrades, "pods", &["get"]);
+
+    needs.add(publishes_capacity.and(needs.serves_all_nodes()), Fails, CSI_NODES, LIST_WATCH);
 }
 
-fn add_attacher_needs(table: &mut NeedCollector<'_>) {
-    table.add(Always, Fails, ATTACHMENTS, LIST_WATCH);
-    table.add(Always, Fails, ATTACHMENT_STATUS, &["patch"]);
-    table.add(table.driver_attaches(), Fails, ATTACHMENTS, &["get", "patch"]);
-    table.add(table.driver_attaches(), Fails, PVS, &["get", "list", "watch", "patch"]);
-    table.add(table.driver_attaches(), Fails, CSI_NODES, &["get"]);
-    // To notice a replaced node
-    table.add(table.driver_attaches(), Degrades, CSI_NODES, LIST_WATCH);
+fn add_attacher_needs(needs: &mut NeedCollector<'_>) {
+    needs.add(Always, Fails, ATTACHMENTS, LIST_WATCH);
+    needs.add(Always, Fails, ATTACHMENT_STATUS, &["patch"]);
+    needs.add(needs.driver_attaches(), Fails, ATTACHMENTS, &["get", "patch"]);
+    needs.add(needs.driver_attaches(), Fails, PVS, &["get", "list", "watch", "patch"]);
+    needs.add(needs.driver_attaches(), Fails, CSI_NODES, &["get"]);
+    // The attacher watches CSINodes to notice that a node was replaced.
+    needs.add(needs.driver_attaches(), Degrades, CSI_NODES, LIST_WATCH);
 }
 
-fn add_resizer_needs(table: &mut NeedCollector<'_>) {
-    table.add(Always, Fails, PVS, &["get", "list", "watch", "patch"]);
-    table.add(Always, Fails, PVCS, &["get", "list", "watch"]);
-    table.add(Always, Fails, PVC_STATUS, &["patch"]);
-    add_attributes_class_needs(table);
+fn add_resizer_needs(needs: &mut NeedCollector<'_>) {
+    needs.add(Always, Fails, PVS, &["get", "list", "watch", "patch"]);
+    needs.add(Always, Fails, PVCS, &["get", "list", "watch"]);
+    needs.add(Always, Fails, PVC_STATUS, &["patch"]);
+    add_attributes_class_needs(needs);
 }
 
-fn add_snapshotter_needs(table: &mut NeedCollector<'_>) {
-    table.add(Always, Fails, SNAPSHOT_CONTENTS, &["get", "list", "watch", "patch"]);
-    table.add(Always, Fails, SNAPSHOT_CONTENT_STATUS, &["patch"]);
-    table.add(Always, Fails, SNAPSHOT_CLASSES, &["get"]);
-    // To find the VolumeSnapshotContents of its node that have no label
-    let has_state = When::from_bool(table.sidecar.flags.get("state-dir").given().is_some());
-    let is_per_node = When::from_setting(table.sidecar.is_per_node());
-    table.add(has_state.and(is_per_node), Fails, PVS, LIST_WATCH);
+fn add_snapshotter_needs(needs: &mut NeedCollector<'_>) {
+    needs.add(Always, Fails, SNAPSHOT_CONTENTS, &["get", "list", "watch", "patch"]);
+    needs.add(Always, Fails, SNAPSHOT_CONTENT_STATUS, &["patch"]);
+    needs.add(Always, Fails, SNAPSHOT_CLASSES, &["get"]);
+    // A per-node snapshotter watches PVs to find the VolumeSnapshotContents that belong to its node
+    // but have no label.
+    let has_state_dir = When::from_bool(needs.sidecar.flags.get("state-dir").given().is_some());
+    let is_per_node = When::from_setting(needs.sidecar.is_per_node());
+    needs.add(has_state_dir.and(is_per_node), Fails, PVS, LIST_WATCH);
 }
 
 /// Adds the permission to read VolumeAttributesClasses, if the driver has a VolumeAttributesClass
 /// and the feature gate is on.
-fn add_attributes_class_needs(table: &mut NeedCollector<'_>) {
-    let has_class = When::from_bool(table.driver.has_class("VolumeAttributesClass"));
-    let gate = table.gate_is_on("VolumeAttributesClass", true);
-    table.add(has_class.and(gate), Fails, ATTRIBUTES_CLASSES, &["get"]);
+fn add_attributes_class_needs(needs: &mut NeedCollector<'_>) {
+    let has_class = When::from_bool(needs.driver.has_class("VolumeAttributesClass"));
+    let gate_is_on = needs.gate_is_on("VolumeAttributesClass", true);
+    needs.add(has_class.and(gate_is_on), Fails, ATTRIBUTES_CLASSES, &["get"]);
 }
 
 /// Adds the permissions for the registrar's flags `--publish-identity` and `--startup-taint`.
-fn add_registrar_needs(table: &mut NeedCollector<'_>) {
-    if table.sidecar.origin == Origin::StandIn {
+fn add_registrar_needs(needs: &mut NeedCollector<'_>) {
+    // Our image of node-driver-registrar accepts neither flag.
+    if needs.sidecar.origin == Origin::StandIn {
         return;
     }
-    let publishes = table.flag_is_on("publish-identity", false);
-    table.add(publishes, Degrades, CSI_NODES, &["get", "list", "watch", "patch"]);
-    // A taint that stays keeps all pods off the node.
-    let untaints = When::from_bool(table.sidecar.flags.get("startup-taint") != Setting::Absent);
-    table.add(untaints, Fails, NODES, &["list", "watch", "patch"]);
-    table.add(untaints, Fails, CSI_NODES, &["get"]);
+    let publishes_identity = needs.flag_is_on("publish-identity", false);
+    needs.add(publishes_identity, Degrades, CSI_NODES, &["get", "list", "watch", "patch"]);
+    // If the registrar cannot remove the startup taint, the taint keeps all pods off the node.
+    let removes_taint =
+        When::from_bool(needs.sidecar.flags.get("startup-taint") != Setting::Absent);
+    needs.add(removes_taint, Fails, NODES, &["list", "watch", "patch"]);
+    needs.add(removes_taint, Fails, CSI_NODES, &["get"]);
 }

@@ -10,8 +10,8 @@ use super::Harm::{Degrades, Fails, Informer};
 use super::When::{Always, Likely, Never};
 use super::{
     ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CSI_NODES, EVENTS,
-    GROUP_SNAPSHOT_CLASSES, GROUP_SNAPSHOT_CONTENT_STATUS, GROUP_SNAPSHOT_CONTENTS, NODES,
-    NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
+    GROUP_SNAPSHOT_CLASSES, GROUP_SNAPSHOT_CONTENT_STATUS, GROUP_SNAPSHOT_CONTENTS, Harm, NODES,
+    Need, NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
     SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES, When,
 };
 use crate::flags::Setting;
@@ -23,192 +23,217 @@ use crate::sidecars::Version;
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
 /// Adds the RBAC permissions that an upstream sidecar needs in the given version.
-pub(super) fn add_upstream_needs(table: &mut NeedCollector<'_>, version: Version) {
-    for job in &table.sidecar.jobs {
+pub(super) fn add_upstream_needs(needs: &mut NeedCollector<'_>, version: Version) {
+    for job in &needs.sidecar.jobs {
         match job {
-            Job::Provisioner => add_provisioner_needs(table, version),
-            Job::Attacher => add_attacher_needs(table, version),
-            Job::Resizer => add_resizer_needs(table, version),
-            Job::Snapshotter => add_snapshotter_needs(table, version),
+            Job::Provisioner => add_provisioner_needs(needs, version),
+            Job::Attacher => add_attacher_needs(needs, version),
+            Job::Resizer => add_resizer_needs(needs, version),
+            Job::Snapshotter => add_snapshotter_needs(needs, version),
             Job::Registrar | Job::LivenessProbe => continue,
         }
-        table.add_secrets_for_job(*job);
-        table.add_leases();
+        needs.add_secrets_for_job(*job);
+        needs.add_leases();
     }
 }
 
 /// Adds the RBAC permissions for an upstream sidecar whose version is unknown: the permissions that
 /// both the oldest and the newest known version need.
-pub(super) fn add_needs_common_to_all_versions(table: &mut NeedCollector<'_>) {
-    let Some((oldest, newest)) = table.sidecar.jobs.first().map(|job| job.known_versions()) else {
-        return;
+pub(super) fn add_needs_common_to_all_versions(collector: &mut NeedCollector<'_>) {
+    let Some(job) = collector.sidecar.jobs.first() else { return };
+    let (oldest, newest) = job.known_versions();
+    add_upstream_needs(collector, oldest);
+    let needs_of_oldest = std::mem::take(&mut collector.needs);
+    add_upstream_needs(collector, newest);
+    let is_needed_by_oldest = |need: &Need| {
+        needs_of_oldest.iter().any(|old| {
+            old.resource == need.resource && old.verbs == need.verbs && old.when == need.when
+        })
     };
-    add_upstream_needs(table, oldest);
-    let earlier = std::mem::take(&mut table.needs);
-    add_upstream_needs(table, newest);
-    table.needs.retain(|new| {
-        earlier
-            .iter()
-            .any(|old| (old.resource, old.verbs, old.when) == (new.resource, new.verbs, new.when))
-    });
+    collector.needs.retain(is_needed_by_oldest);
 }
 
-fn add_provisioner_needs(table: &mut NeedCollector<'_>, version: Version) {
+fn add_provisioner_needs(needs: &mut NeedCollector<'_>, version: Version) {
     let since = |first: Version| When::from_bool(version >= first);
     let before = |first: Version| When::from_bool(version < first);
     let informer = Informer { streams: version >= (6, 2, 0) };
 
-    // lib controller.go NewProvisionController; Run waits for the informers.
-    table.add(Always, informer, PVS, LIST_WATCH);
-    table.add(Always, informer, PVCS, LIST_WATCH);
-    table.add(Always, informer, STORAGE_CLASSES, LIST_WATCH);
-    table.add(Always, Degrades, EVENTS, &["create", "patch"]);
-    // lib volume_store.go doSaveVolume, and controller.go deleteVolumeOperation
-    table.add(Always, Fails, PVS, &["create", "delete"]);
+    // lib controller.go NewProvisionController creates these informers, and Run waits for them.
+    needs.add(Always, informer, PVS, LIST_WATCH);
+    needs.add(Always, informer, PVCS, LIST_WATCH);
+    needs.add(Always, informer, STORAGE_CLASSES, LIST_WATCH);
+    needs.add(Always, Degrades, EVENTS, &["create", "patch"]);
+    // lib volume_store.go doSaveVolume creates the PV, and controller.go deleteVolumeOperation
+    // deletes the PV.
+    needs.add(Always, Fails, PVS, &["create", "delete"]);
     // lib controller.go deleteVolumeOperation removes the finalizer of the PV.
-    let finalizer = table.gate_is_on_in(version, "HonorPVReclaimPolicy").or(since((6, 2, 0)));
-    table.add(finalizer.and(since((3, 1, 0))).and(before((5, 0, 0))), Fails, PVS, &["update"]);
-    table.add(finalizer.and(since((5, 0, 0))), Fails, PVS, &["patch"]);
-    // lib controller.go rescheduleProvisioning
-    table.add(Always, Degrades, PVCS, &["update"]);
-    table.add(since((6, 4, 0)), Degrades, PVCS, &["get"]);
-    // controller.go setCloneFinalizer and getPVCSource
-    table.add(table.driver_clones(), Fails, PVCS, &["update"]);
-    table.add(table.driver_clones(), Fails, PVS, &["get"]);
-    // controller.go getSnapshotSource
-    table.add(table.restores_snapshots(), Fails, SNAPSHOTS, &["get"]);
-    table.add(table.restores_snapshots(), Fails, SNAPSHOT_CONTENTS, &["get"]);
-    // controller.go setSnapshotFinalizer continues without the protection.
-    let protects = When::from_bool(version >= (6, 0, 1) && version != (6, 1, 0));
-    table.add(table.restores_snapshots().and(protects), Degrades, SNAPSHOTS, &["update"]);
-    // controller.go prepareProvision
-    let has_attributes = When::from_bool(table.driver.has_class("VolumeAttributesClass"));
-    let gate = table.gate_is_on_in(version, "VolumeAttributesClass");
-    table.add(has_attributes.and(gate).and(since((4, 0, 0))), Fails, ATTRIBUTES_CLASSES, &["get"]);
+    let uses_finalizer = needs.gate_is_on_in(version, "HonorPVReclaimPolicy").or(since((6, 2, 0)));
+    needs.add(uses_finalizer.and(since((3, 1, 0))).and(before((5, 0, 0))), Fails, PVS, &["update"]);
+    needs.add(uses_finalizer.and(since((5, 0, 0))), Fails, PVS, &["patch"]);
+    // lib controller.go rescheduleProvisioning updates the PVC.
+    needs.add(Always, Degrades, PVCS, &["update"]);
+    needs.add(since((6, 4, 0)), Degrades, PVCS, &["get"]);
+    // controller.go setCloneFinalizer updates the source PVC, and getPVCSource reads its PV.
+    needs.add(needs.driver_clones(), Fails, PVCS, &["update"]);
+    needs.add(needs.driver_clones(), Fails, PVS, &["get"]);
+    // controller.go getSnapshotSource reads the snapshot that a PVC restores.
+    needs.add(needs.restores_snapshots(), Fails, SNAPSHOTS, &["get"]);
+    needs.add(needs.restores_snapshots(), Fails, SNAPSHOT_CONTENTS, &["get"]);
+    // controller.go setSnapshotFinalizer protects that snapshot, and continues if the update fails.
+    let protects_snapshot = When::from_bool(version >= (6, 0, 1) && version != (6, 1, 0));
+    needs.add(needs.restores_snapshots().and(protects_snapshot), Degrades, SNAPSHOTS, &["update"]);
+    // controller.go prepareProvision reads the VolumeAttributesClass of a PVC.
+    let has_attributes_class = When::from_bool(needs.driver.has_class("VolumeAttributesClass"));
+    let gate_is_on = needs.gate_is_on_in(version, "VolumeAttributesClass");
+    let reads_attributes_class = has_attributes_class.and(gate_is_on).and(since((4, 0, 0)));
+    needs.add(reads_attributes_class, Fails, ATTRIBUTES_CLASSES, &["get"]);
 
-    // csi-provisioner.go main, which waits for every informer that it has created
-    table.add(table.driver_attaches(), informer, ATTACHMENTS, LIST_WATCH);
-    let capacity = table.flag_is_on("enable-capacity", false).and(since((2, 2, 0)));
-    let watches_nodes = table.uses_topology().or(capacity).and(table.serves_all_nodes());
-    table.add(watches_nodes, informer, NODES, LIST_WATCH);
-    table.add(watches_nodes, informer, CSI_NODES, LIST_WATCH);
-    // lib controller.go provisionClaimOperation gets the selected node if it has no lister.
-    let has_no_lister = match (table.sidecar.uses_topology(), table.driver.declared.topology()) {
+    // csi-provisioner.go main creates the remaining informers, and waits for all of them.
+    needs.add(needs.driver_attaches(), informer, ATTACHMENTS, LIST_WATCH);
+    let publishes_capacity = needs.flag_is_on("enable-capacity", false).and(since((2, 2, 0)));
+    let watches_nodes = needs.uses_topology().or(publishes_capacity).and(needs.serves_all_nodes());
+    needs.add(watches_nodes, informer, NODES, LIST_WATCH);
+    needs.add(watches_nodes, informer, CSI_NODES, LIST_WATCH);
+    // lib controller.go provisionClaimOperation gets the selected node from the API server if lib
+    // has no node lister.
+    let lacks_topology = match (needs.sidecar.uses_topology(), needs.driver.declared.topology()) {
         (Some(false), _) | (_, Some(false)) => Always,
         (_, Some(true)) => Never,
         (_, None) => When::Unknown("the driver declares no topology"),
     };
-    // csi-provisioner.go main passes the lister to lib only since 2.1.
-    let has_no_lister = has_no_lister.or(before((2, 1, 0)));
-    let has_selected_node = When::from_bool(table.driver.waits_for_consumer());
-    table.add(has_selected_node.and(has_no_lister).and(before((6, 0, 0))), Fails, NODES, &["get"]);
-    let grants =
-        table.gate_is_on_in(version, "CrossNamespaceVolumeDataSource").and(since((3, 4, 0)));
-    table.add(grants, informer, "referencegrants.gateway.networking.k8s.io", LIST_WATCH);
+    // csi-provisioner.go main passes the node lister to lib only since 2.1.
+    let lacks_node_lister = lacks_topology.or(before((2, 1, 0)));
+    let has_selected_node = When::from_bool(needs.driver.waits_for_consumer());
+    let gets_selected_node = has_selected_node.and(lacks_node_lister).and(before((6, 0, 0)));
+    needs.add(gets_selected_node, Fails, NODES, &["get"]);
+    let watches_grants =
+        needs.gate_is_on_in(version, "CrossNamespaceVolumeDataSource").and(since((3, 4, 0)));
+    needs.add(watches_grants, informer, "referencegrants.gateway.networking.k8s.io", LIST_WATCH);
 
-    // capacity.go prepare, syncCapacity and deleteCapacity
-    let namespace = table.container.variable("NAMESPACE").given().map(str::to_owned);
-    let there = Scope::Namespace(namespace.clone());
-    table.add_in(there.clone(), capacity, informer, CAPACITIES, LIST_WATCH);
-    table.add_in(there.clone(), capacity, Fails, CAPACITIES, &["create", "update"]);
-    table.add_in(there, capacity, Degrades, CAPACITIES, &["delete"]);
-    // owner.go lookupRecursive gets each object below the owner, and main exits if that fails.
-    let level = match table.sidecar.flags.get("capacity-ownerref-level") {
+    add_capacity_needs(needs, publishes_capacity, informer);
+}
+
+/// Adds the permissions with which external-provisioner publishes CSIStorageCapacity objects.
+///
+/// `informer` is the impact of a missing `list` or `watch` in the provisioner's version.
+fn add_capacity_needs(needs: &mut NeedCollector<'_>, is_enabled: When, informer: Harm) {
+    // capacity.go prepare, syncCapacity and deleteCapacity make these requests.
+    let namespace = needs.container.variable("NAMESPACE").given().map(str::to_owned);
+    let whole_namespace = Scope::Namespace(namespace.clone());
+    needs.add_in(whole_namespace.clone(), is_enabled, informer, CAPACITIES, LIST_WATCH);
+    needs.add_in(whole_namespace.clone(), is_enabled, Fails, CAPACITIES, &["create", "update"]);
+    needs.add_in(whole_namespace, is_enabled, Degrades, CAPACITIES, &["delete"]);
+
+    // owner.go lookupRecursive gets each object on the way from the pod to the owner of the
+    // CSIStorageCapacity objects. main exits if one of these requests fails.
+    let owner_level = match needs.sidecar.flags.get("capacity-ownerref-level") {
         Setting::Absent => Some(1),
-        other => other.given().and_then(|level| level.parse::<i32>().ok()),
+        Setting::Given(level) => level.parse::<i32>().ok(),
+        Setting::Hidden => None,
     };
-    let from_level = |first| capacity.and(When::from_setting(level.map(|level| level >= first)));
-    let one = Scope::Object(namespace, None);
-    table.add_in(one.clone(), from_level(0), Fails, "pods", &["get"]);
-    let has_replica_set = When::from_bool(table.workload.object["kind"] == "Deployment");
-    table.add_in(one, from_level(2).and(has_replica_set), Fails, "replicasets.apps", &["get"]);
+    let level_is_at_least =
+        |minimum| is_enabled.and(When::from_setting(owner_level.map(|level| level >= minimum)));
+    let one_object = Scope::Object(namespace, None);
+    needs.add_in(one_object.clone(), level_is_at_least(0), Fails, "pods", &["get"]);
+    let has_replica_set = When::from_bool(needs.workload.object["kind"] == "Deployment");
+    let gets_replica_set = level_is_at_least(2).and(has_replica_set);
+    needs.add_in(one_object, gets_replica_set, Fails, "replicasets.apps", &["get"]);
 }
 
-fn add_attacher_needs(table: &mut NeedCollector<'_>, version: Version) {
+fn add_attacher_needs(needs: &mut NeedCollector<'_>, version: Version) {
     let informer = Informer { streams: version >= (4, 11, 0) };
-    // controller.go Run waits for the informers.
-    table.add(Always, informer, ATTACHMENTS, LIST_WATCH);
-    table.add(Always, informer, PVS, LIST_WATCH);
-    // util.go markAsAttached
-    table.add(Always, Fails, ATTACHMENT_STATUS, &["patch"]);
-    // csi_handler.go csiAttach, addPVFinalizer and getNodeID. Other drivers get trivial_handler.go.
-    table.add(table.driver_attaches(), Fails, ATTACHMENTS, &["patch"]);
-    table.add(table.driver_attaches(), Fails, PVS, &["patch"]);
-    table.add(table.driver_attaches(), informer, CSI_NODES, LIST_WATCH);
+    // controller.go Run waits for these informers.
+    needs.add(Always, informer, ATTACHMENTS, LIST_WATCH);
+    needs.add(Always, informer, PVS, LIST_WATCH);
+    // util.go markAsAttached patches the status.
+    needs.add(Always, Fails, ATTACHMENT_STATUS, &["patch"]);
+    // csi_handler.go csiAttach, addPVFinalizer and getNodeID make these requests. A driver that
+    // does not attach volumes gets trivial_handler.go instead.
+    needs.add(needs.driver_attaches(), Fails, ATTACHMENTS, &["patch"]);
+    needs.add(needs.driver_attaches(), Fails, PVS, &["patch"]);
+    needs.add(needs.driver_attaches(), informer, CSI_NODES, LIST_WATCH);
 }
 
-fn add_resizer_needs(table: &mut NeedCollector<'_>, version: Version) {
+fn add_resizer_needs(needs: &mut NeedCollector<'_>, version: Version) {
     let informer = Informer { streams: version >= (2, 1, 0) };
-    // controller/controller.go NewResizeController; Run waits for the informers.
-    table.add(Always, informer, PVS, LIST_WATCH);
-    table.add(Always, informer, PVCS, LIST_WATCH);
-    let expands = When::from_bool(table.driver.declared.expansion() != Some(false));
-    table.add(
-        table.flag_is_on("handle-volume-inuse-error", true).and(expands),
-        informer,
-        "pods",
-        LIST_WATCH,
-    );
-    table.add(Always, Degrades, EVENTS, &["create", "patch"]);
-    // controller/controller.go patchPersistentVolume, and util.go PatchClaim
-    table.add(Always, Fails, PVS, &["patch"]);
-    table.add(Always, Fails, PVC_STATUS, &["patch"]);
+    // controller/controller.go NewResizeController creates these informers, and Run waits for them.
+    needs.add(Always, informer, PVS, LIST_WATCH);
+    needs.add(Always, informer, PVCS, LIST_WATCH);
+    let may_expand = When::from_bool(needs.driver.declared.expansion() != Some(false));
+    let watches_pods = needs.flag_is_on("handle-volume-inuse-error", true).and(may_expand);
+    needs.add(watches_pods, informer, "pods", LIST_WATCH);
+    needs.add(Always, Degrades, EVENTS, &["create", "patch"]);
+    // controller/controller.go patchPersistentVolume and util.go PatchClaim make these requests.
+    needs.add(Always, Fails, PVS, &["patch"]);
+    needs.add(Always, Fails, PVC_STATUS, &["patch"]);
 
-    // modifycontroller/controller.go NewModifyController. Expansion does not wait for this informer.
-    let gate = table.gate_is_on_in(version, "VolumeAttributesClass");
-    let gate = gate.and(When::from_bool(version >= (1, 10, 0)));
-    let has_class = When::from_bool(table.driver.has_class("VolumeAttributesClass"));
-    table.add(
-        gate.and(table.driver_declares(Rpc::ModifyVolume, has_class)),
-        informer,
-        ATTRIBUTES_CLASSES,
-        LIST_WATCH,
-    );
-    // Before 2.1, main.go starts that controller for every driver.
-    let likely = Likely(
+    // modifycontroller/controller.go NewModifyController creates an informer for
+    // VolumeAttributesClasses. Volume expansion does not wait for this informer.
+    let has_gate = When::from_bool(version >= (1, 10, 0));
+    let gate_is_on = needs.gate_is_on_in(version, "VolumeAttributesClass").and(has_gate);
+    let has_class = When::from_bool(needs.driver.has_class("VolumeAttributesClass"));
+    let modifies_volumes = needs.driver_declares(Rpc::ModifyVolume, has_class);
+    needs.add(gate_is_on.and(modifies_volumes), informer, ATTRIBUTES_CLASSES, LIST_WATCH);
+    // Before 2.1, main.go starts the modify controller for every driver.
+    let if_unknown = Likely(
         "the driver declares MODIFY_VOLUME, because the feature gate VolumeAttributesClass is on",
     );
-    let starts =
-        table.driver_declares(Rpc::ModifyVolume, likely).or(When::from_bool(version < (2, 1, 0)));
-    table.add(gate.and(starts), Degrades, ATTRIBUTES_CLASSES, LIST_WATCH);
+    let always_starts = When::from_bool(version < (2, 1, 0));
+    let starts_controller = needs.driver_declares(Rpc::ModifyVolume, if_unknown).or(always_starts);
+    needs.add(gate_is_on.and(starts_controller), Degrades, ATTRIBUTES_CLASSES, LIST_WATCH);
 }
 
-fn add_snapshotter_needs(table: &mut NeedCollector<'_>, version: Version) {
+fn add_snapshotter_needs(needs: &mut NeedCollector<'_>, version: Version) {
     let since = |first: Version| When::from_bool(version >= first);
+    let before = |first: Version| When::from_bool(version < first);
     let informer = Informer { streams: version >= (8, 5, 0) };
-    // snapshot_controller_base.go Run waits for the informers.
-    table.add(Always, informer, SNAPSHOT_CONTENTS, LIST_WATCH);
-    table.add(Always, informer, SNAPSHOT_CLASSES, LIST_WATCH);
-    table.add(Always, Degrades, EVENTS, &["create", "patch"]);
-    // snapshot_controller.go updateSnapshotContentStatus and clearVolumeContentStatus
-    table.add(Always, Fails, SNAPSHOT_CONTENTS, &["get"]);
-    table.add(Always, Fails, SNAPSHOT_CONTENT_STATUS, &["update"]);
-    table.add(since((8, 0, 0)), Fails, SNAPSHOT_CONTENT_STATUS, &["patch"]);
-    // snapshot_controller.go updateContentErrorStatusWithEvent
-    table.add(since((5, 0, 0)), Degrades, SNAPSHOT_CONTENT_STATUS, &["patch"]);
-    // snapshot_controller.go setAnnVolumeSnapshotBeingCreated
-    table.add(since((5, 0, 0)), Fails, SNAPSHOT_CONTENTS, &["patch"]);
-    // snapshot_controller.go removeContentFinalizer
-    table.add(When::from_bool(version < (6, 3, 3)), Fails, SNAPSHOT_CONTENTS, &["update"]);
+    // snapshot_controller_base.go Run waits for these informers.
+    needs.add(Always, informer, SNAPSHOT_CONTENTS, LIST_WATCH);
+    needs.add(Always, informer, SNAPSHOT_CLASSES, LIST_WATCH);
+    needs.add(Always, Degrades, EVENTS, &["create", "patch"]);
+    // snapshot_controller.go updateSnapshotContentStatus and clearVolumeContentStatus write the
+    // status.
+    needs.add(Always, Fails, SNAPSHOT_CONTENTS, &["get"]);
+    needs.add(Always, Fails, SNAPSHOT_CONTENT_STATUS, &["update"]);
+    needs.add(since((8, 0, 0)), Fails, SNAPSHOT_CONTENT_STATUS, &["patch"]);
+    // snapshot_controller.go updateContentErrorStatusWithEvent writes errors to the status.
+    needs.add(since((5, 0, 0)), Degrades, SNAPSHOT_CONTENT_STATUS, &["patch"]);
+    // snapshot_controller.go setAnnVolumeSnapshotBeingCreated sets an annotation.
+    needs.add(since((5, 0, 0)), Fails, SNAPSHOT_CONTENTS, &["patch"]);
+    // snapshot_controller.go removeContentFinalizer removes the finalizer.
+    needs.add(before((6, 3, 3)), Fails, SNAPSHOT_CONTENTS, &["update"]);
 
-    let groups = if version < (8, 2, 0) {
-        table.flag_is_on("enable-volume-group-snapshots", false).and(since((7, 0, 0)))
+    add_group_snapshot_needs(needs, version, informer);
+}
+
+/// Adds the permissions with which csi-snapshotter takes snapshots of volume groups.
+///
+/// `informer` is the impact of a missing `list` or `watch` in the snapshotter's version.
+fn add_group_snapshot_needs(needs: &mut NeedCollector<'_>, version: Version, informer: Harm) {
+    let since = |first: Version| When::from_bool(version >= first);
+    let before = |first: Version| When::from_bool(version < first);
+    let is_enabled = if version < (8, 2, 0) {
+        needs.flag_is_on("enable-volume-group-snapshots", false).and(since((7, 0, 0)))
     } else {
-        table.gate_is_on_in(version, "CSIVolumeGroupSnapshot")
+        needs.gate_is_on_in(version, "CSIVolumeGroupSnapshot")
     };
-    let has_class = When::from_bool(table.driver.has_class("VolumeGroupSnapshotClass"));
-    // snapshot_controller_base.go Run waits for these too, so that single snapshots are stuck. Since
-    // 8.7, main.go ensureVolumeGroupSnapshotCRDsExist turns groups off instead.
-    let waits = groups.and(has_class.or(When::from_bool(version < (8, 7, 0))));
-    table.add(waits, informer, GROUP_SNAPSHOT_CONTENTS, LIST_WATCH);
-    table.add(waits, informer, GROUP_SNAPSHOT_CLASSES, LIST_WATCH);
-    // groupsnapshot_helper.go setAnnVolumeGroupSnapshotBeingCreated and updateGroupSnapshotContentStatus
-    table.add(groups.and(has_class), Fails, GROUP_SNAPSHOT_CONTENTS, &["get", "patch"]);
-    table.add(groups.and(has_class), Fails, GROUP_SNAPSHOT_CONTENT_STATUS, &["update"]);
-    // Before 8.2, groupsnapshot_helper.go createGroupSnapshotWrapper creates the members of a group,
-    // and updateGroupSnapshotContentStatus looks for their PVs.
-    let creates_members = groups.and(has_class).and(When::from_bool(version < (8, 2, 0)));
-    table.add(creates_members, Fails, SNAPSHOT_CONTENTS, &["create"]);
-    table.add(creates_members, Fails, SNAPSHOTS, &["create"]);
-    table.add(creates_members.and(since((8, 0, 0))), Fails, PVS, &["list"]);
+    let has_class = When::from_bool(needs.driver.has_class("VolumeGroupSnapshotClass"));
+
+    // snapshot_controller_base.go Run also waits for these informers, so a missing permission
+    // blocks the snapshots of single volumes too. Since 8.7, main.go
+    // ensureVolumeGroupSnapshotCRDsExist turns group snapshots off instead.
+    let waits_for_informers = is_enabled.and(has_class.or(before((8, 7, 0))));
+    needs.add(waits_for_informers, informer, GROUP_SNAPSHOT_CONTENTS, LIST_WATCH);
+    needs.add(waits_for_informers, informer, GROUP_SNAPSHOT_CLASSES, LIST_WATCH);
+    // groupsnapshot_helper.go setAnnVolumeGroupSnapshotBeingCreated and
+    // updateGroupSnapshotContentStatus make these requests.
+    let takes_group_snapshots = is_enabled.and(has_class);
+    needs.add(takes_group_snapshots, Fails, GROUP_SNAPSHOT_CONTENTS, &["get", "patch"]);
+    needs.add(takes_group_snapshots, Fails, GROUP_SNAPSHOT_CONTENT_STATUS, &["update"]);
+    // Before 8.2, groupsnapshot_helper.go createGroupSnapshotWrapper creates the snapshots in a
+    // group, and updateGroupSnapshotContentStatus lists their PVs.
+    let creates_members = takes_group_snapshots.and(before((8, 2, 0)));
+    needs.add(creates_members, Fails, SNAPSHOT_CONTENTS, &["create"]);
+    needs.add(creates_members, Fails, SNAPSHOTS, &["create"]);
+    needs.add(creates_members.and(since((8, 0, 0))), Fails, PVS, &["list"]);
 }

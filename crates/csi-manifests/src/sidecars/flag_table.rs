@@ -1,5 +1,7 @@
 //! Reads the table of sidecar flags in `flags.txt`, whose first lines explain the columns.
 
+use std::sync::LazyLock;
+
 use super::{Job, Version};
 
 /// A command-line flag or feature gate of the sidecars, with its type, versions and defaults.
@@ -19,28 +21,41 @@ pub struct Flag {
     pub agent: &'static str,
     /// Whether an invalid value causes only a warning in our images, and not an error.
     pub(crate) is_lenient: bool,
-    /// A value, and the range of versions that have it as their default.
-    pub(crate) earlier: Option<(&'static str, &'static str)>,
+    /// The different default that older upstream versions have, if the default has changed.
+    pub(crate) earlier_default: Option<EarlierDefault>,
     /// The sidecars and versions that have the flag, in the notation of `flags.txt`: `P2.1,A,r`.
     sidecars: &'static str,
 }
 
+/// The default value that a flag has in a range of older upstream versions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EarlierDefault {
+    value: &'static str,
+    /// The range of versions that have this default, such as `8.2-8.7` or `-5.0`.
+    version_range: &'static str,
+}
+
 /// All flags and feature gates in `flags.txt`.
-static FLAG_TABLE: std::sync::LazyLock<Vec<Flag>> = std::sync::LazyLock::new(|| {
+static FLAG_TABLE: LazyLock<Vec<Flag>> = LazyLock::new(|| {
     let mut flags = Vec::new();
     for row in include_str!("flags.txt").lines().filter(|row| !row.starts_with('#')) {
         let columns: Vec<_> = row.split_whitespace().collect();
         let [names, kind, sidecars, default, earlier, agent] =
             columns.try_into().expect("each row has six columns");
-        flags.extend(names.split('|').map(|name| Flag {
-            name,
-            kind: kind.trim_end_matches('?'),
-            default: Some(default).filter(|default| *default != "-"),
-            agent: if agent == "=" { name } else { agent },
-            is_lenient: kind.ends_with('?'),
-            earlier: earlier.split_once('@'),
-            sidecars,
-        }));
+        let earlier_default = earlier
+            .split_once('@')
+            .map(|(value, version_range)| EarlierDefault { value, version_range });
+        for name in names.split('|') {
+            flags.push(Flag {
+                name,
+                kind: kind.trim_end_matches('?'),
+                default: if default == "-" { None } else { Some(default) },
+                agent: if agent == "=" { name } else { agent },
+                is_lenient: kind.ends_with('?'),
+                earlier_default,
+                sidecars,
+            });
+        }
     }
     flags
 });
@@ -67,19 +82,24 @@ impl Flag {
 
     /// Whether any upstream version of the sidecar, or our image of the sidecar, has this flag.
     pub fn is_for(&self, job: Job) -> bool {
-        self.sidecars.contains([job_letter(job), job_letter(job).to_ascii_lowercase()])
+        let letter = job_letter(job);
+        self.sidecars.contains([letter, letter.to_ascii_lowercase()])
     }
 
     /// Whether this version of the upstream sidecar has the flag.
     pub fn exists_upstream(&self, job: Job, version: Version) -> bool {
-        let mut ranges = self.sidecars.split(',').filter_map(|it| it.strip_prefix(job_letter(job)));
-        ranges.any(|range| range_contains(range, version))
+        self.sidecars
+            .split(',')
+            .filter_map(|entry| entry.strip_prefix(job_letter(job)))
+            .any(|range| range_contains(range, version))
     }
 
     /// Returns the flag's default value in this version of the upstream sidecar.
     pub fn default_in(&self, version: Version) -> Option<&'static str> {
-        let earlier = self.earlier.filter(|(_, range)| range_contains(range, version));
-        earlier.map(|(value, _)| value).or(self.default)
+        match self.earlier_default {
+            Some(earlier) if range_contains(earlier.version_range, version) => Some(earlier.value),
+            _ => self.default,
+        }
     }
 }
 
@@ -92,11 +112,16 @@ fn job_letter(job: Job) -> char {
 /// Whether a version is in a range such as `6.3-8.2`, which includes its start but not its end.
 ///
 /// The range may lack its start, its end, or both.
-fn range_contains(range: &str, (major, minor, _): Version) -> bool {
-    let has_reached = |limit: &str| {
-        let limit = limit.split_once('.')?;
-        Some((major, minor) >= (limit.0.parse().ok()?, limit.1.parse().ok()?))
-    };
+fn range_contains(range: &str, version: Version) -> bool {
+    let (major, minor, _) = version;
     let (start, end) = range.split_once('-').unwrap_or((range, ""));
-    has_reached(start) != Some(false) && has_reached(end) != Some(true)
+    let has_started = parse_range_bound(start).is_none_or(|start| (major, minor) >= start);
+    let has_ended = parse_range_bound(end).is_some_and(|end| (major, minor) >= end);
+    has_started && !has_ended
+}
+
+/// Parses the start or end of a version range, such as `6.3`, into its major and minor number.
+fn parse_range_bound(bound: &str) -> Option<(u32, u32)> {
+    let (major, minor) = bound.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
 }

@@ -34,39 +34,48 @@ impl Syntax {
 
 /// Splits a command line into its flags and its positional arguments.
 pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>) {
-    let (mut flags, mut words) = (Vec::new(), Vec::new());
-    let mut rest = arguments.iter().map(String::as_str).peekable();
-    while let Some(word) = rest.next() {
-        let flag = word.strip_prefix("--").or(word.strip_prefix('-'));
-        let Some(flag) = flag.filter(|flag| !flag.is_empty()) else {
-            words.push(word);
+    let mut flags = Vec::new();
+    let mut positional_words = Vec::new();
+    let mut remaining = arguments.iter().map(String::as_str).peekable();
+    while let Some(word) = remaining.next() {
+        let without_dashes = word.strip_prefix("--").or(word.strip_prefix('-'));
+        let Some(flag) = without_dashes.filter(|flag| !flag.is_empty()) else {
+            positional_words.push(word);
             if syntax == Syntax::Go || word == "--" {
-                words.extend(&mut rest);
+                positional_words.extend(&mut remaining);
             }
             continue;
         };
-        let (name, value) = match (flag.split_once('='), Flag::named(flag).next()) {
-            (Some((name, value)), _) => (name, Some(value)),
-            // So `--leader-election false` turns leader election on.
-            (None, Some(known)) => (flag, rest.next_if(|_| known.kind != "bool")),
-            _ => {
-                (flag, rest.next_if(|next| !next.starts_with('-') || parse_integer(next).is_some()))
-            }
+        let (name, value) = match flag.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (flag, remaining.next_if(|next_word| takes_as_value(flag, next_word))),
         };
-        let value = value.map(str::to_owned);
-        flags.push(Argument { name: name.to_owned(), value, follows_word: !words.is_empty() });
+        flags.push(Argument {
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+            follows_word: !positional_words.is_empty(),
+        });
     }
-    (flags, words)
+    (flags, positional_words)
+}
+
+/// Whether a flag that is written without `=` takes the next word as its value.
+fn takes_as_value(flag_name: &str, next_word: &str) -> bool {
+    match Flag::named(flag_name).next() {
+        // A Boolean flag never takes the next word, so `--leader-election false` turns leader
+        // election on.
+        Some(known_flag) => known_flag.kind != "bool",
+        // The type of the flag is unknown, so it takes any word that does not look like a flag.
+        None => !next_word.starts_with('-') || parse_integer(next_word).is_some(),
+    }
 }
 
 /// Returns the flag name at the start of an argument, such as `--timeout` for `--timeout=1s`.
 ///
 /// The name ends before the first character that is not a letter, a digit, `-`, `_` or `.`.
 pub fn leading_name(argument: &str) -> &str {
-    argument
-        .split(|letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter))
-        .next()
-        .unwrap_or_default()
+    let ends_name = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
+    argument.split(ends_name).next().unwrap_or_default()
 }
 
 /// Converts a flag's value to its canonical spelling, such as `True` to `true`, or `90s` to
@@ -74,7 +83,7 @@ pub fn leading_name(argument: &str) -> &str {
 ///
 /// `kind` is the type of the flag, as in [`Flag::kind`]. Returns `None` if Go rejects the value.
 pub fn normalize(kind: &str, text: &str) -> Option<String> {
-    Some(match kind {
+    let normalized = match kind {
         "bool" | "gate" => boolean(text)?.to_string(),
         "int" => parse_integer(text)?.to_string(),
         "port" => text.parse::<u16>().ok()?.to_string(),
@@ -82,7 +91,8 @@ pub fn normalize(kind: &str, text: &str) -> Option<String> {
         "time" if text == "0" => "0s".to_owned(),
         "time" => humantime::format_duration(parse_duration(text)?).to_string().replace(' ', ""),
         _ => text.to_owned(),
-    })
+    };
+    Some(normalized)
 }
 
 /// Parses a Boolean value as Go's `strconv.ParseBool` does. Returns `None` for an invalid value.
@@ -96,12 +106,15 @@ pub fn boolean(text: &str) -> Option<bool> {
 
 /// Parses a duration in Go's syntax, such as `1h30m`, `.5s` or `+300µs`.
 pub(super) fn parse_duration(text: &str) -> Option<Duration> {
-    let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
-    let (mut rest, mut sum) = (text.strip_prefix('+').unwrap_or(text), Duration::ZERO);
+    let is_in_number = |character: char| character.is_ascii_digit() || character == '.';
+    let mut rest = text.strip_prefix('+').unwrap_or(text);
+    let mut total = Duration::ZERO;
     loop {
-        let (number, after) = rest.split_at(rest.find(|letter| !is_number(letter))?);
-        let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
-        let seconds = match unit {
+        let number_end = rest.find(|character| !is_in_number(character))?;
+        let (number, after_number) = rest.split_at(number_end);
+        let unit_end = after_number.find(is_in_number).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_end);
+        let seconds_per_unit = match unit {
             "ns" => 1e-9,
             "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
             "ms" => 1e-3,
@@ -110,25 +123,26 @@ pub(super) fn parse_duration(text: &str) -> Option<Duration> {
             "h" => 3600.0,
             _ => return None,
         };
-        sum = sum.checked_add(
-            Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?,
-        )?;
-        rest = after;
+        let seconds = number.parse::<f64>().ok()? * seconds_per_unit;
+        total = total.checked_add(Duration::try_from_secs_f64(seconds).ok()?)?;
+        rest = after_unit;
         if rest.is_empty() {
-            return Some(sum);
+            return Some(total);
         }
     }
 }
 
 /// Parses an integer in Go's syntax, such as `1_000`, `0x10` or the octal `010`.
 fn parse_integer(text: &str) -> Option<i64> {
-    let digits = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_lowercase();
-    let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
-    let (digits, radix) = prefixes.into_iter().find_map(|(prefix, radix)| {
-        Some((digits.strip_prefix(prefix).filter(|rest| !rest.is_empty())?, radix))
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_lowercase();
+    let radix_prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
+    let (digits, radix) = radix_prefixes.into_iter().find_map(|(prefix, radix)| {
+        let digits = unsigned.strip_prefix(prefix)?;
+        if digits.is_empty() { None } else { Some((digits, radix)) }
     })?;
-    let number = i64::try_from(u64::from_str_radix(digits, radix).ok()?).ok()?;
-    Some(if text.starts_with('-') { -number } else { number })
+    let magnitude = u64::from_str_radix(digits, radix).ok()?;
+    let magnitude = i64::try_from(magnitude).ok()?;
+    Some(if text.starts_with('-') { -magnitude } else { magnitude })
 }
 
 #[cfg(test)]
@@ -142,29 +156,50 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_go_duration_is_the_sum_of_its_hours_minutes_and_milliseconds(h in 0..999_u64, m in 0..999_u64, ms in 0..999_u64) {
-            let expected = Some(Duration::from_millis(h * 3_600_000 + m * 60_000 + ms));
-            for rest in [format!("{ms}ms"), format!(".{ms:03}s"), format!("{ms}000.µs")] {
-                prop_assert_eq!(parse_duration(&format!("+{h}h{m}m{rest}")), expected);
+        fn a_go_duration_is_the_sum_of_its_hours_minutes_and_milliseconds(
+            hours in 0..999_u64,
+            minutes in 0..999_u64,
+            millis in 0..999_u64,
+        ) {
+            let expected = Duration::from_millis(hours * 3_600_000 + minutes * 60_000 + millis);
+            let spellings_of_millis =
+                [format!("{millis}ms"), format!(".{millis:03}s"), format!("{millis}000.µs")];
+            for spelling in spellings_of_millis {
+                let text = format!("+{hours}h{minutes}m{spelling}");
+                prop_assert_eq!(parse_duration(&text), Some(expected));
             }
         }
 
         #[test]
-        fn the_agent_parses_a_normalized_duration_to_the_same_value(micros in 0..1_u64 << 32, hours in 0..9999_u64) {
+        fn the_agent_parses_a_normalized_duration_to_the_same_value(
+            micros in 0..1_u64 << 32,
+            hours in 0..9999_u64,
+        ) {
             let text = format!("{hours}h{micros}us");
-            let read = csi_identity::parse_duration(&normalize("time", &text).unwrap());
-            prop_assert_eq!(read.ok(), parse_duration(&text));
+            let normalized = normalize("time", &text).unwrap();
+            let parsed_by_agent = csi_identity::parse_duration(&normalized);
+            prop_assert_eq!(parsed_by_agent.ok(), parse_duration(&text));
         }
 
         #[test]
-        fn signed_integers_parse_in_decimal_hex_octal_and_binary(n in 0..i64::MAX) {
-            for text in [format!("{n}"), format!("0X_{n:X}"), format!("0{n:o}"), format!("{n:#b}")] {
-                prop_assert_eq!([parse_integer(&text), parse_integer(&format!("-{text}"))], [Some(n), Some(-n)]);
+        fn signed_integers_parse_in_decimal_hex_octal_and_binary(number in 0..i64::MAX) {
+            let spellings = [
+                format!("{number}"),
+                format!("0X_{number:X}"),
+                format!("0{number:o}"),
+                format!("{number:#b}"),
+            ];
+            for text in spellings {
+                let positive = parse_integer(&text);
+                let negative = parse_integer(&format!("-{text}"));
+                prop_assert_eq!([positive, negative], [Some(number), Some(-number)]);
             }
         }
 
         #[test]
-        fn text_with_an_invalid_character_is_neither_duration_nor_integer(text in "[-+0-9.hmsµx_]{0,30}[ :zé][0-9hms]{0,4}") {
+        fn text_with_an_invalid_character_is_neither_duration_nor_integer(
+            text in "[-+0-9.hmsµx_]{0,30}[ :zé][0-9hms]{0,4}"
+        ) {
             prop_assert_eq!((parse_duration(&text), parse_integer(&text)), (None, None));
         }
     }

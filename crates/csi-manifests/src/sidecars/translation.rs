@@ -35,34 +35,21 @@ impl Translation {
     pub fn new(
         job: Job,
         arguments: &[String],
-        variable: &dyn Fn(&str) -> Option<String>,
+        env_variable: &dyn Fn(&str) -> Option<String>,
         validate: Validate<'_>,
     ) -> Result<Self, String> {
-        let mut this = Self { jobs: vec![job], ..Self::default() };
-        let (arguments, words) = go::split(arguments, Syntax::of(job));
-        for argument in &arguments {
-            let rows = || Flag::named(&argument.name);
-            let is_lenient = argument.follows_word || rows().any(|flag| flag.is_lenient);
-            let is_of_other_controller = job.is_controller()
-                && rows().any(|flag| CONTROLLERS.iter().any(|other| flag.is_for(*other)));
-            match rows().find(|flag| flag.is_for(job)) {
-                Some(flag) if flag.agent != "-" => match this.set_flag(flag, argument, validate) {
-                    Err(why) if is_lenient => this.warnings.push(why + "; using the default"),
-                    result => result?,
-                },
-                None if !is_lenient && !is_of_other_controller => {
-                    return Err(format!("unknown flag --{}", argument.name));
-                }
-                _ if this.ignored.contains(&argument.name) => {}
-                _ => this.ignored.push(argument.name.clone()),
-            }
+        let mut translation = Self { jobs: vec![job], ..Self::default() };
+        let (flags, positional_words) = go::split(arguments, Syntax::of(job));
+        for argument in &flags {
+            translation.translate_argument(job, argument, validate)?;
         }
-        if words.iter().any(|word| !["", "--"].contains(word)) {
-            this.warnings
-                .push(format!("ignoring arguments, as the upstream sidecar does: {words:?}"));
+        if positional_words.iter().any(|word| !["", "--"].contains(word)) {
+            let warning =
+                format!("ignoring arguments, as the upstream sidecar does: {positional_words:?}");
+            translation.warnings.push(warning);
         }
-        this.add_implicit_flags(job, variable);
-        Ok(this)
+        translation.add_implicit_flags(job, env_variable);
+        Ok(translation)
     }
 
     /// Returns the command-line arguments for the `csi-identity` binary, starting with `agent`.
@@ -72,16 +59,64 @@ impl Translation {
             self.jobs.iter().filter(|job| job.is_controller()).map(|job| job.name()).collect();
         if !controllers.is_empty() {
             arguments.push(format!("--controllers={}", controllers.join(",")));
-            arguments.extend((!self.is_on("leader-election")).then(|| "--single-replica".into()));
+            if !self.is_on("leader-election") {
+                arguments.push("--single-replica".into());
+            }
         }
-        let flags = self.flags.iter().filter(|(name, _)| **name != "mode");
-        arguments.extend(flags.map(|(name, value)| format!("--{name}={value}")));
+        for (name, value) in &self.flags {
+            // The agent has no --mode. The CLI handles this flag of the registrar itself.
+            if *name != "mode" {
+                arguments.push(format!("--{name}={value}"));
+            }
+        }
         arguments
     }
 
     /// Whether a Boolean flag of the agent is set to true.
     pub fn is_on(&self, flag: &str) -> bool {
         self.flags.get(flag).is_some_and(|value| value == "true")
+    }
+
+    /// Converts one flag of the sidecar to a flag of the agent, or records it as ignored.
+    ///
+    /// An unknown flag or an invalid value is an error, unless the flag is lenient in `flags.txt`
+    /// or follows a positional argument. A controller also ignores the other controllers' flags.
+    fn translate_argument(
+        &mut self,
+        job: Job,
+        argument: &Argument,
+        validate: Validate<'_>,
+    ) -> Result<(), String> {
+        let flags_with_name = || Flag::named(&argument.name);
+        let is_lenient = argument.follows_word || flags_with_name().any(|flag| flag.is_lenient);
+
+        let Some(flag) = flags_with_name().find(|flag| flag.is_for(job)) else {
+            let is_of_other_controller = job.is_controller()
+                && flags_with_name()
+                    .any(|flag| CONTROLLERS.iter().any(|other| flag.is_for(*other)));
+            if !is_lenient && !is_of_other_controller {
+                return Err(format!("unknown flag --{}", argument.name));
+            }
+            self.record_ignored(&argument.name);
+            return Ok(());
+        };
+        if flag.agent == "-" {
+            self.record_ignored(&argument.name);
+            return Ok(());
+        }
+        match self.set_flag(flag, argument, validate) {
+            Err(reason) if is_lenient => {
+                self.warnings.push(reason + "; using the default");
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn record_ignored(&mut self, flag_name: &str) {
+        if !self.ignored.iter().any(|ignored| ignored == flag_name) {
+            self.ignored.push(flag_name.to_owned());
+        }
     }
 
     /// Validates the value of a sidecar's flag, and stores the value under the agent's flag name.
@@ -91,65 +126,82 @@ impl Translation {
     fn set_flag(
         &mut self,
         flag: &Flag,
-        given: &Argument,
+        argument: &Argument,
         validate: Validate<'_>,
     ) -> Result<(), String> {
         let Flag { name, kind, agent, .. } = *flag;
-        let text = given.value.as_deref().or((kind == "bool").then_some("true"));
-        let text = text.ok_or_else(|| format!("--{name} needs a value"))?;
-        let value = go::normalize(kind, text).unwrap_or_else(|| text.to_owned());
-        let key = if agent == "*" { name } else { agent };
-        let is_zero = value == "0s" && ["timeout", "probe-timeout"].contains(&name);
-        if is_zero || (kind == "optional" && value.is_empty()) {
-            let warning = || format!("--{name} must be more than 0; using the default");
-            self.warnings.extend(is_zero.then(warning));
-            self.flags.remove(key);
+        let given_value = match argument.value.as_deref() {
+            Some(value) => value,
+            None if kind == "bool" => "true",
+            None => return Err(format!("--{name} needs a value")),
+        };
+        let value = go::normalize(kind, given_value).unwrap_or_else(|| given_value.to_owned());
+        let agent_flag = if agent == "*" { name } else { agent };
+
+        // A zero timeout and an empty optional value both restore the default.
+        if value == "0s" && ["timeout", "probe-timeout"].contains(&name) {
+            self.warnings.push(format!("--{name} must be more than 0; using the default"));
+            self.flags.remove(agent_flag);
             return Ok(());
         }
-        match agent {
-            "!" => Err("the feature is not supported".to_owned()),
-            "*" if kind != "port" || value.contains("$(") => Ok(()),
-            "*" => value.parse::<u16>().map(drop).map_err(|_| "expected a port".to_owned()),
-            _ => validate(&format!("--{agent}={value}")),
+        if kind == "optional" && value.is_empty() {
+            self.flags.remove(agent_flag);
+            return Ok(());
         }
-        .map_err(|reason| format!("invalid value {text:?} for --{name}: {reason}"))?;
-        let earlier = self.flags.get(key).filter(|_| kind == "list").map(|list| format!("{list},"));
-        self.flags.insert(key, earlier.unwrap_or_default() + &value);
+
+        validate_value(flag, &value, validate)
+            .map_err(|reason| format!("invalid value {given_value:?} for --{name}: {reason}"))?;
+        let earlier_entries = match self.flags.get(agent_flag) {
+            Some(list) if kind == "list" => format!("{list},"),
+            _ => String::new(),
+        };
+        self.flags.insert(agent_flag, earlier_entries + &value);
         Ok(())
     }
 
     /// Adjusts the agent's flags for behaviour that a sidecar has without being given a flag.
     ///
     /// Examples are the sidecar's default socket, and the environment variables that it reads.
-    fn add_implicit_flags(&mut self, job: Job, variable: &dyn Fn(&str) -> Option<String>) {
-        let default = |name| Flag::of(job).find(|flag| flag.name == name)?.default.map(From::from);
-        self.set_if_absent("endpoint", default("csi-address"));
-        let port = self.flags.remove("health-port").or(default("health-port"));
-        self.set_if_absent(
-            "http-endpoint",
-            port.filter(|port| port != "0").map(|port| format!(":{port}")),
-        );
-        self.set_if_absent(
-            "kubeconfig",
-            variable("KUBECONFIG").filter(|_| job == Job::Provisioner),
-        );
-        if self.is_on("enable-capacity") {
-            self.set_if_absent("capacity-ownerref-level", default("capacity-ownerref-level"));
-            self.set_if_absent("capacity-namespace", variable("NAMESPACE"));
+    fn add_implicit_flags(&mut self, job: Job, env_variable: &dyn Fn(&str) -> Option<String>) {
+        self.set_if_absent("endpoint", default_value(job, "csi-address"));
+
+        let health_port = self.flags.remove("health-port").or(default_value(job, "health-port"));
+        if let Some(port) = health_port
+            && port != "0"
+        {
+            self.set_if_absent("http-endpoint", Some(format!(":{port}")));
         }
-        for flag in ["resize-timeout", "modify-timeout"] {
-            if self.flags.contains_key("timeout") && self.flags.remove(flag).is_some() {
-                self.warnings.push(format!("--timeout overrides --{flag}"));
+
+        let kubeconfig = env_variable("KUBECONFIG");
+        if job == Job::Provisioner {
+            self.set_if_absent("kubeconfig", kubeconfig);
+        }
+        if self.is_on("enable-capacity") {
+            let owner_level = default_value(job, "capacity-ownerref-level");
+            self.set_if_absent("capacity-ownerref-level", owner_level);
+            self.set_if_absent("capacity-namespace", env_variable("NAMESPACE"));
+        }
+
+        if self.flags.contains_key("timeout") {
+            for flag in ["resize-timeout", "modify-timeout"] {
+                if self.flags.remove(flag).is_some() {
+                    self.warnings.push(format!("--timeout overrides --{flag}"));
+                }
             }
         }
+
         if job == Job::Registrar {
-            // node-driver-registrar does not call Probe, and pods need the driver to terminate.
+            // The agent registers without waiting for readiness, because node-driver-registrar does
+            // not call Probe, and pods cannot terminate until the driver is registered.
             self.set_if_absent("register-when", Some("serving".to_owned()));
-            self.set_if_absent("node-name", variable("NODE_NAME").or(variable("KUBE_NODE_NAME")));
-            // Here the timeout is for NodeGetInfo too, which takes longer in some clouds.
-            let is_short =
-                |time: &str| go::parse_duration(time).is_some_and(|time| time.as_secs() < 10);
-            self.flags.retain(|name, value| *name != "timeout" || !is_short(value));
+            let node_name = env_variable("NODE_NAME").or(env_variable("KUBE_NODE_NAME"));
+            self.set_if_absent("node-name", node_name);
+            // A short timeout is dropped, because the agent also applies it to NodeGetInfo, which
+            // takes longer in some clouds.
+            let timeout = self.flags.get("timeout").and_then(|value| go::parse_duration(value));
+            if timeout.is_some_and(|timeout| timeout.as_secs() < 10) {
+                self.flags.remove("timeout");
+            }
         }
     }
 
@@ -159,4 +211,27 @@ impl Translation {
             self.flags.entry(flag).or_insert(value);
         }
     }
+}
+
+/// Checks that csi-identity supports the normalized value of a sidecar's flag.
+fn validate_value(flag: &Flag, value: &str, validate: Validate<'_>) -> Result<(), String> {
+    match flag.agent {
+        "!" => Err("the feature is not supported".to_owned()),
+        // The agent has no equivalent flag that could validate the value, so ports are checked
+        // here.
+        "*" => {
+            let is_unexpanded = value.contains("$(");
+            if flag.kind == "port" && !is_unexpanded && value.parse::<u16>().is_err() {
+                return Err("expected a port".to_owned());
+            }
+            Ok(())
+        }
+        agent_flag => validate(&format!("--{agent_flag}={value}")),
+    }
+}
+
+/// Returns the default value of a sidecar's flag, or `None` if the flag or its default is missing.
+fn default_value(job: Job, flag_name: &str) -> Option<String> {
+    let flag = Flag::of(job).find(|flag| flag.name == flag_name)?;
+    flag.default.map(str::to_owned)
 }

@@ -30,25 +30,16 @@ pub(super) fn check_api_versions(
     options: &Options,
 ) -> Result<(), ReplacementError> {
     let job = sidecar.jobs[0];
-    let check_version = |version| {
-        let subject =
-            VersionedSidecar { installation, workload, container, sidecar, version, options };
-        match job {
-            Job::Provisioner => subject
-                .check_attributes_classes()
-                .and(subject.check_capacities())
-                .and(subject.check_snapshot_restores()),
-            Job::Resizer => subject.check_attributes_classes(),
-            Job::Snapshotter => subject.check_group_snapshots(),
-            _ => Ok(()),
-        }
+    let check_as_version = |version| {
+        VersionedSidecar { installation, workload, container, sidecar, version, options }
+            .check_features(job)
     };
     if let Some(version) = version {
-        return Ok(check_version(version)?);
+        return check_as_version(version).map_err(ReplacementError::Stays);
     }
-    // The oldest version has the oldest APIs.
+    // The oldest sidecar version uses the oldest APIs, so it is the worst case.
     let (oldest, _) = job.known_versions();
-    check_version(oldest).map_err(|_| ReplacementError::NeedsVersion(job))
+    check_as_version(oldest).map_err(|_| ReplacementError::NeedsVersion(job))
 }
 
 /// An upstream sidecar with a known or assumed version, whose features are checked for old APIs.
@@ -64,13 +55,27 @@ struct VersionedSidecar<'a> {
 }
 
 impl VersionedSidecar<'_> {
+    /// Checks each feature of this kind of sidecar that can use an old API version.
+    fn check_features(&self, job: Job) -> Result<(), String> {
+        match job {
+            Job::Provisioner => {
+                self.check_attributes_classes()?;
+                self.check_capacities()?;
+                self.check_snapshot_restores()
+            }
+            Job::Resizer => self.check_attributes_classes(),
+            Job::Snapshotter => self.check_group_snapshots(),
+            _ => Ok(()),
+        }
+    }
+
     /// Fails if group snapshots may be on in a csi-snapshotter before v8.4, which uses the API
     /// version v1alpha1 or v1beta1 for them.
     fn check_group_snapshots(&self) -> Result<(), String> {
-        let is_on = self.sidecar.flags.switch("enable-volume-group-snapshots", false)
-            != Some(false)
-            || self.sidecar.flags.gate("CSIVolumeGroupSnapshot", false) != Some(false);
-        if !is_on || self.version >= (8, 4, 0) {
+        let flags = &self.sidecar.flags;
+        let may_be_on = flags.switch("enable-volume-group-snapshots", false) != Some(false)
+            || flags.gate("CSIVolumeGroupSnapshot", false) != Some(false);
+        if !may_be_on || self.version >= (8, 4, 0) {
             return Ok(());
         }
         let api = if self.version < (8, 2, 0) { "v1alpha1" } else { "v1beta1" };
@@ -84,16 +89,17 @@ impl VersionedSidecar<'_> {
     /// cluster is known to serve v1.
     fn check_attributes_classes(&self) -> Result<(), String> {
         let first_with_v1 = if self.sidecar.does(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
-        let is_on = self.sidecar.gate_in(self.version, "VolumeAttributesClass") != Some(false);
-        // The builds of AWS use v1beta1 if the cluster lacks v1.
-        let has_fallback = match self.container.variable("ENABLE_VAC_FALLBACK") {
+        let may_be_on = self.sidecar.gate_in(self.version, "VolumeAttributesClass") != Some(false);
+        // With this variable, the sidecars that AWS builds use v1beta1 if the cluster lacks v1.
+        let may_fall_back = match self.container.variable("ENABLE_VAC_FALLBACK") {
             Setting::Given(value) => value != "false",
             Setting::Hidden => true,
             Setting::Absent => false,
         };
         let mut classes = self.installation.objects.of_kind("VolumeAttributesClass");
         let has_older_class = classes.any(|class| class["apiVersion"] != "storage.k8s.io/v1");
-        if is_on && (self.version < first_with_v1 || has_fallback || has_older_class) {
+        let may_use_older_api = self.version < first_with_v1 || may_fall_back || has_older_class;
+        if may_be_on && may_use_older_api {
             return self
                 .require_kube_version("VolumeAttributesClasses", KUBE_WITH_ATTRIBUTES_CLASSES);
         }
@@ -103,9 +109,10 @@ impl VersionedSidecar<'_> {
     /// Fails if the provisioner may publish CSIStorageCapacities with an alpha or beta API, unless
     /// the cluster is known to serve v1.
     fn check_capacities(&self) -> Result<(), String> {
-        let is_on = self.sidecar.flags.switch("enable-capacity", false) != Some(false);
-        // Later versions use v1, and fall back to v1beta1 in an old cluster.
-        if is_on && (self.version < (3, 2, 0) || self.options.kube_version.is_some()) {
+        let may_be_on = self.sidecar.flags.switch("enable-capacity", false) != Some(false);
+        // Since v3.2, the provisioner uses v1 and falls back to v1beta1 in an old cluster. These
+        // versions therefore stay only if the user states an old Kubernetes version.
+        if may_be_on && (self.version < (3, 2, 0) || self.options.kube_version.is_some()) {
             return self.require_kube_version("CSIStorageCapacities", KUBE_WITH_CAPACITIES);
         }
         Ok(())
@@ -117,31 +124,34 @@ impl VersionedSidecar<'_> {
     /// Provisioners before v3.0 use v1beta1. Only a csi-snapshotter v4.0 or later proves that the
     /// cluster's snapshot CRDs have v1 too.
     fn check_snapshot_restores(&self) -> Result<(), String> {
+        if self.version >= (3, 0, 0) {
+            return Ok(());
+        }
         let driver = self.installation.driver_of(self.workload);
         let of_driver = driver.doing(Job::Snapshotter).map(|(_, container, _)| container);
         let of_pod = self.workload.doing(Job::Snapshotter).map(|(container, _)| container);
-        let stated = self.options.versions.get(&Job::Snapshotter).copied();
-        let mut snapshotters = of_driver.chain(of_pod);
-        let old =
-            snapshotters.find(|container| stated.or(container.image.version()) < Some((4, 0, 0)));
-        match old {
-            Some(snapshotter) if self.version < (3, 0, 0) => Err(format!(
-                "it restores the snapshots of {} with snapshot.storage.k8s.io/v1beta1, and we support only v1",
-                text(&snapshotter.spec["image"])
-            )),
-            _ => Ok(()),
+        let stated_version = self.options.versions.get(&Job::Snapshotter).copied();
+        for snapshotter in of_driver.chain(of_pod) {
+            let version = stated_version.or(snapshotter.image.version());
+            if version.is_none_or(|version| version < (4, 0, 0)) {
+                return Err(format!(
+                    "it restores the snapshots of {} with snapshot.storage.k8s.io/v1beta1, and we support only v1",
+                    text(&snapshotter.spec["image"])
+                ));
+            }
         }
+        Ok(())
     }
 
     /// Fails unless `--kube-version` is at least `minimum`, the first Kubernetes version that
     /// serves `resource` in v1.
-    fn require_kube_version(&self, resource: &str, first: Version) -> Result<(), String> {
-        let (major, minor, _) = first;
+    fn require_kube_version(&self, resource: &str, minimum: Version) -> Result<(), String> {
+        let (major, minor, _) = minimum;
         let reason = format!(
             "it can use {resource} of an alpha or beta API, and we support only v1, which needs Kubernetes {major}.{minor}"
         );
         match self.options.kube_version {
-            Some(cluster) if cluster >= first => Ok(()),
+            Some(kube_version) if kube_version >= minimum => Ok(()),
             Some(_) => Err(reason),
             None => Err(format!("{reason}; if the cluster is that new, add --kube-version")),
         }

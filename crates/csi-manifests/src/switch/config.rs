@@ -44,77 +44,98 @@ impl Config {
         &self,
         workload: &Workload<'_>,
         options: &Options,
-        pod: &mut Value,
+        pod_spec: &mut Value,
         notes: &mut WorkloadNotes,
     ) -> Result<Value, String> {
-        for container in containers_mut(pod) {
+        for container in containers_mut(pod_spec) {
             if Container::new(container, None).is_switched {
                 self.mount_in_container(container)?;
             }
         }
-        let name = format!("{}-csi-identity", name(workload.object));
-        // A rollback deletes the ConfigMap, while a pod with the strategy OnDelete still uses it.
-        let volume = json!({"name": CONFIG_VOLUME, "configMap": {"name": name, "optional": true}});
-        match entries(&pod["volumes"]).iter().find(|volume| volume["name"] == CONFIG_VOLUME) {
-            None => prepend_if_missing(&mut pod["volumes"], volume),
-            Some(volume) if volume["configMap"]["name"] == name => {}
-            Some(_) => {
-                return Err(format!(
-                    "cannot add --config: the pod already has a volume {CONFIG_VOLUME}"
-                ));
-            }
-        }
-        notes.changes.push(format!("ConfigMap/{name} has the configuration"));
-        let mut metadata = json!({"name": name});
+        let config_map_name = format!("{}-csi-identity", name(workload.object));
+        add_config_volume(pod_spec, &config_map_name)?;
+        notes.changes.push(format!("ConfigMap/{config_map_name} has the configuration"));
+
+        let mut metadata = json!({"name": config_map_name});
         if let Some(namespace) = workload.namespace.or(options.namespace.as_deref()) {
             metadata["namespace"] = namespace.into();
         } else if options.format == Format::Kustomize {
-            // The pod would start without its optional ConfigMap.
+            // A ConfigMap in the wrong namespace would go unnoticed, because the pod also starts
+            // without its optional ConfigMap.
             return Err(
                 "the manifests do not show the namespace for the ConfigMap; add --namespace"
                     .to_owned(),
             );
         }
-        Ok(
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": self.files}),
-        )
+        Ok(json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": metadata,
+            "data": self.files,
+        }))
     }
 
     /// Adds the mount of the configuration to one container. A registrar also gets the environment
     /// variables that the configuration requires.
     ///
     /// Fails if the container already has another configuration file.
-    fn mount_in_container(&self, spec: &mut Value) -> Result<(), String> {
-        let has_variable = |spec: &Value, name: &str| {
-            entries(&spec["env"]).iter().any(|variable| variable["name"] == name)
-        };
-        let is_other = |mount: &Value| {
+    fn mount_in_container(&self, container: &mut Value) -> Result<(), String> {
+        let is_other_config_mount = |mount: &Value| {
             mount["name"] != CONFIG_VOLUME
                 && clean(text(&mount["mountPath"])).starts_with(CONFIG_DIRECTORY)
         };
-        if has_variable(spec, "CSI_IDENTITY_CONFIG")
-            || entries(&spec["volumeMounts"]).iter().any(is_other)
+        if has_variable(container, "CSI_IDENTITY_CONFIG")
+            || entries(&container["volumeMounts"]).iter().any(is_other_config_mount)
         {
             return Err(format!(
                 "cannot add --config: {} already has a configuration file",
-                text(&spec["name"])
+                text(&container["name"])
             ));
         }
-        prepend_if_missing(
-            &mut spec["volumeMounts"],
-            json!({"name": CONFIG_VOLUME, "mountPath": CONFIG_DIRECTORY, "readOnly": true}),
-        );
-        // Before Kubernetes 1.30, the registrar has no other way to learn these names.
-        let registers =
-            Container::new(spec, None).sidecar.is_some_and(|sidecar| sidecar.does(Job::Registrar));
-        for (name, field) in [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")] {
-            if registers && self.has_registrar_settings() && !has_variable(spec, name) {
-                prepend_if_missing(
-                    &mut spec["env"],
-                    json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}),
-                );
-            }
+        let mount = json!({"name": CONFIG_VOLUME, "mountPath": CONFIG_DIRECTORY, "readOnly": true});
+        prepend_if_missing(&mut container["volumeMounts"], mount);
+
+        let sidecar = Container::new(container, None).sidecar;
+        let is_registrar = sidecar.is_some_and(|sidecar| sidecar.does(Job::Registrar));
+        if is_registrar && self.has_registrar_settings() {
+            add_node_and_pod_name(container);
         }
         Ok(())
     }
+}
+
+/// Adds the volume for the ConfigMap to a pod, unless the pod already has that volume.
+///
+/// Fails if the pod has a different volume with the same name.
+fn add_config_volume(pod_spec: &mut Value, config_map_name: &str) -> Result<(), String> {
+    let volumes = entries(&pod_spec["volumes"]);
+    if let Some(existing) = volumes.iter().find(|volume| volume["name"] == CONFIG_VOLUME) {
+        if existing["configMap"]["name"] == config_map_name {
+            return Ok(());
+        }
+        return Err(format!("cannot add --config: the pod already has a volume {CONFIG_VOLUME}"));
+    }
+    // The ConfigMap is optional, because a rollback deletes it while a pod with the update strategy
+    // OnDelete still uses it.
+    let volume =
+        json!({"name": CONFIG_VOLUME, "configMap": {"name": config_map_name, "optional": true}});
+    prepend_if_missing(&mut pod_spec["volumes"], volume);
+    Ok(())
+}
+
+/// Gives a container the environment variables `NODE_NAME` and `POD_NAME`, if it lacks them.
+///
+/// Before Kubernetes 1.30, the registrar has no other way to learn these names.
+fn add_node_and_pod_name(container: &mut Value) {
+    for (name, field) in [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")] {
+        if !has_variable(container, name) {
+            let variable = json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}});
+            prepend_if_missing(&mut container["env"], variable);
+        }
+    }
+}
+
+/// Whether the `env` of a container lists an environment variable with this name.
+fn has_variable(container: &Value, name: &str) -> bool {
+    entries(&container["env"]).iter().any(|variable| variable["name"] == name)
 }

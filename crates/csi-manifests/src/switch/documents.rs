@@ -38,6 +38,7 @@ impl Documents {
             } else {
                 objects::parse(&text, lines_before)
             };
+            // This check comes before the syntax error, because its message is more helpful.
             objects::reject_unrendered(&text, values.as_deref().ok())?;
             self.0.push(Document { text, values: values? });
         }
@@ -53,22 +54,15 @@ impl Documents {
     ///
     /// `new_objects` has one value for each result of [`Self::objects`], in the same order. An
     /// added object that already exists from an earlier run is merged into the existing object.
-    pub(super) fn update(&mut self, objects: &[Value], added: Vec<Value>) -> io::Result<()> {
-        let key = |object: &Value| (label(object), namespace(object).map(str::to_owned));
-        let mut positions: HashMap<_, _> = objects.iter().map(key).zip(0..).collect();
-        let mut objects = objects.to_vec();
-        for object in added {
-            let position = *positions.entry(key(&object)).or_insert(objects.len());
-            match objects.get_mut(position) {
-                None => objects.push(object),
-                Some(old) if old["kind"] == "ConfigMap" => old["data"] = object["data"].clone(),
-                Some(old) => add_missing_rules(old, &object),
-            }
-        }
-        let mut objects = objects.into_iter();
+    pub(super) fn update(
+        &mut self,
+        new_objects: &[Value],
+        added_objects: Vec<Value>,
+    ) -> io::Result<()> {
+        let mut remaining_objects = merge_added_objects(new_objects, added_objects).into_iter();
         for document in &mut self.0 {
             let mut has_changed = false;
-            for (old, new) in document.objects_mut().zip(&mut objects) {
+            for (old, new) in document.objects_mut().zip(&mut remaining_objects) {
                 has_changed |= *old != new;
                 *old = new;
             }
@@ -76,12 +70,16 @@ impl Documents {
                 document.rewrite_text()?;
             }
         }
-        self.append(objects)
+        self.append(remaining_objects)
     }
 
     /// Discards all documents, and stores `first_document` followed by one document per object.
-    pub(super) fn replace_all(&mut self, text: String, objects: Vec<Value>) -> io::Result<()> {
-        self.0 = vec![Document { text, values: Vec::new() }];
+    pub(super) fn replace_all(
+        &mut self,
+        first_document: String,
+        objects: Vec<Value>,
+    ) -> io::Result<()> {
+        self.0 = vec![Document { text: first_document, values: Vec::new() }];
         self.append(objects)
     }
 
@@ -100,11 +98,12 @@ impl fmt::Display for Documents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, Document { text, .. }) in self.0.iter().enumerate() {
             let is_last = index + 1 == self.0.len();
-            // kubectl reads a whole file as JSON if the file starts with a brace.
+            // A first document in JSON needs a marker if more documents follow, because kubectl
+            // reads the whole file as JSON if the file starts with a brace.
             let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
             let marker = if needs_marker && !is_marker(text) { "---\n" } else { "" };
-            let end = if is_last || text.ends_with('\n') { "" } else { "\n" };
-            write!(f, "{marker}{text}{end}")?;
+            let newline = if is_last || text.ends_with('\n') { "" } else { "\n" };
+            write!(f, "{marker}{text}{newline}")?;
         }
         Ok(())
     }
@@ -123,8 +122,8 @@ impl Document {
     fn rewrite_text(&mut self) -> io::Result<()> {
         let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
         let header: String = self.text.split_inclusive('\n').take_while(is_header).collect();
-        let texts: Vec<_> = self.values.iter().map(to_yaml).collect::<io::Result<_>>()?;
-        self.text = header + &texts.join("---\n");
+        let yaml_texts: Vec<_> = self.values.iter().map(to_yaml).collect::<io::Result<_>>()?;
+        self.text = header + &yaml_texts.join("---\n");
         Ok(())
     }
 }
@@ -132,19 +131,40 @@ impl Document {
 /// Serializes a value as YAML, without folding long strings.
 pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
     let mut options = serde_saphyr::SerializerOptions::default();
-    // Folding would break long arguments into lines.
+    // Block scalars would fold long arguments into several lines.
     options.prefer_block_scalars = false;
     serde_saphyr::to_string_with_options(value, options)
         .map_err(|error| invalid(format!("cannot write {}: {error}", label(value))))
 }
 
+/// Returns the `objects`, followed by the added objects that do not exist yet.
+///
+/// If an added object has the kind, name and namespace of an existing object, the two are merged:
+/// a ConfigMap gets the new data, and a role gets the rules that it lacks.
+fn merge_added_objects(objects: &[Value], added_objects: Vec<Value>) -> Vec<Value> {
+    let identity = |object: &Value| (label(object), namespace(object).map(str::to_owned));
+    let mut index_by_identity: HashMap<_, _> = objects.iter().map(identity).zip(0..).collect();
+    let mut merged = objects.to_vec();
+    for added in added_objects {
+        let index = *index_by_identity.entry(identity(&added)).or_insert(merged.len());
+        match merged.get_mut(index) {
+            None => merged.push(added),
+            Some(existing) if existing["kind"] == "ConfigMap" => {
+                existing["data"] = added["data"].clone();
+            }
+            Some(existing) => add_missing_rules(existing, &added),
+        }
+    }
+    merged
+}
+
 /// Appends to an existing RBAC role each rule of `new_role` that the existing role lacks.
-fn add_missing_rules(existing: &mut Value, new: &Value) {
-    let mut rules = entries(&existing["rules"]).to_vec();
-    for rule in entries(&new["rules"]) {
+fn add_missing_rules(existing_role: &mut Value, new_role: &Value) {
+    let mut rules = entries(&existing_role["rules"]).to_vec();
+    for rule in entries(&new_role["rules"]) {
         if !rules.contains(rule) {
             rules.push(rule.clone());
-            existing["rules"] = rules.clone().into();
+            existing_role["rules"] = rules.clone().into();
         }
     }
 }

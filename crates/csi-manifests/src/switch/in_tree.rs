@@ -22,24 +22,28 @@ pub(super) fn in_tree_volume_risk(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
 ) -> Option<&'static str> {
-    let names = possible_driver_names(installation, workload);
-    let has_name = UNSUPPORTED_DRIVERS
+    let driver_names = possible_driver_names(installation, workload);
+    let has_unsupported_name = UNSUPPORTED_DRIVERS
         .iter()
-        .any(|driver| names.contains(driver) || workload.mentioned().contains(*driver));
-    let has_image = workload.drivers().any(|driver| {
-        let is_in_names =
-            |word| driver.image.repository.contains(word) || driver.name.contains(word);
-        UNSUPPORTED_DRIVER_WORDS.into_iter().any(is_in_names)
+        .any(|driver| driver_names.contains(driver) || workload.mentioned().contains(*driver));
+    let has_unsupported_container = workload.drivers().any(|container| {
+        UNSUPPORTED_DRIVER_WORDS
+            .into_iter()
+            .any(|word| container.image.repository.contains(word) || container.name.contains(word))
     });
-    if has_name || has_image {
+    if has_unsupported_name || has_unsupported_container {
         return Some("in-tree volumes of this driver are not supported");
     }
-    // The images of an OpenShift release have one name, and differ only in their digests.
-    let has_named_image = workload.drivers().any(|driver| !driver.image.tag.is_empty());
-    (names.is_empty() && !has_named_image).then_some(
-        "the manifests do not show the driver, and in-tree volumes of Azure File, Cinder, Portworx and \
-         vSphere are not supported",
-    )
+    // An image without a tag does not identify the driver, because all images of an OpenShift
+    // release have the same name, and differ only in their digests.
+    let has_tagged_image = workload.drivers().any(|container| !container.image.tag.is_empty());
+    if driver_names.is_empty() && !has_tagged_image {
+        return Some(
+            "the manifests do not show the driver, and in-tree volumes of Azure File, Cinder, Portworx and \
+             vSphere are not supported",
+        );
+    }
+    None
 }
 
 /// Returns the name of the workload's driver. If that driver is unknown, the result has the names
@@ -48,11 +52,11 @@ fn possible_driver_names<'a>(
     installation: &'a Installation<'a>,
     workload: &Workload<'_>,
 ) -> Vec<&'a str> {
-    let owner = installation.driver_of(workload).name;
-    if !owner.is_empty() {
-        return vec![owner];
+    let driver_name = installation.driver_of(workload).name;
+    if !driver_name.is_empty() {
+        return vec![driver_name];
     }
     let objects = &installation.objects;
-    let of_classes = objects.of_kind("StorageClass").map(|class| text(&class["provisioner"]));
-    objects.of_kind("CSIDriver").map(name).chain(of_classes).collect()
+    let provisioners = objects.of_kind("StorageClass").map(|class| text(&class["provisioner"]));
+    objects.of_kind("CSIDriver").map(name).chain(provisioners).collect()
 }

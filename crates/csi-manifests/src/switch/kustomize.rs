@@ -29,13 +29,16 @@ resources: [added.yaml]
 
 /// Returns the YAML of a kustomize Component whose patches turn `old_objects` into `new_objects`.
 pub(super) fn build_component(
-    before: &[Value],
-    after: &[Value],
-    has_added: bool,
+    old_objects: &[Value],
+    new_objects: &[Value],
+    has_added_objects: bool,
 ) -> io::Result<String> {
     let mut patches = String::new();
-    for (old, new) in before.iter().zip(after).filter(|(old, new)| old != new) {
-        let target = patch_target(old, before);
+    for (old, new) in old_objects.iter().zip(new_objects) {
+        if old == new {
+            continue;
+        }
+        let target = patch_target(old, old_objects);
         for patch in [container_test_patch(old, new), strategic_merge_patch(old, new)] {
             patches += &format!("  - target: {target}\n    patch: |\n");
             for line in to_yaml(&patch)?.lines() {
@@ -43,7 +46,7 @@ pub(super) fn build_component(
             }
         }
     }
-    let resources = if has_added { RESOURCES_SECTION } else { "" };
+    let resources = if has_added_objects { RESOURCES_SECTION } else { "" };
     let empty_list = if patches.is_empty() { " []" } else { "" };
     Ok(format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n{patches}"))
 }
@@ -52,12 +55,13 @@ pub(super) fn build_component(
 ///
 /// The target has a namespace only if another object has the same kind and name, because kustomize
 /// may set the namespace after it has applied the patches.
-fn patch_target(workload: &Value, all: &[Value]) -> String {
-    // kustomize reads the name as a regular expression.
-    let pattern = json!(name(workload).replace('.', "[.]"));
-    let mut fields = format!("kind: {}, name: {pattern}", workload["kind"]);
-    let has_namesake = all.iter().filter(|object| label(object) == label(workload)).count() > 1;
-    if has_namesake && let Some(namespace) = namespace(workload) {
+fn patch_target(workload: &Value, all_objects: &[Value]) -> String {
+    // kustomize reads the name as a regular expression, so each dot is escaped.
+    let name_pattern = json!(name(workload).replace('.', "[.]"));
+    let mut fields = format!("kind: {}, name: {name_pattern}", workload["kind"]);
+    let objects_with_name = all_objects.iter().filter(|object| label(object) == label(workload));
+    let is_ambiguous = objects_with_name.count() > 1;
+    if is_ambiguous && let Some(namespace) = namespace(workload) {
         fields += &format!(", namespace: {}", json!(namespace));
     }
     format!("{{{fields}}}")
@@ -65,19 +69,20 @@ fn patch_target(workload: &Value, all: &[Value]) -> String {
 
 /// Returns a JSON patch that only tests that each changed container of a workload still has its old
 /// position, name, image and command.
-fn container_test_patch(old: &Value, new: &Value) -> Value {
-    let pod = if old["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
+fn container_test_patch(old_workload: &Value, new_workload: &Value) -> Value {
+    let pod_path = if old_workload["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
     let mut tests = Vec::new();
     for list in CONTAINER_LISTS {
-        let path = format!("{pod}/{list}");
-        let [old, new] = [old, new].map(|object| object.pointer(&path).map_or(&[][..], entries));
-        for (index, (old, new)) in old.iter().zip(new).enumerate() {
+        let list_path = format!("{pod_path}/{list}");
+        let old_containers = old_workload.pointer(&list_path).map(entries).unwrap_or_default();
+        let new_containers = new_workload.pointer(&list_path).map(entries).unwrap_or_default();
+        for (index, (old, new)) in old_containers.iter().zip(new_containers).enumerate() {
             if old == new {
                 continue;
             }
             for field in ["image", "name", "command"] {
-                let path = format!("{path}/{index}/{field}");
                 if let Some(value) = old.get(field) {
+                    let path = format!("{list_path}/{index}/{field}");
                     tests.push(json!({"op": "test", "path": path, "value": value}));
                 }
             }
@@ -108,9 +113,14 @@ fn field_patch(field: &str, old: &Value, new: &Value) -> Value {
 ///
 /// A removed field has the value null in the patch.
 fn changed_fields(old: &Value, new: &Value) -> Map<String, Value> {
-    let fields = [new, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
-    let changed = fields.filter(|field| old[*field] != new[*field]);
-    changed.map(|field| (field.clone(), field_patch(field, &old[field], &new[field]))).collect()
+    let all_fields = [new, old].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+    let mut patch = Map::new();
+    for field in all_fields {
+        if old[field] != new[field] {
+            patch.insert(field.clone(), field_patch(field, &old[field], &new[field]));
+        }
+    }
+    patch
 }
 
 /// Returns the strategic merge patch for a list whose entries are identified by the field `key`.
@@ -118,7 +128,8 @@ fn changed_fields(old: &Value, new: &Value) -> Map<String, Value> {
 /// The patch names all entries up to the last changed entry, even the unchanged ones. This keeps
 /// the order of the list, because kustomize moves the entries of a patch to the front.
 fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
-    let count = new.iter().rposition(|entry| !old.contains(entry)).map_or(0, |last| last + 1);
+    let last_changed = new.iter().rposition(|entry| !old.contains(entry));
+    let patch_length = last_changed.map_or(0, |index| index + 1);
     let entry_patch = |entry: &Value| {
         let Some(old_entry) = old.iter().find(|old_entry| old_entry[key] == entry[key]) else {
             return entry.clone();
@@ -127,13 +138,13 @@ fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
         patch.extend(changed_fields(old_entry, entry));
         patch.into()
     };
-    new[..count].iter().map(entry_patch).collect()
+    new[..patch_length].iter().map(entry_patch).collect()
 }
 
 /// Returns the field by which a strategic merge patch identifies the entries of a list, such as
 /// `name` for `containers`. Returns `None` for a list that the patch replaces as a whole.
-fn merge_key(list: &str) -> Option<&'static str> {
-    match list {
+fn merge_key(list_name: &str) -> Option<&'static str> {
+    match list_name {
         "containers" | "initContainers" | "env" | "volumes" => Some("name"),
         "ports" => Some("containerPort"),
         "volumeMounts" => Some("mountPath"),

@@ -25,24 +25,26 @@ const LIVENESS_PORT: u16 = 9808;
 
 /// Assigns metrics ports to controllers, and avoids the ports that the manifests already use.
 pub(super) struct MetricsPorts {
-    /// The first port to try, or `None` if the user has not asked for metrics.
-    first: Option<u16>,
-    /// The ports that any pod may use in the network of a node.
-    on_hosts: HashSet<u16>,
+    /// The first port number to try, or `None` if the user has not passed `--metrics-port`.
+    first_port: Option<u16>,
+    /// The ports that any pod in the manifests may use in the host network of a node.
+    host_ports: HashSet<u16>,
 }
 
 impl MetricsPorts {
     /// Collects the ports that pods with `hostNetwork` or a `hostPort` may already use.
-    pub(super) fn new(installation: &Installation<'_>, first: Option<u16>) -> Self {
-        let mut on_hosts = HashSet::new();
+    pub(super) fn new(installation: &Installation<'_>, first_port: Option<u16>) -> Self {
+        let mut host_ports = HashSet::new();
         for workload in installation.workloads.iter().chain(&installation.other_workloads) {
-            let mut ports =
-                workload.container_specs().flat_map(|container| entries(&container["ports"]));
-            if uses_host_network(workload) || ports.any(|port| port["hostPort"].is_number()) {
-                on_hosts.extend(mentioned_ports(workload));
+            let has_host_port = workload
+                .container_specs()
+                .flat_map(|container| entries(&container["ports"]))
+                .any(|port| port["hostPort"].is_number());
+            if uses_host_network(workload) || has_host_port {
+                host_ports.extend(mentioned_ports(workload));
             }
         }
-        Self { first, on_hosts }
+        Self { first_port, host_ports }
     }
 
     /// Gives each switched controller in a workload a metrics port, and labels the workload's pods.
@@ -51,27 +53,32 @@ impl MetricsPorts {
     pub(super) fn add_to_workload(
         &mut self,
         object: &mut Value,
-        driver: &str,
+        driver_name: &str,
         notes: &mut WorkloadNotes,
     ) -> Result<(), String> {
-        let before = object.clone();
-        let workload = Workload::new(&before);
-        let controllers = workload.sidecars().filter(|(container, sidecar)| {
-            container.is_switched && sidecar.is_controller() && !has_metrics_port(container.spec)
-        });
-        let controllers: Vec<_> = controllers.collect();
-        let Some(first) = self.first else {
+        let old_object = object.clone();
+        let workload = Workload::new(&old_object);
+        let controllers: Vec<_> = workload
+            .sidecars()
+            .filter(|(container, sidecar)| {
+                container.is_switched
+                    && sidecar.is_controller()
+                    && !has_metrics_port(container.spec)
+            })
+            .collect();
+        let Some(first_port) = self.first_port else {
             note_missing_ports(&controllers, notes);
             return Ok(());
         };
-        let mut used = mentioned_ports(&workload);
+
+        let mut used_ports = mentioned_ports(&workload);
         if uses_host_network(&workload) {
-            used.extend(&self.on_hosts);
+            used_ports.extend(&self.host_ports);
         }
-        let mut free = (first..=u16::MAX).filter(|port| !used.contains(port));
-        let template =
-            if before["kind"] == "Pod" { object } else { &mut object["spec"]["template"] };
-        let mut added = Vec::new();
+        let mut free_ports = (first_port..=u16::MAX).filter(|port| !used_ports.contains(port));
+        let pod_template =
+            if old_object["kind"] == "Pod" { object } else { &mut object["spec"]["template"] };
+        let mut added_ports = Vec::new();
         for (container, sidecar) in controllers {
             let name = container.name;
             let Some(flag) = unused_metrics_flag(sidecar) else {
@@ -80,25 +87,29 @@ impl MetricsPorts {
                 ));
                 continue;
             };
-            let port =
-                free.next().ok_or("--metrics-port: expected enough free ports up to 65535")?;
-            let containers = containers_mut(&mut template["spec"]).enumerate();
-            containers
-                .filter(|(_, spec)| spec["name"] == name)
-                .for_each(|(index, spec)| add_metrics_port(spec, flag, port, index));
+            let port = free_ports
+                .next()
+                .ok_or("--metrics-port: expected enough free ports up to 65535")?;
+            for (index, spec) in containers_mut(&mut pod_template["spec"]).enumerate() {
+                if spec["name"] == name {
+                    add_metrics_port(spec, flag, port, index);
+                }
+            }
             notes.changes.push(format!("{name} serves its metrics on port {port}"));
-            added.push(port);
+            added_ports.push(port);
         }
-        if added.is_empty() {
+        if added_ports.is_empty() {
             return Ok(());
         }
-        template["metadata"]["labels"][DRIVER_LABEL] = driver_label_value(driver, &before).into();
+
+        pod_template["metadata"]["labels"][DRIVER_LABEL] =
+            driver_label_value(driver_name, &old_object).into();
         if uses_host_network(&workload) {
             notes.actions.push(format!(
-                "uses the network of its node: check that the ports {added:?} are free there. Two of its pods \
+                "uses the network of its node: check that the ports {added_ports:?} are free there. Two of its pods \
                  no longer fit on one node, so a rolling update needs a spare node, or maxSurge: 0"
             ));
-            self.on_hosts.extend(added);
+            self.host_ports.extend(added_ports);
         }
         Ok(())
     }
@@ -108,10 +119,8 @@ impl MetricsPorts {
 fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut WorkloadNotes) {
     let mut names = Vec::new();
     for (container, sidecar) in controllers {
-        if ["metrics-address", "http-endpoint"]
-            .iter()
-            .all(|flag| sidecar.flags.get(flag) == Setting::Absent)
-        {
+        let is_absent = |flag| sidecar.flags.get(flag) == Setting::Absent;
+        if is_absent("metrics-address") && is_absent("http-endpoint") {
             names.push(container.name);
         }
     }
@@ -129,12 +138,12 @@ fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut Wo
 /// Returns `None` if the container already has both flags, serves its metrics at a path other than
 /// `/metrics`, or does not run under the name of a sidecar.
 fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
-    let has_usual_path = sidecar.flags.get("metrics-path").or(Setting::Given("/metrics"))
-        == Setting::Given("/metrics");
-    if sidecar.origin != Origin::StandIn || !has_usual_path {
+    let metrics_path = sidecar.flags.get("metrics-path");
+    let has_default_path = matches!(metrics_path, Setting::Absent | Setting::Given("/metrics"));
+    if sidecar.origin != Origin::StandIn || !has_default_path {
         return None;
     }
-    // Even an empty value in the arguments would override the command.
+    // A flag with an empty value counts as used, because it would override the flag that we add.
     ["metrics-address", "http-endpoint"]
         .into_iter()
         .find(|flag| sidecar.flags.all(flag).next().is_none())
@@ -143,12 +152,14 @@ fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
 /// Adds the flag for a metrics port to a container's `command`, and declares the port in `ports`.
 ///
 /// The declared port also makes the scheduler put pods with `hostNetwork` on different nodes.
-fn add_metrics_port(container: &mut Value, flag: &str, port: u16, index: usize) {
+fn add_metrics_port(container: &mut Value, flag: &str, port: u16, container_index: usize) {
     if let Some(command) = container["command"].as_array_mut() {
-        command.insert(command.len().min(1), format!("--{flag}=:{port}").into());
+        let after_binary = command.len().min(1);
+        command.insert(after_binary, format!("--{flag}=:{port}").into());
     }
-    let declared = json!({"name": format!("{PORT_NAME_PREFIX}{index}"), "containerPort": port, "protocol": "TCP"});
-    prepend_if_missing(&mut container["ports"], declared);
+    let port_name = format!("{PORT_NAME_PREFIX}{container_index}");
+    let declared_port = json!({"name": port_name, "containerPort": port, "protocol": "TCP"});
+    prepend_if_missing(&mut container["ports"], declared_port);
 }
 
 /// Whether an earlier run of `switch` has already given the container a metrics port.
@@ -165,17 +176,17 @@ fn uses_host_network(workload: &Workload<'_>) -> bool {
 /// Returns the ports that a workload may use: every number up to 65535 that occurs anywhere in its
 /// containers, and the default port of livenessprobe.
 fn mentioned_ports(workload: &Workload<'_>) -> HashSet<u16> {
-    let specs: String = workload.container_specs().map(Value::to_string).collect();
-    let numbers = specs
-        .split(|letter: char| !letter.is_ascii_digit())
+    let containers_as_json: String = workload.container_specs().map(Value::to_string).collect();
+    let numbers = containers_as_json
+        .split(|character: char| !character.is_ascii_digit())
         .filter_map(|digits| digits.parse().ok());
     numbers.chain([LIVENESS_PORT]).collect()
 }
 
 /// Returns the value for the pod label [`DRIVER_LABEL`]: the driver's name, or the workload's name
 /// if the driver is unknown. The name is shortened to a valid label value.
-fn driver_label_value(driver: &str, workload: &Value) -> String {
-    let value: String =
-        if driver.is_empty() { name(workload) } else { driver }.chars().take(63).collect();
-    value.trim_end_matches(['-', '.']).to_owned()
+fn driver_label_value(driver_name: &str, workload: &Value) -> String {
+    let full_name = if driver_name.is_empty() { name(workload) } else { driver_name };
+    let shortened: String = full_name.chars().take(63).collect();
+    shortened.trim_end_matches(['-', '.']).to_owned()
 }

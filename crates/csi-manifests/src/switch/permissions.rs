@@ -23,6 +23,25 @@ const RBAC_API_GROUP: &str = "rbac.authorization.k8s.io";
 /// The rules of one RBAC role: the allowed verbs for each resource.
 type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
+/// An RBAC permission that a switched container needs.
+struct ContainerNeed {
+    need: Need,
+    /// Whether the container is a controller, and not a registrar.
+    is_for_controller: bool,
+}
+
+/// Compares the RBAC permissions that one workload needs with the permissions that it has.
+struct PermissionCheck<'a> {
+    objects: &'a Index<'a>,
+    workload: &'a Workload<'a>,
+    /// The permissions that the manifests give to the workload's service account.
+    account: Account<'a>,
+    /// The workload's namespace according to its manifest or `--namespace`.
+    stated_namespace: Option<&'a str>,
+    /// The reasons why the user has to check the permissions manually.
+    doubts: BTreeSet<String>,
+}
+
 /// Indexes the objects whose RBAC permissions the switched containers can rely on.
 ///
 /// Helm hooks are omitted, because Helm may delete the role of a hook while the driver runs. The
@@ -30,8 +49,9 @@ type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
 /// first.
 pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
     Index::new(objects, |object| {
-        object["metadata"]["annotations"]["helm.sh/hook"].is_null()
-            && !name(object).starts_with(ROLE_NAME_PREFIX)
+        let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
+        let is_from_switch = name(object).starts_with(ROLE_NAME_PREFIX);
+        !is_helm_hook && !is_from_switch
     })
 }
 
@@ -47,83 +67,143 @@ pub(super) fn missing_roles_and_bindings(
     options: &Options,
     notes: &mut WorkloadNotes,
 ) -> Result<Vec<Value>, String> {
-    let known_home = workload.namespace.or(options.namespace.as_deref());
-    let account = Account::new(objects, workload.service_account(), known_home);
-    let (publishes, untaints) = options
-        .config
-        .as_ref()
-        .map_or((false, false), |it| (it.publishes_identity, it.removes_taint));
-    let (mut all_needs, mut doubts) = (Vec::new(), BTreeSet::new());
-    for (container, sidecar) in workload.sidecars().filter(|(container, _)| container.is_switched) {
-        let mut needs = needs::of(driver, workload, container, sidecar).unwrap_or_default();
-        needs.extend(needs::beyond_manifests(sidecar, publishes, untaints));
-        if container.has_kubeconfig(sidecar) {
-            doubts.insert("the controllers log in with a kubeconfig".to_owned());
-        } else if sidecar.is_controller() && !account.is_bound_in_cluster {
-            doubts.insert("the manifests do not contain the roles".to_owned());
-        } else if !sidecar.is_controller()
-            && !needs.is_empty()
-            && (workload.service_account() == "default" || workload.lacks_token(objects))
-        {
-            return Err("publish_identity and startup_taint need a pod with its own service account and a mounted token".to_owned());
-        } else {
-            all_needs.extend(needs.into_iter().map(|need| (need, sidecar.is_controller())));
-        }
+    let stated_namespace = workload.namespace.or(options.namespace.as_deref());
+    let account = Account::new(objects, workload.service_account(), stated_namespace);
+    let mut check =
+        PermissionCheck { objects, workload, account, stated_namespace, doubts: BTreeSet::new() };
+    let needs = check.collect_needs(driver, options)?;
+    let rules_by_namespace = check.missing_rules(&needs)?;
+    for doubt in &check.doubts {
+        notes.actions.push(format!("check the RBAC permissions yourself: {doubt}"));
     }
 
-    // By namespace, where `None` is the cluster
-    let mut roles = BTreeMap::<Option<&str>, VerbsByResource>::new();
-    let home = || known_home.map_or_else(|| release_namespace(objects.all, workload), Ok);
-    for (need, is_of_controller) in
-        all_needs.iter().filter(|(need, _)| should_grant(need, &account, objects))
-    {
-        // A role outside the manifests probably serves the upstream controllers, unless the manifests
-        // have their own rule for this resource.
-        let may_be_elsewhere =
-            *is_of_controller && !allows_any_verb(&account, &["get", "watch", "update"], need);
-        for verb in need.verbs {
-            let place = match (account.may(verb, need.resource, &need.scope), &need.scope) {
-                (Verdict::Allowed, _) => continue,
-                (Verdict::Unknown(reason), _) if may_be_elsewhere => {
-                    doubts.insert(reason);
-                    continue;
-                }
-                (_, Scope::Cluster) => None,
-                (_, Scope::Namespace(place) | Scope::Object(place, _)) => {
-                    Some(place.as_deref().map_or_else(home, Ok)?)
-                }
-            };
-            roles.entry(place).or_default().entry(need.resource).or_default().insert(verb);
-        }
+    let mut added_objects = Vec::new();
+    for (role_namespace, rules) in rules_by_namespace {
+        let account_namespace = check.account_namespace()?;
+        let [role, binding] = role_and_binding(workload, account_namespace, role_namespace, &rules);
+        notes.changes.push(format!("{} adds {}", label(&role), describe_rules(&rules)));
+        added_objects.extend([role, binding]);
     }
-    notes
-        .actions
-        .extend(doubts.iter().map(|doubt| format!("check the RBAC permissions yourself: {doubt}")));
-    let mut added = Vec::new();
-    for (place, rules) in roles {
-        let [role, binding] = role_and_binding(workload, home()?, place, &rules);
-        let rules = rules
-            .into_iter()
-            .map(|(resource, verbs)| format!("{} on {resource}", Vec::from_iter(verbs).join(", ")));
-        notes.changes.push(format!("{} adds {}", label(&role), Vec::from_iter(rules).join("; ")));
-        added.extend([role, binding]);
-    }
-    Ok(added)
+    Ok(added_objects)
 }
 
-fn should_grant(need: &Need, account: &Account<'_>, objects: &Index<'_>) -> bool {
-    match (need.resource, need.when) {
-        // The upstream sidecars read the same Secrets, and only an administrator should grant that.
-        ("secrets", _) => false,
-        (LEASES, _) if objects.has("Lease") => false,
-        // The upstream sidecar would need the resource too, so the chart shows whether it is used.
-        (_, When::Unknown(_)) => allows_any_verb(account, &["watch", "update"], need),
-        _ => true,
+impl<'a> PermissionCheck<'a> {
+    /// Returns the RBAC permissions that the switched containers of the workload need.
+    ///
+    /// If the manifests do not show which permissions a container has, this method records a doubt
+    /// and omits the container's needs.
+    fn collect_needs(
+        &mut self,
+        driver: Driver<'_>,
+        options: &Options,
+    ) -> Result<Vec<ContainerNeed>, String> {
+        let workload = self.workload;
+        let config = options.config.as_ref();
+        let publishes_identity = config.is_some_and(|config| config.publishes_identity);
+        let removes_taint = config.is_some_and(|config| config.removes_taint);
+        let mut all_needs = Vec::new();
+        for (container, sidecar) in workload.sidecars() {
+            if !container.is_switched {
+                continue;
+            }
+            if container.has_kubeconfig(sidecar) {
+                self.doubts.insert("the controllers log in with a kubeconfig".to_owned());
+                continue;
+            }
+            let is_for_controller = sidecar.is_controller();
+            if is_for_controller && !self.account.is_bound_in_cluster {
+                self.doubts.insert("the manifests do not contain the roles".to_owned());
+                continue;
+            }
+            let mut needs = needs::of(driver, workload, container, sidecar).unwrap_or_default();
+            needs.extend(needs::beyond_manifests(sidecar, publishes_identity, removes_taint));
+            if !is_for_controller && !needs.is_empty() && !self.has_own_account_and_token() {
+                return Err("publish_identity and startup_taint need a pod with its own service account and a mounted token".to_owned());
+            }
+            for need in needs {
+                all_needs.push(ContainerNeed { need, is_for_controller });
+            }
+        }
+        Ok(all_needs)
     }
-}
 
-fn allows_any_verb(account: &Account<'_>, verbs: &[&str], need: &Need) -> bool {
-    verbs.iter().any(|verb| account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
+    /// Whether the pods have a service account other than `default`, and a token for that account.
+    fn has_own_account_and_token(&self) -> bool {
+        self.workload.service_account() != "default" && !self.workload.lacks_token(self.objects)
+    }
+
+    /// Returns the RBAC rules that the service account lacks, by the namespace of the Role that
+    /// must grant them. The key `None` has the rules for a ClusterRole.
+    fn missing_rules(
+        &mut self,
+        needs: &'a [ContainerNeed],
+    ) -> Result<BTreeMap<Option<&'a str>, VerbsByResource>, String> {
+        let mut rules_by_namespace = BTreeMap::<_, VerbsByResource>::new();
+        for ContainerNeed { need, is_for_controller } in needs {
+            if !self.should_grant(need) {
+                continue;
+            }
+            // The upstream controllers probably get this resource from a role outside the
+            // manifests, unless the manifests have their own rule for the resource.
+            let may_be_granted_elsewhere =
+                *is_for_controller && !self.allows_any_verb(&["get", "watch", "update"], need);
+            for verb in need.verbs {
+                match self.account.may(verb, need.resource, &need.scope) {
+                    Verdict::Allowed => {}
+                    Verdict::Unknown(reason) if may_be_granted_elsewhere => {
+                        self.doubts.insert(reason);
+                    }
+                    Verdict::Unknown(_) | Verdict::Denied => {
+                        let role_namespace = match &need.scope {
+                            Scope::Cluster => None,
+                            Scope::Namespace(Some(namespace))
+                            | Scope::Object(Some(namespace), _) => Some(namespace.as_str()),
+                            Scope::Namespace(None) | Scope::Object(None, _) => {
+                                Some(self.account_namespace()?)
+                            }
+                        };
+                        let rules = rules_by_namespace.entry(role_namespace).or_default();
+                        rules.entry(need.resource).or_default().insert(verb);
+                    }
+                }
+            }
+        }
+        Ok(rules_by_namespace)
+    }
+
+    /// Whether `switch` should grant this permission if the service account lacks it.
+    fn should_grant(&self, need: &Need) -> bool {
+        // The upstream sidecars read the same Secrets, and only an administrator should grant
+        // access to Secrets.
+        if need.resource == "secrets" {
+            return false;
+        }
+        // A chart that creates its own Leases may deliberately allow access to only those Leases.
+        if need.resource == LEASES && self.objects.has("Lease") {
+            return false;
+        }
+        // The upstream sidecar would need the resource too, so the chart's existing rules show
+        // whether the feature is used.
+        if matches!(need.when, When::Unknown(_)) {
+            return self.allows_any_verb(&["watch", "update"], need);
+        }
+        true
+    }
+
+    /// Whether the service account may use at least one of these verbs on the resource of `need`.
+    fn allows_any_verb(&self, verbs: &[&str], need: &Need) -> bool {
+        verbs
+            .iter()
+            .any(|verb| self.account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
+    }
+
+    /// Returns the namespace of the workload's service account, or fails if that is unknown.
+    fn account_namespace(&self) -> Result<&'a str, String> {
+        match self.stated_namespace {
+            Some(namespace) => Ok(namespace),
+            None => release_namespace(self.objects.all, self.workload),
+        }
+    }
 }
 
 /// Infers the namespace into which the objects without a namespace are installed.
@@ -131,19 +211,32 @@ fn allows_any_verb(account: &Account<'_>, verbs: &[&str], need: &Need) -> bool {
 /// The subjects of role bindings show this namespace, because a ClusterRoleBinding must state the
 /// namespace of each service account. The workload's own service account is tried first.
 fn release_namespace<'a>(objects: &'a [Value], workload: &Workload<'_>) -> Result<&'a str, String> {
-    let bound_in = |accounts: &[&str]| {
-        let subjects = objects.iter().flat_map(|binding| entries(&binding["subjects"]));
-        let own = subjects
-            .filter(|it| it["kind"] == "ServiceAccount" && accounts.contains(&text(&it["name"])));
-        let places: BTreeSet<_> =
-            own.map(|it| text(&it["namespace"])).filter(|it| !it.is_empty()).collect();
-        places.first().copied().filter(|_| places.len() == 1)
-    };
     let account = workload.service_account();
-    let neighbours = of_kind(objects, "ServiceAccount").filter(|it| namespace(it).is_none());
-    bound_in(&[account]).or_else(|| bound_in(&neighbours.map(name).collect::<Vec<_>>())).ok_or_else(|| {
+    if let Some(namespace) = namespace_in_bindings(objects, &[account]) {
+        return Ok(namespace);
+    }
+    let accounts_without_namespace: Vec<_> = of_kind(objects, "ServiceAccount")
+        .filter(|account| namespace(account).is_none())
+        .map(name)
+        .collect();
+    namespace_in_bindings(objects, &accounts_without_namespace).ok_or_else(|| {
         format!("the manifests do not show the namespace of the service account {account}; add --namespace")
     })
+}
+
+/// Returns the namespace that the role bindings state for the service accounts with these names.
+///
+/// Returns `None` if the bindings state no namespace, or several different namespaces.
+fn namespace_in_bindings<'a>(objects: &'a [Value], account_names: &[&str]) -> Option<&'a str> {
+    let namespaces: BTreeSet<_> = objects
+        .iter()
+        .flat_map(|binding| entries(&binding["subjects"]))
+        .filter(|subject| subject["kind"] == "ServiceAccount")
+        .filter(|subject| account_names.contains(&text(&subject["name"])))
+        .map(|subject| text(&subject["namespace"]))
+        .filter(|namespace| !namespace.is_empty())
+        .collect();
+    if namespaces.len() == 1 { namespaces.first().copied() } else { None }
 }
 
 /// Builds a role with these rules, and the binding of that role to the workload's service account.
@@ -151,30 +244,50 @@ fn release_namespace<'a>(objects: &'a [Value], workload: &Workload<'_>) -> Resul
 /// The result is a Role in `role_namespace`, or a ClusterRole if `role_namespace` is `None`.
 fn role_and_binding(
     workload: &Workload<'_>,
-    home: &str,
-    place: Option<&str>,
+    account_namespace: &str,
+    role_namespace: Option<&str>,
     rules: &VerbsByResource,
 ) -> [Value; 2] {
-    // Two releases in one cluster must not share a ClusterRole.
-    let name =
-        format!("{ROLE_NAME_PREFIX}{home}:{}", workload.label.replace('/', ":").to_lowercase());
-    let (kind, metadata) = match place {
+    // The name includes the namespace, because two releases in one cluster must not share a
+    // ClusterRole.
+    let kind_and_name = workload.label.replace('/', ":").to_lowercase();
+    let name = format!("{ROLE_NAME_PREFIX}{account_namespace}:{kind_and_name}");
+    let (kind, metadata) = match role_namespace {
         None => ("ClusterRole", json!({"name": name})),
         Some(namespace) => ("Role", json!({"name": name, "namespace": namespace})),
     };
-    let rules = rules.iter().map(|(resource, verbs)| {
+    let mut role_rules = Vec::new();
+    for (resource, verbs) in rules {
         let (group, resource) = split_resource(resource);
-        json!({"apiGroups": [group], "resources": [resource], "verbs": verbs})
+        role_rules.push(json!({"apiGroups": [group], "resources": [resource], "verbs": verbs}));
+    }
+    let api_version = format!("{RBAC_API_GROUP}/v1");
+    let role = json!({
+        "apiVersion": api_version,
+        "kind": kind,
+        "metadata": metadata,
+        "rules": role_rules,
     });
-    let version = format!("{RBAC_API_GROUP}/v1");
-    [
-        json!({"apiVersion": version, "kind": kind, "metadata": metadata, "rules": Value::from_iter(rules)}),
-        json!({
-            "apiVersion": version,
-            "kind": format!("{kind}Binding"),
-            "metadata": metadata,
-            "roleRef": {"apiGroup": RBAC_API_GROUP, "kind": kind, "name": name},
-            "subjects": [{"kind": "ServiceAccount", "name": workload.service_account(), "namespace": home}],
-        }),
-    ]
+    let binding = json!({
+        "apiVersion": api_version,
+        "kind": format!("{kind}Binding"),
+        "metadata": metadata,
+        "roleRef": {"apiGroup": RBAC_API_GROUP, "kind": kind, "name": name},
+        "subjects": [{
+            "kind": "ServiceAccount",
+            "name": workload.service_account(),
+            "namespace": account_namespace,
+        }],
+    });
+    [role, binding]
+}
+
+/// Describes RBAC rules for the summary, such as `get, list on nodes; patch on events`.
+fn describe_rules(rules: &VerbsByResource) -> String {
+    let mut descriptions = Vec::new();
+    for (resource, verbs) in rules {
+        let verbs: Vec<_> = verbs.iter().copied().collect();
+        descriptions.push(format!("{} on {resource}", verbs.join(", ")));
+    }
+    descriptions.join("; ")
 }

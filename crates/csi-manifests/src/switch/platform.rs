@@ -1,8 +1,6 @@
 //! Finds the pods that our image cannot serve, because they run on Windows or on another CPU
 //! architecture.
 
-use serde_json::Value;
-
 use crate::image::Image;
 use crate::installation::Installation;
 use crate::objects::{entries, text};
@@ -22,15 +20,7 @@ pub(super) fn unsupported_platform_reason(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
 ) -> Option<String> {
-    let has_windows_binary = workload.container_specs().any(|container| {
-        text(&container["command"][0]).ends_with(".exe")
-            || container["securityContext"]["windowsOptions"]["hostProcess"] == true
-    });
-    if workload.is_for_windows()
-        || has_windows_binary
-        || selected_label_values(workload, "os").contains(&"windows")
-        || affinity_values(workload, "os", "NotIn").any(|system| system == "linux")
-    {
+    if may_run_on_windows(workload) {
         return Some("csi-identity does not run on Windows".to_owned());
     }
     if let Some(architectures) = unsupported_architectures(workload) {
@@ -39,16 +29,47 @@ pub(super) fn unsupported_platform_reason(
     if !selected_label_values(workload, "arch").is_empty() {
         return None;
     }
-    // The controllers of a driver for one architecture rarely select it.
-    let workloads = installation.driver_of(workload).workloads();
-    let node_pods = workloads.filter(|other| other.doing(Job::Registrar).next().is_some());
-    let linux_pods = node_pods.filter(|other| !other.is_for_windows());
-    let architectures: Option<Vec<_>> = linux_pods.map(unsupported_architectures).collect();
-    let architecture = architectures?.pop()?;
+    // If a driver supports only one architecture, its controller pods rarely select that
+    // architecture. The node pods of the driver show the architecture instead.
+    let architecture = unsupported_architecture_of_node_pods(installation, workload)?;
     Some(format!(
         "the driver's node pods run only on {architecture}; if this pod runs on amd64 or arm64, \
          give it a nodeSelector for kubernetes.io/arch"
     ))
+}
+
+/// Returns a warning if a workload selects a CPU architecture for which we have no image.
+///
+/// The warning is for workloads that also select amd64 or arm64, and are therefore switched.
+pub(super) fn architecture_warning(workload: &Workload<'_>) -> Option<String> {
+    let mut architectures = selected_label_values(workload, "arch");
+    architectures.retain(|architecture| !SUPPORTED_ARCHITECTURES.contains(architecture));
+    let unsupported = architectures.join(", ");
+    if unsupported.is_empty() {
+        return None;
+    }
+    Some(format!("may be scheduled to {unsupported}; check that all its nodes are amd64 or arm64"))
+}
+
+/// Fails if the name or tag of a sidecar's image mentions Windows or an unsupported architecture.
+pub(super) fn check_image_platform(image: Image<'_>) -> Result<(), String> {
+    let mut words = [image.name, image.tag].into_iter().flat_map(|part| part.split(['-', '_']));
+    match words.find(|word| UNSUPPORTED_ARCHITECTURES.contains(word) || *word == "windows") {
+        Some(platform) => Err(format!("csi-identity has no image for {platform}")),
+        None => Ok(()),
+    }
+}
+
+/// Whether the containers, the node selector or the node affinity of a workload point to Windows.
+fn may_run_on_windows(workload: &Workload<'_>) -> bool {
+    let has_windows_container = workload.container_specs().any(|container| {
+        text(&container["command"][0]).ends_with(".exe")
+            || container["securityContext"]["windowsOptions"]["hostProcess"] == true
+    });
+    workload.is_for_windows()
+        || has_windows_container
+        || selected_label_values(workload, "os").contains(&"windows")
+        || affinity_values(workload, "os", "NotIn").any(|system| system == "linux")
 }
 
 /// Describes the CPU architectures that a workload selects, if they include neither amd64 nor
@@ -61,30 +82,30 @@ fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
         return Some("architectures other than amd64 and arm64".to_owned());
     }
     let selected = selected_label_values(workload, "arch");
-    let has_supported =
+    let selects_supported =
         selected.iter().any(|architecture| SUPPORTED_ARCHITECTURES.contains(architecture));
-    (!selected.is_empty() && !has_supported).then(|| selected.join(", "))
-}
-
-/// Returns a warning if a workload selects a CPU architecture for which we have no image.
-///
-/// The warning is for workloads that also select amd64 or arm64, and are therefore switched.
-pub(super) fn architecture_warning(workload: &Workload<'_>) -> Option<String> {
-    let mut architectures = selected_label_values(workload, "arch");
-    architectures.retain(|architecture| !SUPPORTED_ARCHITECTURES.contains(architecture));
-    let others = architectures.join(", ");
-    (!others.is_empty()).then(|| {
-        format!("may be scheduled to {others}; check that all its nodes are amd64 or arm64")
-    })
-}
-
-/// Fails if the name or tag of a sidecar's image mentions Windows or an unsupported architecture.
-pub(super) fn check_image_platform(image: Image<'_>) -> Result<(), String> {
-    let mut words = [image.name, image.tag].into_iter().flat_map(|part| part.split(['-', '_']));
-    match words.find(|word| UNSUPPORTED_ARCHITECTURES.contains(word) || *word == "windows") {
-        Some(platform) => Err(format!("csi-identity has no image for {platform}")),
-        None => Ok(()),
+    if selected.is_empty() || selects_supported {
+        return None;
     }
+    Some(selected.join(", "))
+}
+
+/// Returns a CPU architecture of the driver's Linux node pods, if none of these pods can run on
+/// amd64 or arm64. Returns `None` if the driver of `workload` has no Linux node pods.
+fn unsupported_architecture_of_node_pods(
+    installation: &Installation<'_>,
+    workload: &Workload<'_>,
+) -> Option<String> {
+    let mut last_architecture = None;
+    for other in installation.driver_of(workload).workloads() {
+        let is_node_pod = other.doing(Job::Registrar).next().is_some();
+        if is_node_pod && !other.is_for_windows() {
+            // One node pod that can run on amd64 or arm64 ends the search with `None`.
+            let architecture = unsupported_architectures(other)?;
+            last_architecture = Some(architecture);
+        }
+    }
+    last_architecture
 }
 
 /// Returns the values that a workload requires for the node label `kubernetes.io/{label}`.
@@ -92,10 +113,11 @@ pub(super) fn check_image_platform(image: Image<'_>) -> Result<(), String> {
 /// The values come from the `nodeSelector`. If the selector lacks the label, they come from the
 /// required node affinity.
 fn selected_label_values<'a>(workload: &Workload<'a>, label: &str) -> Vec<&'a str> {
-    let selectors = workload.pod["nodeSelector"].as_object().into_iter().flatten();
-    let selected =
-        selectors.filter(|(key, _)| is_node_label(key, label)).map(|(_, value)| text(value));
-    let selected: Vec<_> = selected.collect();
+    let node_selector = workload.pod["nodeSelector"].as_object().into_iter().flatten();
+    let selected: Vec<_> = node_selector
+        .filter(|(key, _)| is_node_label(key, label))
+        .map(|(_, value)| text(value))
+        .collect();
     if selected.is_empty() { affinity_values(workload, label, "In").collect() } else { selected }
 }
 
@@ -108,12 +130,14 @@ fn affinity_values<'a>(
 ) -> impl Iterator<Item = &'a str> {
     let affinity = &workload.pod["affinity"]["nodeAffinity"];
     let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
-    let terms = entries(&required["nodeSelectorTerms"]).iter();
-    let is_wanted = move |expression: &&Value| {
-        is_node_label(text(&expression["key"]), label) && expression["operator"] == operator
-    };
-    let expressions = terms.flat_map(|term| entries(&term["matchExpressions"])).filter(is_wanted);
-    expressions.flat_map(|expression| entries(&expression["values"])).map(text)
+    entries(&required["nodeSelectorTerms"])
+        .iter()
+        .flat_map(|term| entries(&term["matchExpressions"]))
+        .filter(move |expression| {
+            is_node_label(text(&expression["key"]), label) && expression["operator"] == operator
+        })
+        .flat_map(|expression| entries(&expression["values"]))
+        .map(text)
 }
 
 /// Whether `key` is `kubernetes.io/{label}`, or the older `beta.kubernetes.io/{label}`.

@@ -4,9 +4,13 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::api_versions::check_api_versions;
+use super::in_tree::in_tree_volume_risk;
+use super::platform::{architecture_warning, check_image_platform, unsupported_platform_reason};
 use super::replacement::{Replacement, ReplacementError};
 use super::summary::WorkloadNotes;
-use super::{Format, Options, api_versions, in_tree, platform, upstream_version};
+use super::upstream_version::find_upstream_version;
+use super::{Format, Options};
 use crate::installation::Installation;
 use crate::objects::{entries, is_exported};
 use crate::sidecar::{Origin, Sidecar};
@@ -51,17 +55,19 @@ impl<'a> PodSwitcher<'a> {
         self.note_replacements(&replacements, notes);
         new_containers.extend(replacements.into_iter().map(|replacement| replacement.spec));
 
-        let pod = match object["kind"] == "Pod" {
-            true => &mut object["spec"],
-            false => &mut object["spec"]["template"]["spec"],
+        let pod_spec = if object["kind"] == "Pod" {
+            &mut object["spec"]
+        } else {
+            &mut object["spec"]["template"]["spec"]
         };
-        for container in containers_mut(pod) {
+        for container in containers_mut(pod_spec) {
             if let Some(new) = new_containers.iter().find(|new| new["name"] == container["name"]) {
                 container.clone_from(new);
             }
         }
-        let config = options.config.as_ref();
-        config.map(|config| config.mount_in_pod(workload, options, pod, notes)).transpose()
+        let Some(config) = &options.config else { return Ok(None) };
+        let config_map = config.mount_in_pod(workload, options, pod_spec, notes)?;
+        Ok(Some(config_map))
     }
 
     /// Builds a new container for each upstream sidecar that can be replaced, and notes why each
@@ -72,6 +78,7 @@ impl<'a> PodSwitcher<'a> {
         let mut replacements = Vec::new();
         let mut missing_versions = BTreeSet::new();
         for (container, sidecar) in self.workload.sidecars() {
+            // `update_switched_containers` handles the containers that are already switched.
             if container.is_switched && !self.is_kept(container) {
                 continue;
             }
@@ -106,24 +113,18 @@ impl<'a> PodSwitcher<'a> {
             return Err("--keep names it".into());
         }
         let job = replaceable_job(sidecar)?;
-        let version = upstream_version::find_upstream_version(container, sidecar, options)?;
-        platform::check_image_platform(container.image)?;
+        let version = find_upstream_version(container, sidecar, options)?;
+        check_image_platform(container.image)?;
         if job.is_controller()
             && !options.no_in_tree_volumes
-            && let Some(risk) = in_tree::in_tree_volume_risk(installation, workload)
+            && let Some(risk) = in_tree_volume_risk(installation, workload)
         {
             return Err(format!("{risk}; if the cluster has none, add --no-in-tree-volumes").into());
         }
-        // A sidecar that stays for another reason needs no version, so this check comes first.
         let mut replacement = Replacement::new(workload, container, sidecar, options, validate)?;
-        api_versions::check_api_versions(
-            installation,
-            workload,
-            container,
-            sidecar,
-            version,
-            options,
-        )?;
+        // The steps that can ask for the version come last, because a sidecar that stays for
+        // another reason needs no version.
+        check_api_versions(installation, workload, container, sidecar, version, options)?;
         replacement.keep_old_defaults(version, &sidecar.flags)?;
         Ok(replacement)
     }
@@ -134,7 +135,7 @@ impl<'a> PodSwitcher<'a> {
     /// container.
     fn update_switched_containers(self, notes: &mut WorkloadNotes) -> Result<Vec<Value>, String> {
         let image = &self.options.image;
-        let mut updated = Vec::new();
+        let mut updated_containers = Vec::new();
         for (container, sidecar) in self.workload.sidecars() {
             let name = container.name;
             if !container.is_switched || self.is_kept(container) {
@@ -147,15 +148,15 @@ impl<'a> PodSwitcher<'a> {
             }
             let mut spec = container.spec.clone();
             spec["image"] = image.as_str().into();
-            updated.push(spec);
+            updated_containers.push(spec);
             notes.changes.push(format!("{name} is already switched, and uses {image}"));
-            if let Some(other) = self.find_duplicate_sidecar(container, sidecar) {
+            if let Some(duplicate) = self.find_duplicate_sidecar(container, sidecar) {
                 notes.actions.push(format!(
-                    "{name} does the same work as {other}; remove the container {name} from the workload"
+                    "{name} does the same work as {duplicate}; remove the container {name} from the workload"
                 ));
             }
         }
-        Ok(updated)
+        Ok(updated_containers)
     }
 
     /// Returns the name of another container that runs one of an agent's controllers for the same
@@ -163,15 +164,21 @@ impl<'a> PodSwitcher<'a> {
     ///
     /// This happens if a sidecar is still in the pod, although an earlier release of `switch`
     /// merged the sidecar into the agent.
-    fn find_duplicate_sidecar(self, agent: &Container<'_>, merged: &Sidecar) -> Option<&'a str> {
-        let mut others = self.workload.sidecars().filter(|(other, _)| other.name != agent.name);
-        let duplicate = others.find(|(other, sidecar)| {
-            merged.origin == Origin::Agent
-                && sidecar.jobs.iter().any(|job| job.is_controller() && merged.does(*job))
-                && other.socket(sidecar) == agent.socket(merged)
-                && other.spec["volumeMounts"] == agent.spec["volumeMounts"]
-        });
-        duplicate.map(|(other, _)| other.name)
+    fn find_duplicate_sidecar(
+        self,
+        agent_container: &Container<'_>,
+        agent: &Sidecar,
+    ) -> Option<&'a str> {
+        if agent.origin != Origin::Agent {
+            return None;
+        }
+        let (duplicate, _) = self.workload.sidecars().find(|(container, sidecar)| {
+            container.name != agent_container.name
+                && sidecar.jobs.iter().any(|job| job.is_controller() && agent.does(*job))
+                && container.socket(sidecar) == agent_container.socket(agent)
+                && container.spec["volumeMounts"] == agent_container.spec["volumeMounts"]
+        })?;
+        Some(duplicate.name)
     }
 
     /// Whether the user has excluded this container with `--keep`.
@@ -200,7 +207,7 @@ impl<'a> PodSwitcher<'a> {
         if is_exported(workload.object) {
             note_exported_workload(workload, replacements, notes);
         }
-        notes.actions.extend(platform::architecture_warning(workload));
+        notes.actions.extend(architecture_warning(workload));
         notes.actions.extend(rollout_warning(workload).map(str::to_owned));
     }
 }
@@ -212,28 +219,39 @@ pub(super) fn reason_to_skip_workload(
     workload: &Workload<'_>,
     options: &Options,
 ) -> Option<String> {
-    if let Some(reason) = platform::unsupported_platform_reason(installation, workload) {
+    if let Some(reason) = unsupported_platform_reason(installation, workload) {
         return Some(reason);
     }
-    let is_excluded = is_node_pod(workload) && !options.nodes;
-    is_excluded.then(|| "node pods change only with --nodes".to_owned())
+    if is_node_pod(workload) && !options.nodes {
+        return Some("node pods change only with --nodes".to_owned());
+    }
+    None
 }
 
 /// Returns all containers and init containers in the `spec` of a pod.
-pub(super) fn containers_mut(pod: &mut Value) -> impl Iterator<Item = &mut Value> {
-    let fields = pod.as_object_mut().into_iter().flatten();
-    let lists = fields.filter(|(field, _)| CONTAINER_LISTS.contains(&field.as_str()));
-    lists.filter_map(|(_, list)| list.as_array_mut()).flatten()
+pub(super) fn containers_mut(pod_spec: &mut Value) -> impl Iterator<Item = &mut Value> {
+    let fields = pod_spec.as_object_mut().into_iter().flatten();
+    fields
+        .filter(|(field, _)| CONTAINER_LISTS.contains(&field.as_str()))
+        .filter_map(|(_, containers)| containers.as_array_mut())
+        .flatten()
 }
 
 /// Returns the job of a sidecar, or the reason why csi-identity cannot replace the sidecar.
 fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
-    let job = *sidecar.jobs.first().ok_or("csi-identity has no replacement for this sidecar")?;
-    match (sidecar.origin, sidecar.flags.is_hidden()) {
-        (Origin::Agent | Origin::BuiltIn, _) => Err("it already runs csi-identity"),
-        (Origin::Other, true) => Err("its image is not a known upstream sidecar"),
-        (_, true) => Err("another command starts it, or a variable hides its flags"),
-        (_, false) => Ok(job),
+    let Some(&job) = sidecar.jobs.first() else {
+        return Err("csi-identity has no replacement for this sidecar");
+    };
+    if matches!(sidecar.origin, Origin::Agent | Origin::BuiltIn) {
+        return Err("it already runs csi-identity");
+    }
+    if !sidecar.flags.is_hidden() {
+        return Ok(job);
+    }
+    if sidecar.origin == Origin::Other {
+        Err("its image is not a known upstream sidecar")
+    } else {
+        Err("another command starts it, or a variable hides its flags")
     }
 }
 
@@ -265,8 +283,8 @@ fn note_exported_workload(
     );
     for replacement in replacements {
         let Replacement { name, job, .. } = replacement;
-        let old = workload.container_specs().find(|spec| spec["name"] == *name);
-        if let Some(binary) = old.and_then(|spec| spec["command"][0].as_str())
+        let old_container = workload.container_specs().find(|spec| spec["name"] == *name);
+        if let Some(binary) = old_container.and_then(|spec| spec["command"][0].as_str())
             && binary != format!("/{}", job.binary())
         {
             notes

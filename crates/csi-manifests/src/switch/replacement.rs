@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::summary::WorkloadNotes;
-use super::{Options, prepend_if_missing, upstream_version};
+use super::upstream_version::{defaults_depend_on_version, earlier_defaults, to_arguments};
+use super::{Options, prepend_if_missing};
 use crate::flags::{Flags, HIDDEN, Setting};
 use crate::objects::{entries, text};
 use crate::sidecar::{REPLACES, Sidecar};
@@ -18,8 +19,9 @@ pub(super) struct Replacement<'a> {
     pub(super) job: Job,
     /// The manifest of the new container, which keeps the `args` of the old container.
     pub(super) spec: Value,
-    /// What the arguments mean. A value that the manifests do not show keeps its `$(VARIABLE)`.
-    pub(super) settings: Translation,
+    /// The agent flags that the sidecar's arguments translate to. A value that the manifests do not
+    /// show stays a `$(VARIABLE)` reference.
+    translation: Translation,
     /// The notes about this container for the summary.
     pub(super) notes: WorkloadNotes,
 }
@@ -49,30 +51,33 @@ impl<'a> Replacement<'a> {
         options: &Options,
         validate: Validate<'_>,
     ) -> Result<Self, String> {
-        let Container { name, spec: old, .. } = *container;
+        let name = container.name;
+        let old_spec = container.spec;
         let job = sidecar.jobs[0];
         check_feature_gates(job, &sidecar.flags)?;
-        check_run_as_user(workload, old)?;
-        let mut spec = old.clone();
+        check_run_as_user(workload, old_spec)?;
+        let mut spec = old_spec.clone();
         let mut notes = WorkloadNotes::default();
         check_probes_and_hooks(&mut spec, &mut notes)?;
-        let settings = translate_arguments(job, old, validate)?;
-        if !settings.ignored.is_empty() {
-            let flags = settings.ignored.join(" --");
+        let translation = translate_arguments(job, old_spec, validate)?;
+        if !translation.ignored.is_empty() {
+            let flags = translation.ignored.join(" --");
             notes.changes.push(format!("{name} has flags without an effect: --{flags}"));
         }
-        notes.actions.extend(settings.warnings.iter().map(|warning| format!("{name}: {warning}")));
+        for warning in &translation.warnings {
+            notes.actions.push(format!("{name}: {warning}"));
+        }
 
         let mut command = vec![json!(format!("/{}", job.binary()))];
-        command.extend(entries(&old["command"]).iter().skip(1).cloned());
+        command.extend(entries(&old_spec["command"]).iter().skip(1).cloned());
         spec["command"] = command.into();
         spec["image"] = options.image.as_str().into();
-        // A failed rollback may have left the variable.
+        // A failed rollback may have left our variable in the container, with an outdated value.
         if let Some(Value::Array(variables)) = spec.get_mut("env") {
             variables.retain(|variable| variable["name"] != REPLACES);
         }
-        prepend_if_missing(&mut spec["env"], json!({"name": REPLACES, "value": old["image"]}));
-        Ok(Self { name, job, spec, settings, notes })
+        prepend_if_missing(&mut spec["env"], json!({"name": REPLACES, "value": old_spec["image"]}));
+        Ok(Self { name, job, spec, translation, notes })
     }
 
     /// Adds flags to the `command` that give our image the defaults of the old sidecar version.
@@ -86,44 +91,24 @@ impl<'a> Replacement<'a> {
         version: Option<Version>,
         flags: &Flags,
     ) -> Result<(), ReplacementError> {
-        let Self { name, job, .. } = *self;
         let Some(version) = version else {
-            return if upstream_version::defaults_depend_on_version(job, flags) {
-                Err(ReplacementError::NeedsVersion(job))
-            } else {
-                Ok(())
-            };
+            if defaults_depend_on_version(self.job, flags) {
+                return Err(ReplacementError::NeedsVersion(self.job));
+            }
+            return Ok(());
         };
-        let mut defaults = upstream_version::earlier_defaults(job, version);
-        let mut command = entries(&self.spec["command"]).to_vec();
-        let mut arguments =
-            Vec::from_iter(upstream_version::to_arguments(&defaults).into_iter().map(Value::from));
-        arguments.retain(|argument| !command.contains(argument));
-        command.splice(1..1, arguments);
-        self.spec["command"] = command.into();
+        let mut defaults = earlier_defaults(self.job, version);
+        self.insert_after_binary(to_arguments(&defaults));
 
-        defaults.retain(|(flag, _)| !flags.sets(flag));
+        // The summary names only the defaults that the sidecar's own flags do not override.
+        defaults.retain(|default| !flags.sets(default.flag));
         if !defaults.is_empty() {
-            let arguments = upstream_version::to_arguments(&defaults).join(" ");
-            self.notes
-                .changes
-                .push(format!("{name} keeps the defaults of its version: {arguments}"));
-        }
-        let recovery = "RecoverVolumeExpansionFailure";
-        if job == Job::Resizer
-            && version < (1, 13, 0)
-            && flags.gates().all(|(gate, _)| gate != recovery)
-        {
-            let note =
-                format!("{name} gets {recovery}=true, which was off by default before v1.13");
+            let name = self.name;
+            let arguments = to_arguments(&defaults).join(" ");
+            let note = format!("{name} keeps the defaults of its version: {arguments}");
             self.notes.changes.push(note);
         }
-        let (_, newest @ (major, minor, _)) = job.known_versions();
-        if version > newest {
-            self.notes.actions.push(format!(
-                "{name} is newer than the known versions; check that the defaults of v{major}.{minor} suit it"
-            ));
-        }
+        self.note_version_differences(version, flags);
         Ok(())
     }
 
@@ -131,8 +116,38 @@ impl<'a> Replacement<'a> {
     /// controller uses no leader election and does not run per node.
     pub(super) fn overlaps_during_rollout(&self) -> bool {
         self.job.is_controller()
-            && !self.settings.is_on("leader-election")
-            && !self.settings.is_on("node-deployment")
+            && !self.translation.is_on("leader-election")
+            && !self.translation.is_on("node-deployment")
+    }
+
+    /// Inserts arguments into the `command`, directly after the binary. An argument that the
+    /// command already has is skipped.
+    fn insert_after_binary(&mut self, arguments: Vec<String>) {
+        let mut command = entries(&self.spec["command"]).to_vec();
+        let mut arguments: Vec<_> = arguments.into_iter().map(Value::from).collect();
+        arguments.retain(|argument| !command.contains(argument));
+        command.splice(1..1, arguments);
+        self.spec["command"] = command.into();
+    }
+
+    /// Adds notes to the summary if our image may behave differently from the old sidecar version,
+    /// in a way that no flag corrects.
+    fn note_version_differences(&mut self, version: Version, flags: &Flags) {
+        let name = self.name;
+        let recovery_gate = "RecoverVolumeExpansionFailure";
+        let sets_recovery_gate = flags.gates().any(|(gate, _)| gate == recovery_gate);
+        if self.job == Job::Resizer && version < (1, 13, 0) && !sets_recovery_gate {
+            let note =
+                format!("{name} gets {recovery_gate}=true, which was off by default before v1.13");
+            self.notes.changes.push(note);
+        }
+        let (_, newest) = self.job.known_versions();
+        if version > newest {
+            let (major, minor, _) = newest;
+            self.notes.actions.push(format!(
+                "{name} is newer than the known versions; check that the defaults of v{major}.{minor} suit it"
+            ));
+        }
     }
 }
 
@@ -144,27 +159,36 @@ fn translate_arguments(
     spec: &Value,
     validate: Validate<'_>,
 ) -> Result<Translation, String> {
-    // Without the namespace, because a later tool may still change it.
+    // The namespace is treated as unknown, because a later tool may still change the namespace.
     let container = Container::new(spec, None);
-    let written = entries(&spec["command"]).iter().skip(1).chain(entries(&spec["args"]));
-    let arguments = written.zip(container.arguments()).map(|(written, expanded)| {
-        let is_plain = !expanded.contains(HIDDEN) && !expanded.contains('$');
-        if is_plain { expanded.clone() } else { text(written).to_owned() }
-    });
-    let variable = |name: &str| {
-        let is_listed = entries(&spec["env"]).iter().any(|entry| entry["name"] == name);
-        (is_listed && container.variable(name) != Setting::Absent).then(|| format!("$({name})"))
+
+    // An argument that cannot be expanded completely keeps its `$(VARIABLE)` references.
+    let written_arguments = entries(&spec["command"]).iter().skip(1).chain(entries(&spec["args"]));
+    let mut arguments = Vec::new();
+    for (written, expanded) in written_arguments.zip(container.arguments()) {
+        let is_fully_expanded = !expanded.contains(HIDDEN) && !expanded.contains('$');
+        arguments.push(if is_fully_expanded { expanded.clone() } else { text(written).to_owned() });
+    }
+    let variable_reference = |name: &str| {
+        let is_listed = entries(&spec["env"]).iter().any(|variable| variable["name"] == name);
+        let is_set = is_listed && container.variable(name) != Setting::Absent;
+        is_set.then(|| format!("$({name})"))
     };
-    let validate = |flag: &str| if flag.contains("$(") { Ok(()) } else { validate(flag) };
-    let settings = Translation::new(job, &Vec::from_iter(arguments), &variable, &validate)?;
-    if settings.flags.get("master").is_some_and(|url| !url.contains("://") && !url.starts_with('$'))
+    let validate_if_expanded =
+        |argument: &str| if argument.contains("$(") { Ok(()) } else { validate(argument) };
+    let translation =
+        Translation::new(job, &arguments, &variable_reference, &validate_if_expanded)?;
+
+    if let Some(master) = translation.flags.get("master")
+        && !master.contains("://")
+        && !master.starts_with('$')
     {
         return Err("a --master without https:// is not supported".to_owned());
     }
-    if job == Job::Registrar && !settings.flags.contains_key("kubelet-registration-path") {
+    if job == Job::Registrar && !translation.flags.contains_key("kubelet-registration-path") {
         return Err("it has no --kubelet-registration-path".to_owned());
     }
-    Ok(settings)
+    Ok(translation)
 }
 
 /// Fails if a controller has a feature gate that is hidden, unknown, or set to an unsupported
@@ -177,9 +201,13 @@ fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
         if name.contains(HIDDEN) || value.contains(HIDDEN) {
             return Err("the manifests do not show its feature gates".to_owned());
         }
-        let gate = Flag::gate(job, name).ok_or(format!("unknown feature gate {name}"))?;
-        let is_supported = |value: String| gate.agent != "!" || Some(&*value) == gate.default;
-        if !normalize("gate", value).is_some_and(is_supported) {
+        let Some(gate) = Flag::gate(job, name) else {
+            return Err(format!("unknown feature gate {name}"));
+        };
+        let supports_only_default = gate.agent == "!";
+        let is_supported = normalize("gate", value)
+            .is_some_and(|value| !supports_only_default || gate.default == Some(value.as_str()));
+        if !is_supported {
             return Err(format!("the feature gate {name}={value} is not supported"));
         }
     }
@@ -189,24 +217,22 @@ fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
 /// Fails if a container has `runAsNonRoot` without `runAsUser`. The kubelet would not start our
 /// image then, because the image's user is root.
 fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &'static str> {
-    let setting = |field: &str| {
-        [container, workload.pod]
-            .map(|spec| &spec["securityContext"][field])
-            .into_iter()
-            .find(|value| !value.is_null())
+    // The security context of the container overrides the security context of the pod.
+    let security_setting = |field: &str| {
+        let of_container = &container["securityContext"][field];
+        let of_pod = &workload.pod["securityContext"][field];
+        if of_container.is_null() { of_pod } else { of_container }
     };
-    match (setting("runAsNonRoot"), setting("runAsUser")) {
-        (Some(Value::Bool(true)), None) => {
-            Err("it has runAsNonRoot without runAsUser, and the user of our image is root")
-        }
-        _ => Ok(()),
+    if *security_setting("runAsNonRoot") == true && security_setting("runAsUser").is_null() {
+        return Err("it has runAsNonRoot without runAsUser, and the user of our image is root");
     }
+    Ok(())
 }
 
 /// Fails if a probe or lifecycle hook of a container runs a binary that our image lacks.
 ///
 /// The usual `preStop` hook, which only deletes the registration socket, is removed instead.
-fn check_probes_and_hooks(spec: &mut Value, notes: &mut WorkloadNotes) -> Result<(), String> {
+fn check_probes_and_hooks(container: &mut Value, notes: &mut WorkloadNotes) -> Result<(), String> {
     for action in [
         "livenessProbe",
         "readinessProbe",
@@ -214,25 +240,30 @@ fn check_probes_and_hooks(spec: &mut Value, notes: &mut WorkloadNotes) -> Result
         "lifecycle/postStart",
         "lifecycle/preStop",
     ] {
-        let Some(command) = spec.pointer(&format!("/{action}/exec/command")) else { continue };
+        let Some(command) = container.pointer(&format!("/{action}/exec/command")) else { continue };
         let words: Vec<_> =
             entries(command).iter().flat_map(|word| text(word).split_whitespace()).collect();
-        let is_socket = |word: &&str| word.starts_with('-') || word.starts_with("/registration/");
-        match words[..] {
-            [] | ["/csi-node-driver-registrar", ..] => {}
-            [_, "-c", "rm", ref paths @ ..]
-                if action.ends_with("preStop") && paths.iter().all(is_socket) =>
-            {
-                spec["lifecycle"].as_object_mut().map(|hooks| hooks.shift_remove("preStop"));
-                let name = text(&spec["name"]);
-                notes.changes.push(format!(
-                    "{name} loses its preStop hook, because csi-identity removes its own socket"
-                ));
-            }
-            [binary, ..] => {
-                return Err(format!("its {action} runs {binary}, which our image lacks"));
-            }
+        let Some(&binary) = words.first() else { continue };
+        if binary == "/csi-node-driver-registrar" {
+            continue;
         }
+        let is_removable_hook = action.ends_with("preStop") && only_deletes_registration(&words);
+        if !is_removable_hook {
+            return Err(format!("its {action} runs {binary}, which our image lacks"));
+        }
+        if let Some(hooks) = container["lifecycle"].as_object_mut() {
+            hooks.shift_remove("preStop");
+        }
+        let name = text(&container["name"]);
+        notes.changes.push(format!(
+            "{name} loses its preStop hook, because csi-identity removes its own socket"
+        ));
     }
     Ok(())
+}
+
+/// Whether a command has the form `SHELL -c rm ...`, and deletes only paths in `/registration/`.
+fn only_deletes_registration(words: &[&str]) -> bool {
+    let [_shell, "-c", "rm", rm_arguments @ ..] = words else { return false };
+    rm_arguments.iter().all(|word| word.starts_with('-') || word.starts_with("/registration/"))
 }

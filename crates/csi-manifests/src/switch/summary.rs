@@ -11,12 +11,18 @@ pub(super) struct WorkloadNotes {
     pub(super) changes: Vec<String>,
 }
 
+/// The title and the notes of one workload in the summary.
+pub(super) struct WorkloadSummary {
+    /// The heading above the workload's notes, such as `Deployment/csi-controller`.
+    pub(super) title: String,
+    pub(super) notes: WorkloadNotes,
+}
+
 /// The report that tells the user what `switch` has changed, and what the user has to do.
 pub(super) struct Summary {
     /// The notes that concern the options or the whole input, and not one workload.
     pub(super) general: Vec<String>,
-    /// The title of each workload, and its notes.
-    pub(super) workloads: Vec<(String, WorkloadNotes)>,
+    pub(super) workloads: Vec<WorkloadSummary>,
 }
 
 impl Summary {
@@ -35,12 +41,13 @@ impl Summary {
     /// Formats one section of the summary: the heading, and the selected notes of each workload.
     ///
     /// A section without notes has no lines, not even a heading.
-    fn section(&self, heading: &str, select: fn(&WorkloadNotes) -> &[String]) -> Vec<String> {
+    fn section(&self, heading: &str, select_notes: fn(&WorkloadNotes) -> &[String]) -> Vec<String> {
         let mut lines = Vec::new();
-        for (title, notes) in &self.workloads {
-            if !select(notes).is_empty() {
+        for WorkloadSummary { title, notes } in &self.workloads {
+            let selected = select_notes(notes);
+            if !selected.is_empty() {
                 lines.push(format!("  {title}"));
-                lines.extend(select(notes).iter().map(|note| format!("    {note}")));
+                lines.extend(selected.iter().map(|note| format!("    {note}")));
             }
         }
         if !lines.is_empty() {

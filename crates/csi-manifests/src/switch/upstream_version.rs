@@ -8,6 +8,12 @@ use crate::sidecar::{Origin, Sidecar};
 use crate::sidecars::{Flag, Job, Version};
 use crate::workload::Container;
 
+/// A flag or feature gate, with the default value that it has in an old sidecar version.
+pub(super) struct FlagDefault {
+    pub(super) flag: &'static Flag,
+    value: &'static str,
+}
+
 /// Returns the upstream version of a sidecar, from `--sidecar-version` or else from the image tag.
 ///
 /// Returns `None` if the tag may be something else, such as the version of a vendor's product.
@@ -22,34 +28,42 @@ pub(super) fn find_upstream_version(
 ) -> Result<Option<Version>, String> {
     let job = sidecar.jobs[0];
     let (oldest, _) = job.known_versions();
-    let stated = options.versions.get(&job).copied();
-    let version = stated.or(version_from_tag(container, sidecar));
+    let stated_version = options.versions.get(&job).copied();
+    let version = stated_version.or(version_from_tag(container, sidecar));
     if version.is_none_or(|version| version >= oldest) {
         return Ok(version);
     }
-    let mut reason = format!("versions before v{}.{} are not supported", oldest.0, oldest.1);
-    if stated.is_none() {
+    let (major, minor, _) = oldest;
+    let mut reason = format!("versions before v{major}.{minor} are not supported");
+    if stated_version.is_none() {
         reason += "; if the tag is not the upstream version, add --sidecar-version";
     }
     Err(reason)
 }
 
 /// Returns the defaults of an upstream sidecar version that differ from the defaults of our image.
-pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<(&'static Flag, &'static str)> {
-    let defaults = Flag::of(job).filter_map(|flag| Some((flag, flag.default_in(version)?)));
-    defaults.filter(|(flag, value)| flag.default != Some(value)).collect()
+pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<FlagDefault> {
+    let mut defaults = Vec::new();
+    for flag in Flag::of(job) {
+        if let Some(value) = flag.default_in(version)
+            && flag.default != Some(value)
+        {
+            defaults.push(FlagDefault { flag, value });
+        }
+    }
+    defaults
 }
 
 /// Whether a sidecar leaves a flag or feature gate unset whose default differs between versions.
 pub(super) fn defaults_depend_on_version(job: Job, flags: &Flags) -> bool {
-    Flag::of(job).any(|flag| flag.earlier.is_some() && !flags.sets(flag))
+    Flag::of(job).any(|flag| flag.earlier_default.is_some() && !flags.sets(flag))
 }
 
 /// Formats defaults as command-line arguments. All feature gates share one `--feature-gates`.
-pub(super) fn to_arguments(values: &[(&Flag, &str)]) -> Vec<String> {
+pub(super) fn to_arguments(defaults: &[FlagDefault]) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut gates = Vec::new();
-    for (flag, value) in values {
+    for FlagDefault { flag, value } in defaults {
         match flag.kind {
             "gate" => gates.push(format!("{}={value}", flag.name)),
             _ => arguments.push(format!("--{}={value}", flag.name)),
@@ -71,10 +85,18 @@ fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Vers
     match sidecar.origin {
         Origin::Unversioned => None,
         Origin::StandIn => {
-            // A vendor's tag can start with 0 too.
-            let is_released = image.version() <= parse_version(env!("CARGO_PKG_VERSION"));
-            (is_released || image.repository.contains("csi-identity")).then_some(newest)
+            // A tag that starts with 0 can also be a vendor's tag, so the version must not be newer
+            // than this release, unless the repository names csi-identity.
+            let may_be_our_release = image.version() <= parse_version(env!("CARGO_PKG_VERSION"));
+            let is_our_image = may_be_our_release || image.repository.contains("csi-identity");
+            is_our_image.then_some(newest)
         }
-        _ => image.version().filter(|version| version.0 <= newest.0 && !image.has_vendor_name()),
+        _ => {
+            let version = image.version()?;
+            let (major, ..) = version;
+            let (newest_major, ..) = newest;
+            let is_upstream_version = major <= newest_major && !image.has_vendor_name();
+            is_upstream_version.then_some(version)
+        }
     }
 }
