@@ -1,4 +1,4 @@
-//! Volumes and snapshots, copied with `cp`.
+//! The Controller service of the faulty driver, which copies volumes and snapshots with `cp`.
 
 use std::fs;
 use std::thread::sleep;
@@ -22,8 +22,8 @@ impl Controller for Driver {
         _: Request<ControllerGetCapabilitiesRequest>,
     ) -> Answer<ControllerGetCapabilitiesResponse> {
         use controller_service_capability::{Rpc, Type};
-        let all = CONTROLLER.map(|it| ControllerServiceCapability {
-            r#type: Some(Type::Rpc(Rpc { r#type: it.into() })),
+        let all = CONTROLLER.map(|capability| ControllerServiceCapability {
+            r#type: Some(Type::Rpc(Rpc { r#type: capability.into() })),
         });
         Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities: all.into() }))
     }
@@ -50,26 +50,31 @@ impl Controller for Driver {
         let is_block =
             matches!(request.volume_capabilities[0].access_type, Some(AccessType::Block(_)))
                 && !self.has(BlockIsADirectory);
-        let source =
-            request.volume_content_source.clone().and_then(|it| it.r#type).map(|it| match it {
-                Type::Volume(it) => it.volume_id,
-                Type::Snapshot(it) => it.snapshot_id,
-            });
+        let source_type = request.volume_content_source.clone().and_then(|source| source.r#type);
+        let source = source_type.map(|source_type| match source_type {
+            Type::Volume(volume) => volume.volume_id,
+            Type::Snapshot(snapshot) => snapshot.snapshot_id,
+        });
         let mut id =
             if self.has(OneDirectoryForAll) && !is_block { "all".into() } else { request.name };
         if self.has(ShortIds) {
             id = id.rsplit('-').next().unwrap_or_default().to_owned();
         }
         if self.has(NoLockToCreate) {
-            let found = self.ids()?.into_iter().find(|it| it.starts_with(&format!("{id}.")));
+            let found =
+                self.ids()?.into_iter().find(|existing| existing.starts_with(&format!("{id}.")));
             sleep(Duration::from_millis(50));
             id = found.unwrap_or_else(|| format!("{id}.{}", fastrand::u32(..)));
         }
         if !self.is_done(&id) || (self.has(CopiesAgain) && source.is_some()) {
-            match &source {
-                Some(source) if !self.has(CopiesAreEmpty) => self.copy(source, &id)?,
-                _ if is_block => drop(self.sh("mkdir -p $1; touch $1/data", &[&id])?),
-                _ => fs::create_dir_all(self.data(&id))?,
+            if let Some(source) = &source
+                && !self.has(CopiesAreEmpty)
+            {
+                self.copy(source, &id)?;
+            } else if is_block {
+                self.sh("mkdir -p $1; touch $1/data", &[&id])?;
+            } else {
+                fs::create_dir_all(self.data(&id))?;
             }
             if is_block && !(self.has(CopyKeepsSize) && source.is_some()) {
                 self.sh("truncate --size=$2 $1/data", &[&id, &size.to_string()])?;
@@ -79,7 +84,9 @@ impl Controller for Driver {
         if self.has(Hangs) {
             sleep(Duration::from_secs(60));
         }
-        let content_source = request.volume_content_source.filter(|_| !self.has(NoContentSource));
+        // A plain `None` would be `Fault::None` in this file.
+        let content_source =
+            if self.has(NoContentSource) { Option::None } else { request.volume_content_source };
         let volume =
             Volume { volume_id: id, capacity_bytes: size, content_source, ..Default::default() };
         Ok(Response::new(CreateVolumeResponse { volume: Some(volume) }))
@@ -92,7 +99,7 @@ impl Controller for Driver {
         let script = match self.fault {
             DeleteFailsTheSecondTime => "rm -r $1",
             DeletesSnapshotsToo => {
-                "rm -rf $1; for it in $(grep -lsx $1 */done); do rm -r ${it%/done}; done"
+                "rm -rf $1; for file in $(grep -lsx $1 */done); do rm -r ${file%/done}; done"
             }
             CannotDelete => "false",
             DoesNotDelete => "true",
@@ -200,7 +207,8 @@ impl Controller for Driver {
     async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesResponse> {
         let ids = self.ids()?.into_iter().filter(|id| !is_snapshot(id) && !self.has(ListsNoVolume));
         let entries = ids.map(|volume_id| {
-            let node = self.attached_node(&volume_id).filter(|_| !self.has(ListsNoNode));
+            let attached_node = self.attached_node(&volume_id);
+            let node = if self.has(ListsNoNode) { Option::None } else { attached_node };
             let node = node.or_else(|| self.has(ListsEveryNode).then(|| "node-1".into()));
             list_volumes_response::Entry {
                 volume: Some(Volume { volume_id, ..Default::default() }),
@@ -249,18 +257,22 @@ impl Controller for Driver {
 }
 
 impl Driver {
+    /// Returns the IDs of all volumes and snapshots, except for volumes that are marked as
+    /// unlisted.
     fn ids(&self) -> Result<Vec<String>, Status> {
         let names =
-            fs::read_dir(&self.dir)?.flatten().map(|it| it.file_name().display().to_string());
+            fs::read_dir(&self.dir)?.flatten().map(|entry| entry.file_name().display().to_string());
         Ok(names
             .filter(|name| !name.starts_with('.') && !self.dir.join(name).join("unlisted").exists())
             .collect())
     }
 
+    /// Whether a volume or snapshot exists and is marked as complete.
     fn is_done(&self, id: &str) -> bool {
         self.dir.join(id).join("done").exists()
     }
 
+    /// Copies the data of one volume or snapshot to another, with the bugs of the selected fault.
     fn copy(&self, from: &str, to: &str) -> Result<(), Status> {
         if !self.is_done(from) {
             return Err(Status::not_found(format!("{from} not found")));
@@ -268,7 +280,7 @@ impl Driver {
         let script = match self.fault {
             LosesOwners => "cp -aT --no-preserve=ownership $1/data $2/data",
             LosesTimes => "cp -aT --no-preserve=timestamps $1/data $2/data",
-            // As slow as real storage, so that a check can look at it meanwhile
+            // The copy is as slow as in real storage, so that a check can see the incomplete copy.
             OkWhileCopying | DoneBeforeCopy => {
                 "[ -f $1/data ] || mkdir $2/data; touch $2/done; sleep 0.5; cp -aT $1/data $2/data"
             }

@@ -3,8 +3,8 @@
 //! | file in `--dir` | what it is |
 //! |---|---|
 //! | `ID/data` | a volume or snapshot: a directory, or the image of a raw block volume |
-//! | `ID/done` | it is complete; a snapshot has the ID of its volume there |
-//! | `ID/node` | the node that it is attached to |
+//! | `ID/done` | marks the data as complete; for a snapshot, holds the ID of the source volume |
+//! | `ID/node` | the node that the volume is attached to |
 
 mod controller;
 mod node;
@@ -120,9 +120,11 @@ struct Driver {
 async fn main() -> anyhow::Result<()> {
     let Args { plugin: options, dir, fault } = Args::parse();
     let dir = if fault == Fault::DataInHome { std::env::var("HOME")?.into() } else { dir };
-    let (driver, plugin) = (Driver { dir, fault }, Plugin::new("faulty.example.org", "1.0.0")?);
+    let driver = Driver { dir, fault };
+    let plugin = Plugin::new("faulty.example.org", "1.0.0")?;
     let plugin = plugin.volume_expansion(VolumeExpansion::Online);
-    // Only these have locks.
+    // `controller_with` and `node_with` lock each volume. The faults that need a race use
+    // `controller` and `node` instead, which have no locks.
     let plugin = match fault {
         Fault::NoLockToCreate | Fault::OkWhileCopying => plugin.controller(driver.clone()),
         _ => plugin.controller_with(CONTROLLER, driver.clone()),
@@ -136,7 +138,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(plugin.run(options).await?)
 }
 
-/// In a script, the loop device of the volume `$1`.
+/// A shell expression that gives the loop device of the volume whose ID is `$1`.
 const DEVICE: &str = "$(losetup --noheadings --output=NAME --associated $1/data)";
 
 const CONTROLLER: [ControllerCapability; 13] = {
@@ -176,13 +178,14 @@ impl Driver {
         std::fs::read_to_string(self.dir.join(id).join("node")).ok()
     }
 
-    /// The bytes in the files below a path of the driver's directory.
+    /// Returns the disk space in bytes that a path in the driver's directory uses.
     fn used_bytes(&self, path: &str) -> Result<i64, Status> {
         let output = self.sh("du --summarize --block-size=1 $1 | cut -f1", &[path])?;
         output.trim().parse().map_err(|_| Status::internal(format!("du printed {output:?}")))
     }
 
-    /// Runs a script in the driver's directory, with arguments from `$1` on.
+    /// Runs a shell script in the driver's directory, and returns its output. The script gets the
+    /// arguments as `$1`, `$2` and so on.
     fn sh(&self, script: &str, arguments: &[&str]) -> Result<String, Status> {
         run(Command::new("sh").args(["-ec", script, "sh"]).args(arguments).current_dir(&self.dir))
             .inspect_err(|error| eprintln!("a script has failed: {}", error.message()))

@@ -1,4 +1,5 @@
-//! Bind mounts, and loop devices for raw block volumes.
+//! The Node service of the faulty driver, which uses bind mounts, and loop devices for raw block
+//! volumes.
 
 use std::fs;
 use std::path::Path;
@@ -24,8 +25,9 @@ impl Node for Driver {
         _: Request<NodeGetCapabilitiesRequest>,
     ) -> Answer<NodeGetCapabilitiesResponse> {
         use node_service_capability::{Rpc, Type};
-        let all = NODE
-            .map(|it| NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: it.into() })) });
+        let all = NODE.map(|capability| NodeServiceCapability {
+            r#type: Some(Type::Rpc(Rpc { r#type: capability.into() })),
+        });
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: all.into() }))
     }
 
@@ -72,12 +74,12 @@ impl Node for Driver {
         }
         if self.has(DetachesLate) {
             self.sh(
-                &format!("for it in {DEVICE}; do exec 3<$it; sleep 0.5 >&- 2>&- & done"),
+                &format!("for device in {DEVICE}; do exec 3<$device; sleep 0.5 >&- 2>&- & done"),
                 &[&id],
             )?;
         }
         self.sh(
-            &format!("for it in {DEVICE}; do losetup --detach $it; done; rm -f $1/staged"),
+            &format!("for device in {DEVICE}; do losetup --detach $device; done; rm -f $1/staged"),
             &[&id],
         )?;
         if self.has(UnstageLosesData) && self.data(&id).is_dir() {
@@ -91,8 +93,9 @@ impl Node for Driver {
         request: Request<NodePublishVolumeRequest>,
     ) -> Answer<NodePublishVolumeResponse> {
         let request = request.into_inner();
-        let (id, staging, target) =
-            (&*request.volume_id, &*request.staging_target_path, &*request.target_path);
+        let id = request.volume_id.as_str();
+        let staging = request.staging_target_path.as_str();
+        let target = request.target_path.as_str();
         let capability = request.volume_capability.unwrap_or_default();
         let is_for_one =
             capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeSingleWriter;
@@ -100,7 +103,7 @@ impl Node for Driver {
             return Ok(Response::new(NodePublishVolumeResponse {}));
         }
         let mounts = Mounts::read()?;
-        let has_pod = mounts.iter().any(|it| it.point.ends_with(format!("{id}/mount")));
+        let has_pod = mounts.iter().any(|mount| mount.point.ends_with(format!("{id}/mount")));
         if is_for_one && has_pod && !self.has(AcceptsSecondPod) {
             return Err(Status::failed_precondition("another pod has the volume"));
         }
@@ -128,16 +131,17 @@ impl Node for Driver {
         } else if staging.is_empty() {
             self.sh("mkdir -p $1; mount -t tmpfs tmpfs $1", &[target])?;
         } else {
-            // The flags are set inside the container, and reach the node with the second mount.
+            // The remount sets the mount options only inside the container. The second bind mount
+            // then propagates the mount with its options to the node.
             let script =
-                "mkdir -p $2; it=$(mktemp -d -p $1); mount --bind $3 $it; mount --make-private $it
-                mount -o remount,bind,$4 $it; mount --bind $it $2; umount $it";
+                "mkdir -p $2; tmp=$(mktemp -d -p $1); mount --bind $3 $tmp; mount --make-private $tmp
+                mount -o remount,bind,$4 $tmp; mount --bind $tmp $2; umount $tmp";
             let data = format!("{id}/data");
             let source = if self.has(StageDoesNothing) { &data } else { staging };
             self.sh(script, &[id, target, source, &options.join(",")])?;
         }
         if request.readonly && self.has(ReaderMakesAllReadOnly) && has_pod {
-            self.sh("for it in $(findmnt -rno TARGET | grep $1/mount | grep -v $2); do umount $it; mount --bind $2 $it; done", &[id, target])?;
+            self.sh("for other in $(findmnt -rno TARGET | grep $1/mount | grep -v $2); do umount $other; mount --bind $2 $other; done", &[id, target])?;
         }
         self.pause(TrustsItsNotes);
         if self.has(TrustsItsNotes) {
@@ -156,7 +160,7 @@ impl Node for Driver {
             && !Path::new(&note(&target)).exists()
             && self.data(&id).is_dir())
             || (self.has(LeavesInlineMount) && !self.data(&id).exists());
-        // Real drivers tell inline volumes by the kubelet's prefix, too.
+        // The kubelet's IDs of inline volumes start with `csi`. Real drivers use this prefix too.
         if id.starts_with("csi") {
             self.sh("rm -rf $1", &[&id])?;
         }
@@ -179,10 +183,8 @@ impl Node for Driver {
         &self,
         request: Request<NodeExpandVolumeRequest>,
     ) -> Answer<NodeExpandVolumeResponse> {
-        let (id, size) = (
-            &request.get_ref().volume_id,
-            request.get_ref().capacity_range.unwrap_or_default().required_bytes,
-        );
+        let id = &request.get_ref().volume_id;
+        let size = request.get_ref().capacity_range.unwrap_or_default().required_bytes;
         if self.data(id).is_file() {
             self.sh(&format!("losetup --set-capacity {DEVICE}"), &[id])?;
         }
@@ -193,7 +195,7 @@ impl Node for Driver {
         &self,
         request: Request<NodeGetVolumeStatsRequest>,
     ) -> Answer<NodeGetVolumeStatsResponse> {
-        // The size that the tests ask for
+        // The correct total is 32 MiB, because the tests request volumes of that size.
         let total = if self.has(StatsOfTheDisk) { 1 << 40 } else { 32 << 20 };
         let usage = vec![VolumeUsage {
             unit: volume_usage::Unit::Bytes.into(),
@@ -221,7 +223,7 @@ impl Node for Driver {
 }
 
 impl Driver {
-    /// Widens the gap of a race.
+    /// Sleeps for 50 ms if the driver has this fault, so that a test reliably hits the race.
     fn pause(&self, fault: crate::Fault) {
         if self.has(fault) {
             sleep(Duration::from_millis(50));
@@ -233,6 +235,7 @@ fn is_mounted(path: &str) -> Result<bool, Status> {
     Ok(Mounts::read()?.at(Path::new(path)).is_some())
 }
 
+/// Returns the path of the file in which the fault `TrustsItsNotes` records a published target.
 fn note(target: &str) -> String {
     format!("{target}.published")
 }

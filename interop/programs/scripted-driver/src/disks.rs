@@ -1,10 +1,10 @@
-//! Blank disks that are attached to nodes, as a cloud has them. They are made of loop devices.
+//! Simulates a cloud's disks with loop devices. Each disk starts blank, and is attached to nodes.
 //!
 //! | file | what it is |
 //! |---|---|
 //! | `volumes/ID` | the content of a disk |
-//! | `records/ID` | one line for each state of its record |
-//! | `devices/NODE/ID` | a link to the device while it is attached, as udev makes it |
+//! | `records/ID` | the history of the disk's format state, one line per state |
+//! | `devices/NODE/ID` | a symlink to the device of an attached disk, as udev creates one |
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -61,7 +61,7 @@ impl Disks {
         let link = self.links(node).join(id);
         if !link.is_symlink() {
             fs::create_dir_all(self.links(node))?;
-            // Each node gets its own device, so two mounts at once would break the file system.
+            // Each node gets its own device, so two mounts at once would corrupt the filesystem.
             let device =
                 run(Command::new("losetup").args(["--find", "--show"]).arg(self.image(id)))?;
             symlink(device, link)?;

@@ -1,12 +1,13 @@
-//! A driver whose answers a test sets while it runs. Its volumes hold data only with `--disks`.
+//! A driver whose responses a test controls through files while the driver runs. Its volumes hold
+//! data only with `--disks`.
 //!
 //! | file | what it is |
 //! |---|---|
-//! | `answers/CreateVolume` | the number of a gRPC code, with which this call fails after its work |
+//! | `answers/CreateVolume` | the numeric gRPC code with which this call fails after its work |
 //! | `calls` | the calls that have reached the driver so far |
 //! | `volumes/ID` | a volume, with its size |
-//! | `unfinished/ID` | its creation has failed |
-//! | `attached/ID` | the node that it is attached to |
+//! | `unfinished/ID` | marks a volume whose CreateVolume has failed |
+//! | `attached/ID` | the node that the volume is attached to |
 //! | `snapshots/ID` | a snapshot, with the ID of its volume |
 
 mod disks;
@@ -100,7 +101,7 @@ async fn serve(args: Args<impl VolumeScope>) -> anyhow::Result<()> {
     Ok(args.csi.serve(plugin).await?)
 }
 
-/// Pods get an empty directory.
+/// The Node service without `--disks`, which gives each pod an empty directory.
 #[tonic::async_trait]
 impl Node for Driver {
     async fn node_publish_volume(

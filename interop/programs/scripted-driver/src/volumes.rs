@@ -1,4 +1,4 @@
-//! Volumes, attachments and snapshots as files, and the answers that a test has set.
+//! Stores volumes, attachments and snapshots as files, and returns the errors that a test has set.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::disks::Disks;
 
-/// Classes of other drivers are used with this one too.
+/// Arbitrary parameters. The driver accepts any, because tests also use other drivers' classes.
 type Any = HashMap<String, String>;
 
 #[derive(Clone)]
@@ -21,7 +21,8 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Writes the call down, and fails if the test wants that.
+    /// Appends the call to the file `calls`. Returns the gRPC error in the file `answers/CALL` if
+    /// the test has created that file, and `answer` otherwise.
     pub(crate) fn answer<T>(&self, call: &str, answer: T) -> Result<T, Status> {
         let mut calls = File::options().append(true).create(true).open(self.dir.join("calls"))?;
         writeln!(calls, "{call}")?;
@@ -106,8 +107,8 @@ impl Attachment for Driver {
 
     async fn attached_nodes(&self, volume: &Volume, _: &Call) -> Result<Vec<String>, Status> {
         let node = optional(fs::read_to_string(self.file("attached", &volume.id)?))?;
-        // A kill can leave the file empty.
-        Ok(Vec::from_iter(node.filter(|it| !it.is_empty())))
+        // The file can be empty if a test has killed the driver while it wrote the file.
+        Ok(Vec::from_iter(node.filter(|node| !node.is_empty())))
     }
 }
 
@@ -187,7 +188,7 @@ impl VolumeList for Driver {
     }
 }
 
-/// None if the file is missing.
+/// Converts the error "file not found" to `Ok(None)`.
 fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

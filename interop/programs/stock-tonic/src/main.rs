@@ -1,6 +1,7 @@
 //! A plugin without csi-identity: tonic on a Unix socket, set up as its documentation shows.
 //!
-//! `interop/run` calls it for contrast, and `interop/bench` measures against it.
+//! The tests of `interop/run` and the benchmarks of `interop/bench` compare csi-identity with this
+//! plugin.
 
 use std::error::Error;
 use std::path::Path;
@@ -44,7 +45,7 @@ impl Identity for Plugin {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let socket = std::env::args_os().nth(1).ok_or("usage: stock-tonic SOCKET")?;
-    // One thread, as csi-identity has.
+    // The runtime has one thread, like the runtime of csi-identity.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let incoming = UnixListenerStream::new(UnixListener::bind(Path::new(&socket))?);

@@ -1,6 +1,8 @@
-//! Answers the requests of `interop/local/test_migration.py` with our translation of in-tree volumes, one JSON value per line.
+//! Runs our translation of in-tree volumes for `interop/local/test_migration.py`.
+//!
+//! Each line of standard input is a request in JSON, and each line of the output is a response.
 
-// A link to the folder in csi-controllers, so that the module need not be public.
+// `volumes` is a symlink to the directory in csi-controllers, so that the module can stay private.
 mod volumes {
     pub(crate) mod migration;
 }

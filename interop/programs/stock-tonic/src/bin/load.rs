@@ -1,4 +1,4 @@
-//! Asks for `/healthz` over several connections at once, and prints the number of answers a second.
+//! Requests `/healthz` over several connections at once, and prints the responses per second.
 
 use std::error::Error;
 use std::io::{Read, Write};
@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             connection.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
         }
         for connection in &mut connections {
-            // Both sides send so short an answer at once.
+            // One read is enough, because the servers under test send this short response at once.
             let length = connection.read(&mut answer)?;
             if !answer[..length].starts_with(b"HTTP/1.1 200 ") {
                 return Err(String::from_utf8_lossy(&answer[..length]).into());
