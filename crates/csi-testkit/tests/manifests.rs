@@ -5,7 +5,7 @@ mod missing_sidecars;
 mod objects;
 mod permissions;
 mod reports;
-mod running;
+mod running_driver;
 
 use csi_testkit::verify::Problem;
 use csi_testkit::verify::manifests::{Manifests, Options, check};

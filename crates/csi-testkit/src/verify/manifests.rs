@@ -17,7 +17,7 @@
 
 mod findings;
 mod rules;
-mod running;
+mod running_driver;
 
 use std::time::{Duration, Instant};
 use std::{fmt, io};

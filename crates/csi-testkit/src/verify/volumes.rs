@@ -32,26 +32,26 @@
 
 mod capability;
 mod case;
+mod case_error;
 mod classes;
 mod container;
-mod data;
 mod driver;
 mod evidence;
+mod host;
 mod inventory;
 mod journal;
 mod leaks;
 #[cfg_attr(not(target_os = "linux"), path = "volumes/no_linux.rs")]
 mod linux;
-mod lists;
-mod machine;
-mod outcome;
+mod lookups;
 mod plan;
+mod pod_data;
 mod proofs;
 mod report;
 mod resources;
 mod rules;
 mod runner;
-mod shell;
+mod user_commands;
 
 use std::future::pending;
 use std::io::Write;

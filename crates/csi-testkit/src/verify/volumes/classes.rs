@@ -1,7 +1,7 @@
 //! Reads the user's StorageClasses, VolumeSnapshotClasses, parameters and secrets.
 
-mod hiding;
-mod plain;
+mod key_value_files;
+mod redaction;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
-use self::plain::{Map, Plain};
+use self::key_value_files::{Map, Plain};
 pub(super) use self::settings::Settings;
 use csi_manifests::objects::{self, invalid};
 
@@ -99,19 +99,19 @@ impl Classes {
             self.secrets.iter().flat_map(|secret| &secret.values).chain(self.by_rpc.values());
         // A file of secrets may have been given as parameters by mistake.
         let parameters = self.parameters.iter().chain(&self.snapshot_parameters).flatten();
-        hiding::hide(
+        redaction::hide(
             text,
-            maps.flatten().chain(parameters.filter(|(key, _)| hiding::is_credential(key))),
+            maps.flatten().chain(parameters.filter(|(key, _)| redaction::is_credential(key))),
         )
     }
 
     fn read_as(&mut self, text: &str, purpose: Purpose) -> io::Result<()> {
         let text = text.trim_start_matches('\u{feff}');
-        if let Some(values) = plain::read_assignments(text)? {
+        if let Some(values) = key_value_files::read_assignments(text)? {
             return self.add_values(values, purpose);
         }
         let documents = objects::read(text)?;
-        match plain::read_map(text, &documents)? {
+        match key_value_files::read_map(text, &documents)? {
             Some(Plain::Values(values)) => self.add_values(values, purpose),
             Some(Plain::ByRpc(_)) if !self.by_rpc.is_empty() => {
                 Err(invalid("expected one file with csi-sanity's secrets, got two"))

@@ -17,10 +17,10 @@ use prost::Message;
 use tonic::Code;
 
 use super::capability::Capability;
+use super::case_error::{Step, Stop, not_tested};
 use super::classes::Settings;
 use super::container::Container;
-use super::outcome::{Step, Stop, not_tested};
-use super::{Options, shell};
+use super::{Options, user_commands};
 use crate::DriverLog;
 use crate::observation::{Failure, call_once};
 
@@ -194,7 +194,7 @@ impl Driver {
     /// With a restart command, the next process of the driver starts at once.
     pub(super) fn kill(&self) -> Step {
         if let Some(command) = &self.options.restart_command {
-            return shell::restart(command, &self.endpoint, self.options.timeout).or_else(
+            return user_commands::restart(command, &self.endpoint, self.options.timeout).or_else(
                 |error| {
                     not_tested(format!(
                         "--restart-command failed: {}",

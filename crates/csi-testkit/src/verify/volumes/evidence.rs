@@ -7,7 +7,7 @@ use csi_identity::NodeCapability::StageUnstageVolume;
 
 use super::capability::Capability;
 use super::case::Case;
-use super::outcome::{Step, Stop, Violation};
+use super::case_error::{Step, Stop, Violation};
 use crate::verify::{Rule, Severity};
 
 pub(super) struct Evidence {

@@ -5,9 +5,9 @@ use std::fmt;
 
 use csi_identity::ControllerCapability::{ListSnapshots, ListVolumes};
 
+use super::case_error::{Step, Stop, not_tested};
 use super::driver::Driver;
-use super::outcome::{Step, Stop, not_tested};
-use super::shell;
+use super::user_commands;
 
 /// Where a list comes from. Snapshots come first, because they are deleted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,12 +111,13 @@ impl Inventory {
             }
             Source::Command => {
                 let command = driver.options.list_command.as_deref().unwrap_or_default();
-                let output = shell::list(command, driver.options.timeout).or_else(|error| {
-                    not_tested(format!(
-                        "--list-command failed: {}",
-                        driver.shown(&error.to_string())
-                    ))
-                })?;
+                let output =
+                    user_commands::list(command, driver.options.timeout).or_else(|error| {
+                        not_tested(format!(
+                            "--list-command failed: {}",
+                            driver.shown(&error.to_string())
+                        ))
+                    })?;
                 // Equal lines stand for several volumes with one name.
                 let mut counts = BTreeMap::<_, u32>::new();
                 let lines = output.lines().filter(|line| !line.trim().is_empty()).map(|line| {

@@ -8,8 +8,8 @@ use csi_identity::ControllerCapability::CreateDeleteVolume;
 
 use super::Options;
 use super::capability::Capability;
+use super::case_error::Stop;
 use super::evidence::Evidence;
-use super::outcome::Stop;
 use super::plan::{self, Planned};
 use super::proofs::proofs;
 use super::report::Report;

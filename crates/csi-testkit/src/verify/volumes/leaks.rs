@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use csi_identity::ControllerCapability::{CreateDeleteSnapshot, CreateDeleteVolume};
 use parking_lot::Mutex;
 
+use super::case_error::{Step, Stop, ensure, not_tested};
 use super::evidence::Evidence;
 use super::inventory::{Entry, Inventory, Newcomer, Source};
 use super::journal::Journal;
-use super::outcome::{Step, Stop, ensure, not_tested};
 use super::resources::{Spec, Testbed};
 
 pub(super) const NEEDS_LIST: &str = "the driver does not list its volumes; add --list-command";

@@ -6,8 +6,8 @@ use csi_identity::{ControllerCapability as Controller, NodeCapability as Node};
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 
 use super::capability::Capability;
+use super::case_error::Stop;
 use super::evidence::Evidence;
-use super::outcome::Stop;
 use crate::verify::Problem;
 
 /// Whether a capability works.

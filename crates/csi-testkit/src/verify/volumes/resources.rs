@@ -20,11 +20,11 @@ use tonic::Code;
 use self::ledger::Object;
 pub(super) use self::ledger::{Ledger, Spec};
 use super::capability::Capability;
-use super::data::{self, CONTENT, Data};
+use super::case_error::{Step, Stop, not_tested};
 use super::driver::Driver;
 use super::evidence::Shown;
-use super::machine::Machine;
-use super::outcome::{Step, Stop, not_tested};
+use super::host::Machine;
+use super::pod_data::{self, CONTENT, Data};
 
 /// A driver on its node, and all that the running case has created there.
 pub(super) struct Testbed {
@@ -272,13 +272,14 @@ impl<'a> Resource<'a> {
     pub(super) fn write(&self, pod: u8) -> Step<Data> {
         // Within one second, rsync would skip a file that keeps its size.
         let each = (64 << 10) + self.testbed.count.fetch_add(1, Ordering::SeqCst) as usize;
-        self.testbed.as_pod(&self.target(pod), move |path| data::write(path, "file", 4, each))
+        self.testbed.as_pod(&self.target(pod), move |path| pod_data::write(path, "file", 4, each))
     }
 
     /// Writes a few new files, which even an object store allows.
     pub(super) fn add_files(&self, pod: u8) -> Step<Data> {
         let name = format!("new-{}", self.testbed.count.fetch_add(1, Ordering::SeqCst));
-        self.testbed.as_pod(&self.target(pod), move |path| data::write(path, &name, 2, 64 << 10))
+        self.testbed
+            .as_pod(&self.target(pod), move |path| pod_data::write(path, &name, 2, 64 << 10))
     }
 
     /// Fails with a loss of data unless a pod finds this content.
@@ -289,7 +290,7 @@ impl<'a> Resource<'a> {
     }
 
     pub(super) fn read(&self, pod: u8) -> Step<Data> {
-        self.testbed.as_pod(&self.target(pod), data::read)
+        self.testbed.as_pod(&self.target(pod), pod_data::read)
     }
 
     /// Creates the volume and gives it to pod 0 without retries, to see whether the driver says that

@@ -1,12 +1,12 @@
 //! The rules that need volumes. Each is a few steps, done for one or more cases.
 
 mod attachments;
-mod copies;
+mod clones_and_restores;
 mod deletion;
+mod idempotency;
 mod interruptions;
-mod plain;
-mod questions;
-mod repeats;
+mod lifecycle;
+mod reporting;
 
 use std::sync::LazyLock;
 
@@ -15,9 +15,9 @@ use tonic::Code;
 
 use super::capability::Capability;
 use super::case::Case;
-use super::data::has_space;
-use super::machine::can_grow_ext4;
-use super::outcome::{Step, not_tested};
+use super::case_error::{Step, not_tested};
+use super::host::can_grow_ext4;
+use super::pod_data::has_space;
 use super::resources::{Resource, Spec, Testbed};
 use crate::verify::Profile::{Kubernetes, Nomad};
 use crate::verify::{Rule, Severity};
@@ -52,11 +52,11 @@ pub(super) struct Steps {
 /// All rules in the order in which they run: by their IDs, but after those that they rely on.
 pub(super) fn all() -> Vec<&'static Check> {
     let tables = [
-        plain::RULES,
-        questions::RULES,
+        lifecycle::RULES,
+        reporting::RULES,
         attachments::RULES,
-        copies::RULES,
-        repeats::RULES,
+        clones_and_restores::RULES,
+        idempotency::RULES,
         interruptions::RULES,
         deletion::RULES,
     ];

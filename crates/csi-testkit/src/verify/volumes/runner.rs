@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 
 use super::Options;
 use super::case::Case;
+use super::case_error::{Step, Stop, not_tested};
 use super::driver::{Driver, fatal};
 use super::evidence::Evidence;
+use super::host::Machine;
 use super::inventory::Inventory;
 use super::journal::Journal;
 use super::leaks::{self, LeakSearch};
-use super::machine::Machine;
-use super::outcome::{Step, Stop, not_tested};
 use super::plan::{Planned, estimate, plan};
 use super::resources::Testbed;
 use super::rules::{BASE, FOUNDATIONS, LEAKS};

@@ -5,7 +5,7 @@ use std::io;
 
 use serde_json::Value;
 
-use super::plain::{Map, RPCS};
+use super::key_value_files::{Map, RPCS};
 use super::{Classes, Secret, field, strings};
 use csi_manifests::objects::invalid;
 use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};

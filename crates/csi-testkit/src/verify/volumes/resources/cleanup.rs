@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use super::{Resource, Testbed};
-use crate::verify::volumes::outcome::{Step, Stop, ensure};
+use crate::verify::volumes::case_error::{Step, Stop, ensure};
 
 impl Testbed {
     /// Returns the first step that has failed. It also runs after the user has stopped the run.

@@ -13,8 +13,8 @@ use tonic::Code;
 
 use super::{Resource, Testbed};
 use crate::verify::volumes::capability::Capability;
+use crate::verify::volumes::case_error::{Step, Stop, ensure};
 use crate::verify::volumes::driver::FIRST_BACKOFF;
-use crate::verify::volumes::outcome::{Step, Stop, ensure};
 
 impl Testbed {
     /// Deletes a volume or snapshot. Call this only for an ID that is surely ours.

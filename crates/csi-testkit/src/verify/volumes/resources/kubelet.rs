@@ -8,8 +8,8 @@ use csi_identity::NodeCapability::{SingleNodeMultiWriter, StageUnstageVolume};
 use csi_proto::csi::v1::*;
 
 use super::Resource;
-use crate::verify::volumes::data::{Data, foreign_content, is_device};
-use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::pod_data::{Data, foreign_content, is_device};
 
 const PLUGINS: &str = "plugins/kubernetes.io/csi";
 

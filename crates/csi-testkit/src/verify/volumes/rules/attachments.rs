@@ -5,7 +5,7 @@ use csi_identity::ControllerCapability::PublishUnpublishVolume;
 use super::{Case, Check, Steps};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::resources::Testbed;
 
 pub(super) static RULES: &[Check] = checks![

@@ -6,7 +6,7 @@ use tonic::Code;
 use super::{BREAKS, Case, Check, LEAKS, Steps, needs_copies, origin};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::outcome::{Step, Stop, not_tested};
+use crate::verify::volumes::case_error::{Step, Stop, not_tested};
 use crate::verify::volumes::resources::{Resource, Testbed};
 
 pub(super) static RULES: &[Check] = checks![

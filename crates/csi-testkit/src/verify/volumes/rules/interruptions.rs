@@ -10,8 +10,8 @@ use tonic::Code;
 use super::{BREAKS, Case, Check, Steps, inline_volume, needs_copies, origin};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::data::{self, Data};
-use crate::verify::volumes::outcome::{Step, Stop, not_tested};
+use crate::verify::volumes::case_error::{Step, Stop, not_tested};
+use crate::verify::volumes::pod_data::{self, Data};
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
 pub(super) static RULES: &[Check] = checks![
@@ -108,8 +108,8 @@ fn copies(testbed: &Testbed, case: Case, kills: bool) -> Step {
     needs_copies(testbed, case)?;
     let (volume, each) =
         (testbed.mounted(false)?, testbed.driver.options.size.min(1 << 30) as usize / 256);
-    let data =
-        testbed.as_pod(&volume.target(0), move |path| data::write(path, "file", FILES, each))?;
+    let data = testbed
+        .as_pod(&volume.target(0), move |path| pod_data::write(path, "file", FILES, each))?;
     let source = if case == Case::Snapshot { volume.clone() } else { origin(&volume, case)? };
     let new = || if case == Case::Snapshot { source.snapshot() } else { source.copy(1) };
 

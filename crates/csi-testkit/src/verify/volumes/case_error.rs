@@ -175,7 +175,7 @@ impl From<io::Error> for Stop {
 macro_rules! ensure {
     ($condition:expr, $($seen:tt)+) => {
         if !$condition {
-            return Err($crate::verify::volumes::outcome::Stop::failed(format!($($seen)+)));
+            return Err($crate::verify::volumes::case_error::Stop::failed(format!($($seen)+)));
         }
     };
 }

@@ -13,9 +13,9 @@ use super::{
 use crate::verify::Severity;
 use crate::verify::rules::checks;
 use crate::verify::volumes::capability::Capability;
-use crate::verify::volumes::data::{CONTENT, takes_writes};
+use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
 use crate::verify::volumes::linux::is_noexec;
-use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::pod_data::{CONTENT, takes_writes};
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
 pub(super) static RULES: &[Check] = checks![

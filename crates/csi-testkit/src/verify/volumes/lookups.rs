@@ -4,8 +4,8 @@ use csi_identity::ControllerCapability::{ListVolumes, ListVolumesPublishedNodes}
 use csi_proto::csi::v1::*;
 use tonic::Code;
 
+use super::case_error::{Step, not_tested};
 use super::driver::Driver;
-use super::outcome::{Step, not_tested};
 
 /// More than any test system has. A driver may return the same page forever.
 const MAX_PAGES: usize = 1000;

@@ -9,8 +9,8 @@ use csi_identity::ControllerCapability::CreateDeleteVolume;
 use super::{BREAKS, Case, Check, Steps, copy_of, make_from, needs_copies, origin};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::data::add_attributes;
-use crate::verify::volumes::outcome::{Step, Stop, ensure};
+use crate::verify::volumes::case_error::{Step, Stop, ensure};
+use crate::verify::volumes::pod_data::add_attributes;
 use crate::verify::volumes::resources::{Resource, Spec, Testbed};
 
 pub(super) static RULES: &[Check] = checks![

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::data::{EXTRAS, OWNERS, add_attributes};
-use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::pod_data::{EXTRAS, OWNERS, add_attributes};
 use crate::verify::volumes::resources::{Resource, Testbed};
 
 pub(super) static RULES: &[Check] = checks![

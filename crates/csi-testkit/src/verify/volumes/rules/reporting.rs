@@ -11,8 +11,8 @@ use csi_proto::csi::v1::*;
 use super::{BREAKS, Case, Check, Steps, make_from};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::data::add_ballast;
-use crate::verify::volumes::outcome::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::pod_data::add_ballast;
 use crate::verify::volumes::resources::{Spec, Testbed};
 
 pub(super) static RULES: &[Check] = checks![
