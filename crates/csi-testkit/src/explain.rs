@@ -42,12 +42,12 @@ pub enum Outcome {
 }
 
 /// What a program does if the driver answers well, or what stops it or has to hold for it.
-type Reaction = Result<&'static str, Stop>;
+type Reaction = Result<&'static str, EarlyOutcome>;
 
-type React = fn(&Socket) -> Reaction;
+type PredictReaction = fn(&Socket) -> Reaction;
 
 #[derive(Debug)]
-struct Stop(Outcome, String);
+struct EarlyOutcome(Outcome, String);
 
 const NO_CONTROLLER: &str = "the socket has no Controller service";
 
@@ -66,7 +66,7 @@ pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
 
 /// Predicts how each caller reacts to the responses of a driver.
 pub fn explain(plugin: &Socket) -> Vec<Caller> {
-    let callers: [(_, React); 10] = [
+    let callers: [(_, PredictReaction); 10] = [
         ("node-driver-registrar", node_driver_registrar),
         ("kubelet", kubelet),
         ("livenessprobe", livenessprobe),
@@ -78,10 +78,10 @@ pub fn explain(plugin: &Socket) -> Vec<Caller> {
         ("Nomad", nomad),
         ("csc", csc),
     ];
-    let caller = |(name, react): (_, React)| {
+    let caller = |(name, react): (_, PredictReaction)| {
         let (outcome, text) = match react(plugin) {
             Ok(text) => (Outcome::Works, text.to_owned()),
-            Err(Stop(outcome, text)) => (outcome, text),
+            Err(EarlyOutcome(outcome, text)) => (outcome, text),
         };
         Caller { name, outcome, text }
     };
@@ -89,27 +89,28 @@ pub fn explain(plugin: &Socket) -> Vec<Caller> {
 }
 
 fn node_driver_registrar(plugin: &Socket) -> Reaction {
-    needs(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
-    name(plugin, 1)?;
-    register(plugin)
+    only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
+    expect_name_within(plugin, 1)?;
+    check_registration(plugin)
         .map_err(|reason| exits(format!("the kubelet refuses the driver: {reason}")))?;
     Ok("registers the driver with the kubelet")
 }
 
 fn kubelet(plugin: &Socket) -> Reaction {
-    needs(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
-    register(plugin).map_err(|reason| fails(format!("does not register the driver: {reason}")))?;
+    only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
+    check_registration(plugin)
+        .map_err(|reason| fails(format!("does not register the driver: {reason}")))?;
     let labels = plugin.node_info.first().map(reserved_labels).unwrap_or_default().join(" ");
     if !labels.is_empty() {
         let text =
             format!("registers the driver if an administrator has labelled the Node with {labels}");
-        return Err(Stop(Outcome::Works, text));
+        return Err(EarlyOutcome(Outcome::Works, text));
     }
     Ok("registers the driver")
 }
 
 /// What the kubelet does when a driver registers, and what the API server checks then.
-fn register(plugin: &Socket) -> Result<(), String> {
+fn check_registration(plugin: &Socket) -> Result<(), String> {
     let name = &plugin.info.first().map_err(|reason| reason.to_string())?.name;
     let node = plugin.node_info.first().map_err(|reason| reason.to_string())?;
     name.parse::<PluginName>().map_err(|error| error.to_string())?;
@@ -117,17 +118,18 @@ fn register(plugin: &Socket) -> Result<(), String> {
 }
 
 fn livenessprobe(plugin: &Socket) -> Reaction {
-    name(plugin, 60)?;
-    let restarts = |Stop(_, reason)| Stop(Outcome::Restarts, reason);
-    if within(3, &plugin.probe).map_err(restarts)?.ready == Some(false) {
+    expect_name_within(plugin, 60)?;
+    let restarts = |EarlyOutcome(_, reason)| EarlyOutcome(Outcome::Restarts, reason);
+    if response_within(3, &plugin.probe).map_err(restarts)?.ready == Some(false) {
         return Err(restarts(exits("Probe returns ready=false")));
     }
     Ok("reports the driver as healthy")
 }
 
 /// What every sidecar of Kubernetes does when it starts.
-fn wait_until_ready(plugin: &Socket) -> Result<(), Stop> {
-    let waits = |reason: String| Stop(Outcome::Waits, format!("retries every second: {reason}"));
+fn wait_until_ready(plugin: &Socket) -> Result<(), EarlyOutcome> {
+    let waits =
+        |reason: String| EarlyOutcome(Outcome::Waits, format!("retries every second: {reason}"));
     match plugin.probe.first() {
         Ok(probe) if probe.ready == Some(false) => Err(waits("Probe returns ready=false".into())),
         Ok(_) => Ok(()),
@@ -141,11 +143,11 @@ fn wait_until_ready(plugin: &Socket) -> Result<(), Stop> {
 }
 
 fn provisioner(plugin: &Socket) -> Reaction {
-    needs_controller(plugin, &[ControllerRpc::CreateDeleteVolume])?;
+    only_needed_with_controller(plugin, &[ControllerRpc::CreateDeleteVolume])?;
     wait_until_ready(plugin)?;
-    name(plugin, 10)?;
-    within(10, &plugin.capabilities)?;
-    within(10, &plugin.controller)?;
+    expect_name_within(plugin, 10)?;
+    response_within(10, &plugin.capabilities)?;
+    response_within(10, &plugin.controller)?;
     if !plugin.capabilities.declares(Service::ControllerService)? {
         return Err(fails("creates no volumes: CONTROLLER_SERVICE is not declared"));
     }
@@ -163,10 +165,10 @@ fn provisioner(plugin: &Socket) -> Reaction {
 }
 
 fn attacher(plugin: &Socket) -> Reaction {
-    needs_controller(plugin, &[])?;
+    only_needed_with_controller(plugin, &[])?;
     wait_until_ready(plugin)?;
-    name(plugin, 1)?;
-    within(1, &plugin.capabilities)?;
+    expect_name_within(plugin, 1)?;
+    response_within(1, &plugin.capabilities)?;
     let can_attach = plugin.controller.declares(ControllerRpc::PublishUnpublishVolume);
     if !plugin.capabilities.declares(Service::ControllerService)? {
         if can_attach == Ok(true) {
@@ -174,21 +176,21 @@ fn attacher(plugin: &Socket) -> Reaction {
         }
         return Ok("marks volumes as attached");
     }
-    together(&[plugin.capabilities.fastest(), plugin.controller.fastest()])?;
+    expect_one_second_in_total(&[plugin.capabilities.fastest(), plugin.controller.fastest()])?;
     Ok(if can_attach? { "attaches volumes" } else { "marks volumes as attached" })
 }
 
 fn resizer(plugin: &Socket) -> Reaction {
     let node_expands = plugin.node.declares(NodeRpc::ExpandVolume) == Ok(true);
     let wanted = [ControllerRpc::ExpandVolume, ControllerRpc::ModifyVolume];
-    needs_controller(plugin, if node_expands { &[] } else { &wanted })?;
+    only_needed_with_controller(plugin, if node_expands { &[] } else { &wanted })?;
     wait_until_ready(plugin)?;
-    name(plugin, 10)?;
-    within(10, &plugin.capabilities)?;
+    expect_name_within(plugin, 10)?;
+    response_within(10, &plugin.capabilities)?;
     if !plugin.capabilities.declares(Service::ControllerService)? {
         return Err(exits("CONTROLLER_SERVICE is not declared"));
     }
-    within(10, &plugin.controller)?;
+    response_within(10, &plugin.controller)?;
     Ok(match plugin.controller.declares(ControllerRpc::ExpandVolume)? {
         true => "expands volumes",
         false if node_expands => "leaves the expansion of volumes to the node",
@@ -197,71 +199,75 @@ fn resizer(plugin: &Socket) -> Reaction {
 }
 
 fn snapshotter(plugin: &Socket) -> Reaction {
-    needs_controller(plugin, &[ControllerRpc::CreateDeleteSnapshot])?;
-    name(plugin, 60)?;
+    only_needed_with_controller(plugin, &[ControllerRpc::CreateDeleteSnapshot])?;
+    expect_name_within(plugin, 60)?;
     wait_until_ready(plugin)?;
-    within(60, &plugin.controller)?;
+    response_within(60, &plugin.controller)?;
     Ok("takes snapshots")
 }
 
 fn snapshot_metadata(plugin: &Socket) -> Reaction {
     let declared = plugin.capabilities.declares(Service::SnapshotMetadataService) != Ok(false);
-    needs(declared, "SNAPSHOT_METADATA_SERVICE is not declared")?;
-    name(plugin, 60)?;
+    only_needed_if(declared, "SNAPSHOT_METADATA_SERVICE is not declared")?;
+    expect_name_within(plugin, 60)?;
     wait_until_ready(plugin)?;
-    within(60, &plugin.capabilities)?;
+    response_within(60, &plugin.capabilities)?;
     Ok("passes on snapshot metadata")
 }
 
 fn nomad(plugin: &Socket) -> Reaction {
     let (controller, node) = (plugin.controller.is_served(), plugin.node_info.is_served());
     let served = controller != Some(false) || node != Some(false);
-    needs(served, "the socket has neither a Controller nor a Node service")?;
-    let restarts = |Stop(_, reason)| Stop(Outcome::Restarts, reason);
-    if within(5, &plugin.probe).map_err(restarts)?.ready == Some(false) {
+    only_needed_if(served, "the socket has neither a Controller nor a Node service")?;
+    let restarts = |EarlyOutcome(_, reason)| EarlyOutcome(Outcome::Restarts, reason);
+    if response_within(5, &plugin.probe).map_err(restarts)?.ready == Some(false) {
         return Err(restarts(exits("Probe returns ready=false for 30 seconds")));
     }
-    name(plugin, 1).map_err(restarts)?;
-    let unhealthy = |Stop(_, reason)| fails(format!("reports the driver as unhealthy: {reason}"));
-    within(30, &plugin.capabilities).map_err(unhealthy)?;
+    expect_name_within(plugin, 1).map_err(restarts)?;
+    let unhealthy =
+        |EarlyOutcome(_, reason)| fails(format!("reports the driver as unhealthy: {reason}"));
+    response_within(30, &plugin.capabilities).map_err(unhealthy)?;
     if controller != Some(false) {
-        within(30, &plugin.controller).map_err(unhealthy)?;
+        response_within(30, &plugin.controller).map_err(unhealthy)?;
     }
     if node != Some(false) {
-        if within(30, &plugin.node_info).map_err(unhealthy)?.node_id.is_empty() {
+        if response_within(30, &plugin.node_info).map_err(unhealthy)?.node_id.is_empty() {
             return Err(unhealthy(exits("the node ID is empty")));
         }
-        within(30, &plugin.node).map_err(unhealthy)?;
+        response_within(30, &plugin.node).map_err(unhealthy)?;
     }
     Ok("uses the driver")
 }
 
 /// The command line client of gocsi.
 fn csc(plugin: &Socket) -> Reaction {
-    within(60, &plugin.info)?;
-    within(60, &plugin.capabilities)?;
-    if within(60, &plugin.probe)?.ready.is_none() {
+    response_within(60, &plugin.info)?;
+    response_within(60, &plugin.capabilities)?;
+    if response_within(60, &plugin.probe)?.ready.is_none() {
         return Err(exits("Probe does not set ready, which csc reads through a nil pointer"));
     }
     Ok("prints the responses")
 }
 
-fn needs(needed: bool, otherwise: &str) -> Result<(), Stop> {
-    if needed { Ok(()) } else { Err(Stop(Outcome::NotNeeded, otherwise.to_owned())) }
+fn only_needed_if(needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> {
+    if needed { Ok(()) } else { Err(EarlyOutcome(Outcome::NotNeeded, otherwise.to_owned())) }
 }
 
 /// Needs a Controller service with one of these capabilities, if any are given.
-fn needs_controller(plugin: &Socket, capabilities: &[ControllerRpc]) -> Result<(), Stop> {
+fn only_needed_with_controller(
+    plugin: &Socket,
+    capabilities: &[ControllerRpc],
+) -> Result<(), EarlyOutcome> {
     let served = plugin.controller.is_served() != Some(false);
-    needs(served, NO_CONTROLLER)?;
+    only_needed_if(served, NO_CONTROLLER)?;
     let declared = |rpc: &ControllerRpc| plugin.controller.declares(*rpc) != Ok(false);
     let names: Vec<_> = capabilities.iter().map(ControllerRpc::as_str_name).collect();
     let otherwise = format!("the Controller service does not declare {}", names.join(" or "));
-    needs(capabilities.is_empty() || capabilities.iter().any(declared), &otherwise)
+    only_needed_if(capabilities.is_empty() || capabilities.iter().any(declared), &otherwise)
 }
 
 /// The answer, if it came in this many seconds. Most callers exit otherwise.
-fn within<T>(seconds: u64, answers: &Answers<T>) -> Result<&T, Stop> {
+fn response_within<T>(seconds: u64, answers: &Answers<T>) -> Result<&T, EarlyOutcome> {
     let answer = answers.first()?;
     let took = answers.fastest().unwrap_or_default();
     if took > Duration::from_secs(seconds) {
@@ -270,27 +276,27 @@ fn within<T>(seconds: u64, answers: &Answers<T>) -> Result<&T, Stop> {
     Ok(answer)
 }
 
-fn name(plugin: &Socket, seconds: u64) -> Result<(), Stop> {
-    let info = within(seconds, &plugin.info)?;
+fn expect_name_within(plugin: &Socket, seconds: u64) -> Result<(), EarlyOutcome> {
+    let info = response_within(seconds, &plugin.info)?;
     if info.name.is_empty() { Err(exits("the name is empty")) } else { Ok(()) }
 }
 
 /// Some callers give several calls one second in all.
-fn together(calls: &[Option<Duration>]) -> Result<(), Stop> {
+fn expect_one_second_in_total(calls: &[Option<Duration>]) -> Result<(), EarlyOutcome> {
     let took: Duration = calls.iter().flatten().sum();
     let slow = took > Duration::from_secs(1);
     if slow { Err(exits(format!("its first calls take {took:.1?}"))) } else { Ok(()) }
 }
 
-fn exits(reason: impl Into<String>) -> Stop {
-    Stop(Outcome::Exits, reason.into())
+fn exits(reason: impl Into<String>) -> EarlyOutcome {
+    EarlyOutcome(Outcome::Exits, reason.into())
 }
 
-fn fails(text: impl Into<String>) -> Stop {
-    Stop(Outcome::Fails, text.into())
+fn fails(text: impl Into<String>) -> EarlyOutcome {
+    EarlyOutcome(Outcome::Fails, text.into())
 }
 
-impl From<NoAnswer<'_>> for Stop {
+impl From<NoAnswer<'_>> for EarlyOutcome {
     fn from(reason: NoAnswer<'_>) -> Self {
         exits(reason.to_string())
     }
@@ -314,46 +320,69 @@ mod tests {
     use super::Outcome::{Exits, Fails, NotNeeded, Restarts, Waits, Works};
     use super::*;
     use crate::observation::Observation;
-    use crate::verify::tests::{SECOND, edit, fail, good, node_id, slow, undeclare};
+    use crate::verify::tests::{
+        SECOND, correct_driver, edit_responses, fail_calls, set_duration, set_node_id_length,
+        undeclare_service,
+    };
 
     #[test]
-    fn every_caller_works_with_a_good_plugin() {
-        for caller in explain(&good().plugin) {
+    fn every_caller_works_with_a_correct_driver() {
+        for caller in explain(&correct_driver().plugin) {
             assert_eq!(caller.outcome, Works, "{caller:?}");
         }
     }
 
     #[test]
-    fn callers_react_to_faults() {
+    fn each_fault_of_a_driver_gives_the_expected_reaction_of_its_caller() {
         let cases: &[(_, fn(&mut Observation), _, _)] = &[
-            ("node-driver-registrar", slow_info, Exits, "takes 2.0s"),
-            ("node-driver-registrar", |it| node_id(it, 257), Exits, "refuses the driver"),
-            ("kubelet", |it| node_id(it, 257), Fails, "invalid node ID"),
-            ("kubelet", no_node, NotNeeded, "no Node service"),
-            ("livenessprobe", no_array, Restarts, "FAILED_PRECONDITION: no array"),
-            ("livenessprobe", not_ready, Restarts, "ready=false"),
-            ("external-provisioner", not_ready, Waits, "retries every second"),
-            ("external-provisioner", |it| undeclare(it, 1), Fails, "creates no volumes"),
-            ("external-provisioner", |it| undeclare(it, 2), Works, "ignores the topology"),
+            ("node-driver-registrar", delay_plugin_info, Exits, "takes 2.0s"),
+            (
+                "node-driver-registrar",
+                |it| set_node_id_length(it, 257),
+                Exits,
+                "refuses the driver",
+            ),
+            ("kubelet", |it| set_node_id_length(it, 257), Fails, "invalid node ID"),
+            ("kubelet", remove_node_service, NotNeeded, "no Node service"),
+            (
+                "livenessprobe",
+                fail_probe_with_precondition,
+                Restarts,
+                "FAILED_PRECONDITION: no array",
+            ),
+            ("livenessprobe", set_not_ready, Restarts, "ready=false"),
+            ("external-provisioner", set_not_ready, Waits, "retries every second"),
+            ("external-provisioner", |it| undeclare_service(it, 1), Fails, "creates no volumes"),
+            ("external-provisioner", |it| undeclare_service(it, 2), Works, "ignores the topology"),
             (
                 "external-provisioner",
-                no_topology,
+                remove_topology,
                 Works,
                 "only with --feature-gates=Topology=false",
             ),
-            ("external-attacher", |it| undeclare(it, 1), Fails, "does not attach volumes"),
-            ("external-attacher", slow_controller, Exits, "take 1."),
-            ("external-resizer", |it| undeclare(it, 1), Exits, "CONTROLLER_SERVICE"),
-            ("external-resizer", no_capabilities, Works, "leaves the expansion"),
-            ("external-snapshotter", no_capabilities, NotNeeded, "CREATE_DELETE_SNAPSHOT"),
-            ("external-snapshotter", no_array, Exits, "FAILED_PRECONDITION"),
-            ("external-snapshot-metadata", |it| undeclare(it, 4), NotNeeded, "is not declared"),
-            ("Nomad", not_ready, Restarts, "ready=false"),
-            ("Nomad", |it| node_id(it, 0), Fails, "unhealthy"),
-            ("csc", ready_unset, Exits, "nil pointer"),
+            ("external-attacher", |it| undeclare_service(it, 1), Fails, "does not attach volumes"),
+            ("external-attacher", delay_capability_calls, Exits, "take 1."),
+            ("external-resizer", |it| undeclare_service(it, 1), Exits, "CONTROLLER_SERVICE"),
+            ("external-resizer", clear_controller_capabilities, Works, "leaves the expansion"),
+            (
+                "external-snapshotter",
+                clear_controller_capabilities,
+                NotNeeded,
+                "CREATE_DELETE_SNAPSHOT",
+            ),
+            ("external-snapshotter", fail_probe_with_precondition, Exits, "FAILED_PRECONDITION"),
+            (
+                "external-snapshot-metadata",
+                |it| undeclare_service(it, 4),
+                NotNeeded,
+                "is not declared",
+            ),
+            ("Nomad", set_not_ready, Restarts, "ready=false"),
+            ("Nomad", |it| set_node_id_length(it, 0), Fails, "unhealthy"),
+            ("csc", unset_ready, Exits, "nil pointer"),
         ];
         for (name, add_fault, outcome, text) in cases {
-            let mut seen = good();
+            let mut seen = correct_driver();
             add_fault(&mut seen);
             let callers = explain(&seen.plugin);
             let caller = callers.iter().find(|caller| caller.name == *name).unwrap();
@@ -363,44 +392,44 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_service_is_found_if_there_is_one_socket() {
-        let mut seen = good();
-        fail(&mut seen.plugin.controller, Code::Unimplemented, "");
+    fn the_provisioner_exits_if_the_only_socket_lacks_a_declared_controller_service() {
+        let mut seen = correct_driver();
+        fail_calls(&mut seen.plugin.controller, Code::Unimplemented, "");
         let outcome = |callers: Vec<Caller>| callers[3].outcome;
         assert_eq!(outcome(explain(&seen.plugin)), NotNeeded);
         assert_eq!(outcome(explain_complete(&seen.plugin)), Exits);
     }
 
-    fn slow_info(seen: &mut Observation) {
-        slow(&mut seen.plugin.info, SECOND * 2);
+    fn delay_plugin_info(seen: &mut Observation) {
+        set_duration(&mut seen.plugin.info, SECOND * 2);
     }
 
-    fn slow_controller(seen: &mut Observation) {
-        slow(&mut seen.plugin.capabilities, SECOND / 2);
-        slow(&mut seen.plugin.controller, SECOND * 3 / 4);
+    fn delay_capability_calls(seen: &mut Observation) {
+        set_duration(&mut seen.plugin.capabilities, SECOND / 2);
+        set_duration(&mut seen.plugin.controller, SECOND * 3 / 4);
     }
 
-    fn no_node(seen: &mut Observation) {
-        fail(&mut seen.plugin.node_info, Code::Unimplemented, "");
+    fn remove_node_service(seen: &mut Observation) {
+        fail_calls(&mut seen.plugin.node_info, Code::Unimplemented, "");
     }
 
-    fn no_topology(seen: &mut Observation) {
-        edit(&mut seen.plugin.node_info, |answer| answer.accessible_topology = None);
+    fn remove_topology(seen: &mut Observation) {
+        edit_responses(&mut seen.plugin.node_info, |answer| answer.accessible_topology = None);
     }
 
-    fn no_capabilities(seen: &mut Observation) {
-        edit(&mut seen.plugin.controller, |answer| answer.capabilities.clear());
+    fn clear_controller_capabilities(seen: &mut Observation) {
+        edit_responses(&mut seen.plugin.controller, |answer| answer.capabilities.clear());
     }
 
-    fn no_array(seen: &mut Observation) {
-        fail(&mut seen.plugin.probe, Code::FailedPrecondition, "no array");
+    fn fail_probe_with_precondition(seen: &mut Observation) {
+        fail_calls(&mut seen.plugin.probe, Code::FailedPrecondition, "no array");
     }
 
-    fn not_ready(seen: &mut Observation) {
-        edit(&mut seen.plugin.probe, |answer| answer.ready = Some(false));
+    fn set_not_ready(seen: &mut Observation) {
+        edit_responses(&mut seen.plugin.probe, |answer| answer.ready = Some(false));
     }
 
-    fn ready_unset(seen: &mut Observation) {
-        edit(&mut seen.plugin.probe, |answer| answer.ready = None);
+    fn unset_ready(seen: &mut Observation) {
+        edit_responses(&mut seen.plugin.probe, |answer| answer.ready = None);
     }
 }

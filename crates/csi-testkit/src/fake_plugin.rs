@@ -91,9 +91,13 @@ impl FakePlugin {
             .add_service(NodeServer::new(service.clone()))
             .add_service(ControllerServer::new(service.clone()));
         let mut server = JoinSet::new();
-        if service.has(Fault::PlainTonic) || service.has(Fault::DiesWithFirstClient) {
+        if service.has_fault(Fault::PlainTonic) || service.has_fault(Fault::DiesWithFirstClient) {
             let listener = UnixListener::bind(endpoint.path())?;
-            server.spawn(serve_plain(listener, routes, service.has(Fault::DiesWithFirstClient)));
+            server.spawn(serve_with_plain_tonic(
+                listener,
+                routes,
+                service.has_fault(Fault::DiesWithFirstClient),
+            ));
         } else {
             let listener =
                 Listener::bind(endpoint, &BindOptions::default()).map_err(io::Error::other)?;
@@ -118,7 +122,11 @@ impl FakePlugin {
 }
 
 /// Serves without `grpc-socket`. Each connection goes through a pipe, to notice its end.
-async fn serve_plain(listener: UnixListener, routes: Routes, dies_with_first_client: bool) {
+async fn serve_with_plain_tonic(
+    listener: UnixListener,
+    routes: Routes,
+    dies_with_first_client: bool,
+) {
     let (lost, mut first_lost) = mpsc::unbounded_channel();
     let incoming = stream::unfold((listener, lost), |(listener, lost)| async {
         let accepted = listener.accept().await.map(|(mut client, _)| {
@@ -144,12 +152,12 @@ struct FakeService {
 }
 
 impl FakeService {
-    fn has(&self, fault: Fault) -> bool {
+    fn has_fault(&self, fault: Fault) -> bool {
         self.faults.borrow().contains(&fault)
     }
 
     fn check_identity(&self) -> Result<(), Status> {
-        if self.has(Fault::NoIdentity) {
+        if self.has_fault(Fault::NoIdentity) {
             return Err(Status::unimplemented("unknown service csi.v1.Identity"));
         }
         Ok(())
@@ -163,10 +171,10 @@ impl Identity for FakeService {
         _: Request<GetPluginInfoRequest>,
     ) -> Result<Response<GetPluginInfoResponse>, Status> {
         self.check_identity()?;
-        if self.has(Fault::SlowInfo) {
+        if self.has_fault(Fault::SlowInfo) {
             tokio::time::sleep(Duration::from_millis(1100)).await;
         }
-        let name = if self.has(Fault::EmptyName) { "" } else { "disk.acme.io" };
+        let name = if self.has_fault(Fault::EmptyName) { "" } else { "disk.acme.io" };
         Ok(Response::new(GetPluginInfoResponse {
             name: name.into(),
             vendor_version: "1.2.3".into(),
@@ -186,13 +194,13 @@ impl Identity for FakeService {
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         self.check_identity()?;
-        if self.has(Fault::ProbeFails) {
+        if self.has_fault(Fault::ProbeFails) {
             return Err(Status::internal("disk array is on fire"));
         }
-        if self.has(Fault::ProbeHangs) {
+        if self.has_fault(Fault::ProbeHangs) {
             pending::<()>().await;
         }
-        Ok(Response::new(ProbeResponse { ready: Some(!self.has(Fault::NotReady)) }))
+        Ok(Response::new(ProbeResponse { ready: Some(!self.has_fault(Fault::NotReady)) }))
     }
 }
 
@@ -202,18 +210,18 @@ impl Node for FakeService {
         &self,
         _: Request<NodeGetInfoRequest>,
     ) -> Result<Response<NodeGetInfoResponse>, Status> {
-        let key = if self.has(Fault::ReservedTopology) {
+        let key = if self.has_fault(Fault::ReservedTopology) {
             "storage.kubernetes.io/zone"
         } else {
             "topology.acme.io/zone"
         };
         let topology = Topology { segments: [(key.into(), "z1".into())].into() };
         let node_id =
-            if self.has(Fault::LongNodeId) { "n".repeat(257) } else { "node-1".to_owned() };
+            if self.has_fault(Fault::LongNodeId) { "n".repeat(257) } else { "node-1".to_owned() };
         Ok(Response::new(NodeGetInfoResponse {
             node_id,
             max_volumes_per_node: 16,
-            accessible_topology: (!self.has(Fault::NoTopology)).then_some(topology),
+            accessible_topology: (!self.has_fault(Fault::NoTopology)).then_some(topology),
         }))
     }
 
@@ -232,7 +240,7 @@ impl Controller for FakeService {
         &self,
         _: Request<ControllerGetCapabilitiesRequest>,
     ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
-        if !self.has(Fault::UndeclaredController) {
+        if !self.has_fault(Fault::UndeclaredController) {
             return Err(Status::unimplemented("unknown service csi.v1.Controller"));
         }
         Ok(Response::new(ControllerGetCapabilitiesResponse::default()))
@@ -242,7 +250,7 @@ impl Controller for FakeService {
         &self,
         _: Request<ValidateVolumeCapabilitiesRequest>,
     ) -> Result<Response<ValidateVolumeCapabilitiesResponse>, Status> {
-        if !self.has(Fault::UndeclaredController) {
+        if !self.has_fault(Fault::UndeclaredController) {
             return Err(Status::unimplemented("unknown service csi.v1.Controller"));
         }
         Err(Status::invalid_argument("volume_id is missing"))

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 /// Drivers create their own directories in these, so a new `HOME` has copies instead of links.
-const MIRRORED: [&str; 4] = [".config", ".local", ".local/share", ".local/state"];
+const RECREATED_DIRECTORIES: [&str; 4] = [".config", ".local", ".local/share", ".local/state"];
 
 /// Creates a directory that, like an image, has the user's binaries and settings. Like a container, it
 /// lacks the cache and the new files of its predecessor.
 pub(crate) fn create(home: &Path) -> io::Result<()> {
     let real = env::var_os("HOME").and_then(|path| fs::canonicalize(path).ok());
-    for directory in [""].into_iter().chain(MIRRORED).map(Path::new) {
+    for directory in [""].into_iter().chain(RECREATED_DIRECTORIES).map(Path::new) {
         fs::create_dir(home.join(directory))?;
         for entry in
             real.iter().flat_map(|real| fs::read_dir(real.join(directory))).flatten().flatten()
         {
             let path = directory.join(entry.file_name());
-            if path != Path::new(".cache") && !is_mirrored(&path) {
+            if path != Path::new(".cache") && !is_recreated_directory(&path) {
                 symlink(entry.path(), home.join(path))?;
             }
         }
@@ -26,14 +26,14 @@ pub(crate) fn create(home: &Path) -> io::Result<()> {
 }
 
 /// A path that a driver has created in such a directory.
-pub(crate) fn new_entry(home: &Path) -> Option<PathBuf> {
-    [""].into_iter().chain(MIRRORED).find_map(|directory| {
+pub(crate) fn find_new_entry(home: &Path) -> Option<PathBuf> {
+    [""].into_iter().chain(RECREATED_DIRECTORIES).find_map(|directory| {
         let entries = fs::read_dir(home.join(directory)).ok()?.flatten();
         let mut paths = entries.map(|entry| Path::new(directory).join(entry.file_name()));
-        paths.find(|path| !is_mirrored(path) && !home.join(path).is_symlink())
+        paths.find(|path| !is_recreated_directory(path) && !home.join(path).is_symlink())
     })
 }
 
-fn is_mirrored(path: &Path) -> bool {
-    MIRRORED.iter().any(|mirrored| path == Path::new(mirrored))
+fn is_recreated_directory(path: &Path) -> bool {
+    RECREATED_DIRECTORIES.iter().any(|mirrored| path == Path::new(mirrored))
 }

@@ -45,13 +45,13 @@ pub use options::{Fault, Options, Version};
 pub use registration::highest_version;
 pub use trace::trace;
 
-use sockets::{Sockets, Task};
-use watcher::Watcher;
+use sockets::{SocketTask, SocketTracker};
+use watcher::SocketWatcher;
 
 /// A running kubelet. Dropping it stops it.
 #[derive(Debug)]
 pub struct Kubelet {
-    shared: Arc<Shared>,
+    shared: Arc<SharedKubelet>,
     _running: JoinSet<()>,
 }
 
@@ -63,22 +63,22 @@ impl Kubelet {
     /// Fails if the directory `plugins_registry` cannot be created or watched.
     pub fn start(options: Options) -> io::Result<Self> {
         let node = NodeObjects::new(&options.node_name, options.node_labels.clone());
-        let state = State {
-            sockets: Sockets::default(),
+        let state = KubeletState {
+            sockets: SocketTracker::default(),
             versions: BTreeMap::new(),
             faults: options.faults.clone(),
-            refused: BTreeMap::new(),
+            refusal_counts: BTreeMap::new(),
             node,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedKubelet {
             state: Mutex::new(state),
             options,
             events: watch::Sender::default(),
             restart: Notify::new(),
         });
-        let watcher = shared.watch()?;
+        let watcher = shared.start_watcher()?;
         let mut running = JoinSet::new();
-        running.spawn(run(shared.clone(), watcher));
+        running.spawn(run_with_restarts(shared.clone(), watcher));
         Ok(Self { shared, _running: running })
     }
 
@@ -96,7 +96,7 @@ impl Kubelet {
     pub fn set_faults(&self, faults: Vec<Fault>) {
         let mut state = self.shared.state();
         state.faults = faults;
-        state.refused.clear();
+        state.refusal_counts.clear();
     }
 
     /// Restarts the kubelet. It keeps only the Node and the CSINode, and discovers all sockets
@@ -108,37 +108,37 @@ impl Kubelet {
 
 /// What the parts of a kubelet share.
 #[derive(Debug)]
-struct Shared {
+struct SharedKubelet {
     options: Options,
-    state: Mutex<State>,
+    state: Mutex<KubeletState>,
     events: watch::Sender<Vec<Event>>,
     restart: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    sockets: Sockets,
+struct KubeletState {
+    sockets: SocketTracker,
     /// The version of each driver that is registered, or is being registered.
     versions: BTreeMap<String, Vec<u64>>,
     faults: Vec<Fault>,
     /// How often each driver was refused by [`Fault::RefuseFirst`].
-    refused: BTreeMap<String, u32>,
+    refusal_counts: BTreeMap<String, u32>,
     node: NodeObjects,
 }
 
-impl State {
+impl KubeletState {
     fn uninstall(&mut self, driver: &str) {
         self.versions.remove(driver);
         self.node.drivers.remove(driver);
     }
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl SharedKubelet {
+    fn state(&self) -> MutexGuard<'_, KubeletState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn report(
+    fn emit_event(
         &self,
         socket: Option<&Path>,
         driver: Option<&str>,
@@ -152,30 +152,30 @@ impl Shared {
     }
 
     /// Starts to watch the directory, which may have been removed before a restart.
-    fn watch(&self) -> io::Result<Watcher> {
-        let directory = self.options.registry();
+    fn start_watcher(&self) -> io::Result<SocketWatcher> {
+        let directory = self.options.registration_directory();
         std::fs::DirBuilder::new().recursive(true).mode(0o750).create(&directory)?;
-        let (watcher, sockets) = Watcher::start(&directory)?;
+        let (watcher, sockets) = SocketWatcher::start(&directory)?;
         let version = self.options.version;
-        self.report(None, None, None, EventKind::Started { version, directory });
-        self.notice(sockets);
+        self.emit_event(None, None, None, EventKind::Started { version, directory });
+        self.record_changes(sockets);
         Ok(watcher)
     }
 
-    fn notice(&self, changes: Vec<Change>) {
+    fn record_changes(&self, changes: Vec<DirectoryChange>) {
         for change in changes {
             let (path, kind) = match change {
-                Change::Appeared(path) => {
-                    self.state().sockets.appeared(&path);
+                DirectoryChange::Appeared(path) => {
+                    self.state().sockets.add_socket(&path);
                     (path, EventKind::Discovered)
                 }
-                Change::Removed(path) if self.state().sockets.removed(&path) => {
+                DirectoryChange::Removed(path) if self.state().sockets.remove_socket(&path) => {
                     (path, EventKind::Removed)
                 }
-                Change::Removed(_) => continue,
-                Change::Ignored(path, reason) => (path, EventKind::Ignored { reason }),
+                DirectoryChange::Removed(_) => continue,
+                DirectoryChange::Ignored(path, reason) => (path, EventKind::Ignored { reason }),
             };
-            self.report(Some(&path), None, None, kind);
+            self.emit_event(Some(&path), None, None, kind);
         }
     }
 
@@ -184,20 +184,20 @@ impl Shared {
         state.sockets.deregister(socket);
         state.uninstall(driver);
         drop(state);
-        self.report(Some(socket), Some(driver), None, EventKind::Deregistered);
+        self.emit_event(Some(socket), Some(driver), None, EventKind::Deregistered);
     }
 }
 
 /// What the watcher of the registration directory has seen.
 #[derive(Debug)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only inotify reports changes"))]
-enum Change {
+enum DirectoryChange {
     Appeared(PathBuf),
     Removed(PathBuf),
     Ignored(PathBuf, String),
 }
 
-async fn run(kubelet: Arc<Shared>, mut watcher: Watcher) {
+async fn run_with_restarts(kubelet: Arc<SharedKubelet>, mut watcher: SocketWatcher) {
     loop {
         let restart_every = kubelet.state().faults.iter().find_map(|fault| match fault {
             Fault::RestartEvery(interval) => Some(*interval),
@@ -210,16 +210,16 @@ async fn run(kubelet: Arc<Shared>, mut watcher: Watcher) {
             }
         };
         let result = tokio::select! {
-            result = register_plugins(&kubelet, watcher) => result,
+            result = reconcile_sockets(&kubelet, watcher) => result,
             () = kubelet.restart.notified() => Ok(()),
             () = restart_timer => Ok(()),
         };
         {
             let mut state = kubelet.state();
-            state.sockets = Sockets::default();
+            state.sockets = SocketTracker::default();
             state.versions.clear();
         }
-        match result.and_then(|()| kubelet.watch()) {
+        match result.and_then(|()| kubelet.start_watcher()) {
             Ok(restarted) => watcher = restarted,
             Err(error) => return tracing::error!(%error, "the simulated kubelet stopped"),
         }
@@ -227,22 +227,25 @@ async fn run(kubelet: Arc<Shared>, mut watcher: Watcher) {
 }
 
 /// Registers and forgets drivers until it is dropped or the directory cannot be watched.
-async fn register_plugins(kubelet: &Arc<Shared>, mut watcher: Watcher) -> io::Result<()> {
+async fn reconcile_sockets(
+    kubelet: &Arc<SharedKubelet>,
+    mut watcher: SocketWatcher,
+) -> io::Result<()> {
     let mut registrations = JoinSet::new();
     let mut interval = interval(kubelet.options.interval);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            changes = watcher.changes() => kubelet.notice(changes?),
+            changes = watcher.changes() => kubelet.record_changes(changes?),
             _ = interval.tick() => {
-                let due = kubelet.state().sockets.start_due(Instant::now());
+                let due = kubelet.state().sockets.start_due_tasks(Instant::now());
                 for task in due {
                     match task {
-                        Task::Deregister { socket, driver } => {
+                        SocketTask::Deregister { socket, driver } => {
                             kubelet.deregister(&socket, &driver);
-                            kubelet.state().sockets.succeeded(&socket);
+                            kubelet.state().sockets.record_success(&socket);
                         }
-                        Task::Register { socket, number } => {
+                        SocketTask::Register { socket, number } => {
                             let kubelet = kubelet.clone();
                             registrations.spawn(async move {
                                 registration::register(&kubelet, &socket, number).await;

@@ -74,7 +74,7 @@ impl DriverLog {
 
     /// Keeps the file and returns its path. Returns `None` if the driver has written nothing.
     pub fn keep(&self) -> Option<PathBuf> {
-        (self.end() > 0).then(|| {
+        (self.end_position() > 0).then(|| {
             self.0.is_kept.store(true, Ordering::SeqCst);
             self.0.path.clone()
         })
@@ -86,13 +86,13 @@ impl DriverLog {
     }
 
     /// The position at which the next output will start.
-    pub(crate) fn end(&self) -> u64 {
+    pub(crate) fn end_position(&self) -> u64 {
         self.0.file.metadata().map_or(0, |metadata| metadata.len())
     }
 
     /// The last `limit` bytes of the output after a position.
-    pub(crate) fn since(&self, position: u64, limit: u64) -> String {
-        let end = self.end();
+    pub(crate) fn read_since(&self, position: u64, limit: u64) -> String {
+        let end = self.end_position();
         let start = position.max(end.saturating_sub(limit));
         let mut bytes = vec![0; end.saturating_sub(start) as usize];
         // A normal read would move the position that the driver shares with us.

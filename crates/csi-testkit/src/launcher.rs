@@ -12,9 +12,9 @@ use tempfile::TempDir;
 
 use crate::{DriverLog, Launch, home};
 
-const OWN_MOUNTS: &str = "unshare --mount --propagation=slave";
+const MOUNT_NAMESPACE_WRAPPER: &str = "unshare --mount --propagation=slave";
 /// setpriv terminates the container with the calling thread, also if we are killed.
-const CONTAINER: &str = "setpriv --pdeathsig KILL \
+const CONTAINER_WRAPPER: &str = "setpriv --pdeathsig KILL \
     unshare --pid --fork --kill-child --mount-proc --propagation unchanged";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,21 +45,25 @@ impl Launcher {
         launch: &Launch,
         isolation: Isolation,
     ) -> io::Result<Self> {
-        if !is_free(endpoint) {
+        if !has_no_server(endpoint) {
             let message =
                 format!("{endpoint} is in use: stop its server or choose another endpoint");
             return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
         }
-        let works =
-            |wrapper| shell(wrapper, ":").output().is_ok_and(|ended| ended.status.success());
+        let works = |wrapper| {
+            shell_command(wrapper, ":").output().is_ok_and(|ended| ended.status.success())
+        };
         // The shell outlives SIGTERM, to return the exit status of the driver.
         let trapped = format!("trap : TERM\n{command}");
         let (wrapper, script) = match isolation {
-            Isolation::Container => (CONTAINER, command.to_owned()),
-            Isolation::Files if works(OWN_MOUNTS) => (OWN_MOUNTS, trapped),
+            Isolation::Container => (CONTAINER_WRAPPER, command.to_owned()),
+            Isolation::Files if works(MOUNT_NAMESPACE_WRAPPER) => {
+                (MOUNT_NAMESPACE_WRAPPER, trapped)
+            }
             _ => ("", trapped),
         };
-        let sockets = [endpoint].into_iter().chain(controller.filter(|socket| is_free(socket)));
+        let sockets =
+            [endpoint].into_iter().chain(controller.filter(|socket| has_no_server(socket)));
         Ok(Self {
             log: launch.log_or_temporary()?,
             sockets: sockets.cloned().collect(),
@@ -72,7 +76,7 @@ impl Launcher {
 
     /// Prepares one start. Starts with the same `generation` share their `HOME`.
     pub(crate) fn command(&self, generation: u32) -> io::Result<Command> {
-        let mut command = shell(self.wrapper, &self.script);
+        let mut command = shell_command(self.wrapper, &self.script);
         if let Some(home) = self.home(generation) {
             if !home.exists() {
                 home::create(&home)?;
@@ -103,11 +107,11 @@ impl Launcher {
     }
 }
 
-pub(crate) fn is_free(socket: &Endpoint) -> bool {
+pub(crate) fn has_no_server(socket: &Endpoint) -> bool {
     UnixStream::connect(socket.path()).is_err()
 }
 
-fn shell(wrapper: &str, script: &str) -> Command {
+fn shell_command(wrapper: &str, script: &str) -> Command {
     let words: Vec<_> = wrapper.split_whitespace().chain(["/bin/sh", "-c", script]).collect();
     let mut command = Command::new(words[0]);
     command.args(&words[1..]);

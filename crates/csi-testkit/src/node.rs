@@ -9,13 +9,13 @@ use tokio::time::timeout;
 
 use crate::kubelet::{self, Event, EventKind, Kubelet};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node with a simulated kubelet. Dropping it stops the kubelet and removes its directory.
 #[derive(Debug)]
 pub struct Node {
     kubelet: Kubelet,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Node {
@@ -34,12 +34,12 @@ impl Node {
     ///
     /// Fails if the directory cannot be created or watched.
     pub async fn start_with(change: impl FnOnce(&mut kubelet::Options)) -> io::Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let mut options = kubelet::Options::new(folder.path());
+        let directory = tempfile::tempdir()?;
+        let mut options = kubelet::Options::new(directory.path());
         // Real kubelets look once a second. Tests should not have to wait for that.
         options.interval = Duration::from_millis(20);
         change(&mut options);
-        Ok(Self { kubelet: Kubelet::start(options)?, folder })
+        Ok(Self { kubelet: Kubelet::start(options)?, directory })
     }
 
     /// Options for [`Plugin::run`](csi_identity::Plugin::run), so that the driver registers with
@@ -50,7 +50,7 @@ impl Node {
             node_id: Some("node-1".to_owned()),
             agent: AgentOptions {
                 register: true,
-                plugin_registration_path: self.folder.path().join("plugins_registry"),
+                plugin_registration_path: self.directory.path().join("plugins_registry"),
                 ..AgentOptions::default()
             },
             ..Options::default()
@@ -63,7 +63,7 @@ impl Node {
     ///
     /// Panics if the path is too long for a socket.
     pub fn endpoint(&self, plugin: &str) -> Endpoint {
-        let path = self.folder.path().join(format!("{plugin}.sock"));
+        let path = self.directory.path().join(format!("{plugin}.sock"));
         Endpoint::from_path(path).expect("the temporary directory has a short path")
     }
 
@@ -74,7 +74,7 @@ impl Node {
     /// Returns [`io::ErrorKind::TimedOut`] after 10 seconds. The message includes the kubelet's
     /// last event.
     pub async fn registered(&self, plugin: &str) -> io::Result<()> {
-        self.wait_for(plugin, true).await
+        self.wait_for_registration_state(plugin, true).await
     }
 
     /// Waits up to 10 seconds until the kubelet has deregistered the driver.
@@ -83,7 +83,7 @@ impl Node {
     ///
     /// Returns [`io::ErrorKind::TimedOut`] after 10 seconds.
     pub async fn deregistered(&self, plugin: &str) -> io::Result<()> {
-        self.wait_for(plugin, false).await
+        self.wait_for_registration_state(plugin, false).await
     }
 
     /// Returns the kubelet, so that a test can read its events and its CSINode, or restart it.
@@ -91,10 +91,10 @@ impl Node {
         &self.kubelet
     }
 
-    async fn wait_for(&self, plugin: &str, registered: bool) -> io::Result<()> {
+    async fn wait_for_registration_state(&self, plugin: &str, registered: bool) -> io::Result<()> {
         let mut events = self.kubelet.events();
         let done = events.wait_for(|events| is_registered(events, plugin) == registered);
-        if matches!(timeout(TIMEOUT, done).await, Ok(Ok(_))) {
+        if matches!(timeout(WAIT_TIMEOUT, done).await, Ok(Ok(_))) {
             return Ok(());
         }
         let expected = if registered { "registered" } else { "deregistered" };

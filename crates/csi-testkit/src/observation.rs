@@ -23,7 +23,7 @@ use tonic::Code;
 use crate::Launch;
 
 pub(crate) use client::call_once;
-pub(crate) use socket::SECRET;
+pub(crate) use socket::MARKER_SECRET;
 
 /// Everything a driver returned. [`Report::new`](crate::Report::new) judges it, and
 /// [`explain`](crate::explain()) says what its callers do with it.
@@ -238,13 +238,13 @@ pub async fn observe_with(
     let controller = options.controller.as_ref().filter(|controller| *controller != plugin);
     let (socket, controller, process) = match &options.command {
         Some(command) => {
-            let starter = process::Starter::new(command, plugin, controller, launch)?;
+            let starter = process::DriverStarter::new(command, plugin, controller, launch)?;
             let (socket, controller, process) = starter.observe(options).await?;
             (socket, controller, Some(process))
         }
         None => {
             let (socket, controller) =
-                socket::observe_both(plugin, controller, options, socket::READY_WITHIN).await?;
+                socket::observe_sockets(plugin, controller, options, socket::READY_TIMEOUT).await?;
             (socket, controller, None)
         }
     };
@@ -291,7 +291,7 @@ impl Socket {
 }
 
 impl<T> Answers<T> {
-    pub(crate) fn none(rpc: &'static str) -> Self {
+    pub(crate) fn not_called(rpc: &'static str) -> Self {
         Self { rpc, calls: Vec::new() }
     }
 

@@ -96,7 +96,7 @@ pub struct Row {
 
 impl Row {
     /// Sums up the findings of one rule, if there are any.
-    fn failed(findings: &[Finding], separator: &str) -> Option<Self> {
+    fn from_findings(findings: &[Finding], separator: &str) -> Option<Self> {
         let rule = findings.iter().map(|finding| finding.rule).min_by_key(|rule| rule.severity)?;
         let seen =
             findings.iter().map(|Finding { case, message, .. }| match case.split_once(':') {
@@ -107,7 +107,7 @@ impl Row {
     }
 
     /// `passed`, `not tested`, or the severity of the rule that has failed.
-    fn outcome(&self) -> &'static str {
+    fn result_label(&self) -> &'static str {
         match self.result {
             Ok(()) => "passed",
             Err(Problem::Failed(_)) => self.rule.severity.name(),
@@ -136,7 +136,7 @@ impl Report {
     }
 
     /// Whether a finding of this rule fails the driver.
-    fn fails(&self, rule: &Rule) -> bool {
+    fn is_failed_by(&self, rule: &Rule) -> bool {
         self.strict || rule.severity != Severity::Advice
     }
 }

@@ -22,18 +22,18 @@ const PLUGIN: &str = "disk.acme.io";
 
 /// Serves a registration socket and keeps the results that the kubelet sends.
 #[derive(Debug)]
-struct Registrar {
+struct FakeRegistrar {
     results: watch::Receiver<Vec<RegistrationStatus>>,
     server: JoinSet<()>,
 }
 
-impl Registrar {
+impl FakeRegistrar {
     fn start(node: &Node, info: PluginInfo) -> Self {
-        let folder = node.options(PLUGIN).agent.plugin_registration_path;
-        let endpoint = Endpoint::from_path(folder.join("test-reg.sock")).unwrap();
+        let directory = node.options(PLUGIN).agent.plugin_registration_path;
+        let endpoint = Endpoint::from_path(directory.join("test-reg.sock")).unwrap();
         let listener = Listener::bind(&endpoint, &BindOptions::default()).unwrap();
         let results = watch::Sender::default();
-        let service = Service { info, results: results.clone() };
+        let service = RegistrationService { info, results: results.clone() };
         let routes = Routes::new(RegistrationServer::new(service));
         let mut server = JoinSet::new();
         server.spawn(async {
@@ -56,13 +56,13 @@ impl Registrar {
 }
 
 #[derive(Debug)]
-struct Service {
+struct RegistrationService {
     info: PluginInfo,
     results: watch::Sender<Vec<RegistrationStatus>>,
 }
 
 #[tonic::async_trait]
-impl Registration for Service {
+impl Registration for RegistrationService {
     async fn get_info(&self, _: Request<InfoRequest>) -> Result<Response<PluginInfo>, Status> {
         Ok(Response::new(self.info.clone()))
     }
@@ -76,7 +76,7 @@ impl Registration for Service {
     }
 }
 
-fn info(node: &Node) -> PluginInfo {
+fn plugin_info(node: &Node) -> PluginInfo {
     PluginInfo {
         r#type: "CSIPlugin".into(),
         name: PLUGIN.into(),
@@ -85,22 +85,23 @@ fn info(node: &Node) -> PluginInfo {
     }
 }
 
-fn names(events: &[Event]) -> Vec<&'static str> {
+fn event_names(events: &[Event]) -> Vec<&'static str> {
     events.iter().map(Event::name).collect()
 }
 
 #[tokio::test]
-async fn registers_and_forgets_a_plugin() {
+async fn a_driver_is_registered_survives_a_kubelet_restart_and_is_deregistered_without_its_socket()
+{
     let node = Node::start().await.unwrap();
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
-    let mut registrar = Registrar::start(&node, info(&node));
+    let mut registrar = FakeRegistrar::start(&node, plugin_info(&node));
     assert_eq!(registrar.first_result().await, "");
     node.registered(PLUGIN).await.unwrap();
 
     let events = node.kubelet().events().borrow().clone();
     let expected =
         "started discovered dial GetInfo validated NodeGetInfo node csinode notified registered";
-    assert_eq!(names(&events).join(" "), expected);
+    assert_eq!(event_names(&events).join(" "), expected);
     assert!(
         trace(&events)
             .contains("kubelet->>plugin: NodeGetInfo\n    plugin-->>kubelet: node ID node-1")
@@ -130,10 +131,10 @@ async fn registers_and_forgets_a_plugin() {
 }
 
 #[tokio::test]
-async fn refuses_what_a_real_kubelet_refuses() {
-    type Change = fn(&mut PluginInfo);
-    let unchanged: Change = |_| {};
-    let cases: [(&[Fault], Change, &str); 10] = [
+async fn an_invalid_driver_is_refused_with_the_reason_of_a_real_kubelet() {
+    type ChangeInfo = fn(&mut PluginInfo);
+    let unchanged: ChangeInfo = |_| {};
+    let cases: [(&[Fault], ChangeInfo, &str); 10] = [
         (&[Fault::LongNodeId], unchanged, "must be 256 characters or less"),
         (&[Fault::ReservedTopology], unchanged, "storage.kubernetes.io/zone"),
         (&[Fault::PlainTonic], unchanged, "does not accept a socket path as :authority"),
@@ -152,9 +153,9 @@ async fn refuses_what_a_real_kubelet_refuses() {
         };
         let node = Node::start_with(old).await.unwrap();
         let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), faults).unwrap();
-        let mut info = info(&node);
+        let mut info = plugin_info(&node);
         change(&mut info);
-        let mut registrar = Registrar::start(&node, info);
+        let mut registrar = FakeRegistrar::start(&node, info);
         let error = registrar.first_result().await;
         assert!(error.contains(expected), "expected {expected:?} in {error:?}");
         assert!(node.kubelet().node().drivers.is_empty());
@@ -162,18 +163,18 @@ async fn refuses_what_a_real_kubelet_refuses() {
 }
 
 #[tokio::test]
-async fn refuses_a_topology_that_contradicts_the_node() {
+async fn a_topology_that_contradicts_a_node_label_is_refused() {
     let node = Node::start_with(|options| {
         options.node_labels = [("topology.acme.io/zone".into(), "z2".into())].into();
     });
     let node = node.await.unwrap();
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
-    let error = Registrar::start(&node, info(&node)).first_result().await;
+    let error = FakeRegistrar::start(&node, plugin_info(&node)).first_result().await;
     assert!(error.contains("detected topology value collision"), "{error}");
 }
 
 #[tokio::test]
-async fn tries_a_refused_plugin_again_since_1_36() {
+async fn a_refused_driver_is_retried_on_the_same_socket_only_since_kubelet_1_36() {
     for (version, retries) in [("1.35", false), ("1.36", true)] {
         let node = Node::start_with(|options| {
             options.version = version.parse().unwrap();
@@ -181,14 +182,14 @@ async fn tries_a_refused_plugin_again_since_1_36() {
         });
         let node = node.await.unwrap();
         let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
-        let mut registrar = Registrar::start(&node, info(&node));
+        let mut registrar = FakeRegistrar::start(&node, plugin_info(&node));
         assert!(registrar.first_result().await.contains("refused 1 of 1 times"));
         if !retries {
             let mut events = node.kubelet().events();
-            let gave_up = events.wait_for(|events| names(events).contains(&"no_retry"));
+            let gave_up = events.wait_for(|events| event_names(events).contains(&"no_retry"));
             timeout(Duration::from_secs(10), gave_up).await.unwrap().unwrap();
             registrar.stop().await;
-            registrar = Registrar::start(&node, info(&node));
+            registrar = FakeRegistrar::start(&node, plugin_info(&node));
         }
         node.registered(PLUGIN).await.unwrap();
         registrar.stop().await;
@@ -196,15 +197,15 @@ async fn tries_a_refused_plugin_again_since_1_36() {
 }
 
 #[tokio::test]
-async fn can_fail_to_tell_the_result() {
+async fn with_a_notification_fault_the_registrar_receives_no_result() {
     for (fault, last) in
         [(KubeletFault::NeverNotify, "registered"), (KubeletFault::DropConnection, "next_retry")]
     {
         let node = Node::start_with(|options| options.faults = vec![fault]).await.unwrap();
         let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
-        let registrar = Registrar::start(&node, info(&node));
+        let registrar = FakeRegistrar::start(&node, plugin_info(&node));
         let mut events = node.kubelet().events();
-        let done = events.wait_for(|events| names(events).contains(&last));
+        let done = events.wait_for(|events| event_names(events).contains(&last));
         timeout(Duration::from_secs(10), done).await.unwrap().unwrap();
         assert!(registrar.results.borrow().is_empty());
     }

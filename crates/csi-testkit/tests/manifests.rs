@@ -11,26 +11,26 @@ use csi_testkit::verify::Problem;
 use csi_testkit::verify::manifests::{Manifests, Options, check};
 use csi_testkit::{Observation, Report};
 
-const GOOD: &str = include_str!("manifests/driver.yaml");
+const GOOD_MANIFESTS: &str = include_str!("manifests/driver.yaml");
 
 /// A small change of the good manifests.
 #[derive(Clone, Copy, Debug)]
 enum Edit {
     Replace(&'static str, &'static str),
     /// Removes the lines that contain a text.
-    Remove(&'static str),
+    RemoveLines(&'static str),
     /// Removes the objects of a kind.
-    Without(&'static str),
+    RemoveKind(&'static str),
     /// Adds an object in one line, and gives it an `apiVersion`.
-    Add(&'static str),
+    AddObject(&'static str),
 }
-use Edit::{Add, Remove, Replace, Without};
+use Edit::{AddObject, RemoveKind, RemoveLines, Replace};
 
-const NO_ATTACHER: Edit = Remove("csi-attacher");
-const NO_RESIZER: Edit = Remove("csi-resizer");
-const NO_SNAPSHOTTER: Edit = Remove("csi-snapshotter");
+const NO_ATTACHER: Edit = RemoveLines("csi-attacher");
+const NO_RESIZER: Edit = RemoveLines("csi-resizer");
+const NO_SNAPSHOTTER: Edit = RemoveLines("csi-snapshotter");
 const NO_PROPAGATION: Edit = Replace(", mountPropagation: Bidirectional", "");
-const DEFAULT_POLICY: Edit = Replace("Policy: File", "Policy: ReadWriteOnceWithFSType");
+const DEFAULT_FS_GROUP_POLICY: Edit = Replace("Policy: File", "Policy: ReadWriteOnceWithFSType");
 const WITH_CAPACITY: [Edit; 3] = [
     Replace("(ADDRESS),", "(ADDRESS), --enable-capacity, --capacity-ownerref-level=-1,"),
     Replace("env: [{name: ADDRESS", "env: [{name: NAMESPACE, value: acme}, {name: ADDRESS"),
@@ -40,8 +40,8 @@ const WITH_CAPACITY: [Edit; 3] = [
     ),
 ];
 
-fn edited(edits: &[Edit]) -> String {
-    edits.iter().fold(GOOD.to_owned(), |text, edit| {
+fn edited_manifests(edits: &[Edit]) -> String {
+    edits.iter().fold(GOOD_MANIFESTS.to_owned(), |text, edit| {
         let without = |separator: &str, part: &str| {
             text.split(separator)
                 .filter(|piece| !piece.contains(part))
@@ -50,9 +50,9 @@ fn edited(edits: &[Edit]) -> String {
         };
         let changed = match edit {
             Replace(old, new) => text.replace(old, new),
-            Remove(part) => without("\n", part),
-            Without(kind) => without("---\n", &format!("\nkind: {kind}\n")),
-            Add(object) => {
+            RemoveLines(part) => without("\n", part),
+            RemoveKind(kind) => without("---\n", &format!("\nkind: {kind}\n")),
+            AddObject(object) => {
                 let is_rbac = object.split(',').next().unwrap().contains("Role");
                 let version = if is_rbac { "rbac.authorization.k8s.io/v1" } else { "v1" };
                 format!("{text}\n---\n{{apiVersion: {version}, {}\n", &object[1..])
@@ -63,14 +63,14 @@ fn edited(edits: &[Edit]) -> String {
     })
 }
 
-fn report(text: &str, driver: Option<&Observation>) -> Report {
+fn check_text(text: &str, driver: Option<&Observation>) -> Report {
     let mut manifests = Manifests::default();
     manifests.read(text).unwrap();
     check(&manifests, driver, &Options::default()).unwrap()
 }
 
 /// Returns each finding as the number of its rule and its case.
-fn findings(report: &Report) -> String {
+fn finding_cases(report: &Report) -> String {
     let mut found = Vec::new();
     for row in &report.rows {
         if let Err(Problem::Failed(seen)) = &row.result {
@@ -82,11 +82,11 @@ fn findings(report: &Report) -> String {
 }
 
 #[track_caller]
-fn expect(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
+fn expect_findings(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
     let mut wrong = String::new();
     for (edits, expected) in table {
-        let report = report(&edited(edits), driver);
-        if findings(&report) != *expected {
+        let report = check_text(&edited_manifests(edits), driver);
+        if finding_cases(&report) != *expected {
             wrong += &format!("{edits:?}: expected {expected:?}, got {report}\n");
         }
     }
@@ -96,23 +96,23 @@ fn expect(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
 /// Asserts that there is no finding, and that a rule says why it was not tested.
 #[track_caller]
 fn expect_not_tested(edits: &[Edit], id: &str, reason: &str) {
-    let report = report(&edited(edits), None);
+    let report = check_text(&edited_manifests(edits), None);
     let row = report.rows.iter().find(|row| row.rule.id == id).unwrap();
     let says_so = matches!(&row.result, Err(Problem::NotTested(text)) if text.contains(reason));
-    assert!(says_so && findings(&report).is_empty(), "{edits:?}: {report}");
+    assert!(says_so && finding_cases(&report).is_empty(), "{edits:?}: {report}");
 }
 
 #[test]
-fn good_manifests_pass() {
-    let report = report(GOOD, None);
+fn correct_manifests_pass_without_findings() {
+    let report = check_text(GOOD_MANIFESTS, None);
     let passed = report.rows.iter().filter(|row| row.result.is_ok()).count();
-    assert!(report.passed() && findings(&report).is_empty() && passed >= 23, "{report}");
+    assert!(report.passed() && finding_cases(&report).is_empty() && passed >= 23, "{report}");
     assert_eq!(report.plugin, "manifests of disk.acme.io");
 }
 
 #[test]
-fn sockets_and_mounts() {
-    expect(
+fn wrong_socket_paths_and_mounts_are_reported() {
+    expect_findings(
         None,
         &[
             (
@@ -139,7 +139,7 @@ fn sockets_and_mounts() {
             ),
             (&[Replace("--endpoint=unix:///csi", "--endpoint=unix://csi")], ""),
             (&[Replace("disk.acme.io/csi.sock", "acme/csi.sock")], "311 DaemonSet/node/registrar"),
-            (&[Remove("--kubelet-registration-path")], "311 DaemonSet/node/registrar"),
+            (&[RemoveLines("--kubelet-registration-path")], "311 DaemonSet/node/registrar"),
             (&[Replace("plugins_registry", "plugins")], "312 DaemonSet/node/registrar"),
             (
                 &[Replace("mountPath: /registration", "mountPath: /registry")],
@@ -176,9 +176,9 @@ fn sockets_and_mounts() {
 }
 
 #[test]
-fn containers_and_probes() {
+fn mistakes_in_leader_election_ports_and_probes_are_reported() {
     let localhost = Replace("endpoint=:9809", "endpoint=localhost:9809");
-    expect(
+    expect_findings(
         None,
         &[
             (
@@ -186,9 +186,9 @@ fn containers_and_probes() {
                 "320 Deployment/controller/snapshotter/NODE_NAME",
             ),
             (&[Replace(", -leader-election", "")], "321 Deployment/controller/attacher"),
-            (&[Replace(", -leader-election", ""), Remove("replicas")], ""),
+            (&[Replace(", -leader-election", ""), RemoveLines("replicas")], ""),
             (&[Replace("9809", "9808")], "322 DaemonSet/node/9808"),
-            (&[Remove("--http-endpoint")], "323 DaemonSet/node/registrar"),
+            (&[RemoveLines("--http-endpoint")], "323 DaemonSet/node/registrar"),
             (&[localhost], "323 DaemonSet/node/registrar"),
             (
                 &[
@@ -202,7 +202,7 @@ fn containers_and_probes() {
                 &[Replace("containerPort: 9808", "containerPort: 9898")],
                 "324 DaemonSet/node/liveness",
             ),
-            (&[Remove("containerPort")], "324 DaemonSet/node/driver"),
+            (&[RemoveLines("containerPort")], "324 DaemonSet/node/driver"),
             (
                 &[
                     Replace("livenessprobe:v2.19.0", "livenessprobe:0.2.0"),
@@ -215,12 +215,12 @@ fn containers_and_probes() {
 }
 
 #[test]
-fn probes_that_get_no_response() {
+fn a_liveness_probe_that_cannot_reach_its_sidecar_is_reported() {
     let election = Replace(
         ", -leader-election],",
         ", -leader-election, '--http-endpoint=:8080'], livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8080}},",
     );
-    expect(
+    expect_findings(
         None,
         &[
             (
@@ -229,7 +229,7 @@ fn probes_that_get_no_response() {
             ),
             (&[election], ""),
             (
-                &[election, Replace(", -leader-election", ""), Remove("replicas")],
+                &[election, Replace(", -leader-election", ""), RemoveLines("replicas")],
                 "323 Deployment/controller/attacher",
             ),
         ],
@@ -237,20 +237,20 @@ fn probes_that_get_no_response() {
 }
 
 #[test]
-fn pods_in_the_network_of_the_host_share_its_ports() {
+fn host_network_pods_that_can_use_the_same_port_on_one_node_are_reported() {
     let port = Replace("election=true", "election=true, '--http-endpoint=:9808'");
     let on_host = Replace("    spec:\n", "    spec:\n      hostNetwork: true\n");
     let one_pod = Replace("replicas: 2", "strategy: {type: Recreate}");
     let on_some_nodes =
         Replace("      volumes:\n", "      nodeSelector: {storage: acme}\n      volumes:\n");
-    expect(
+    expect_findings(
         None,
         &[
             (&[port], ""),
             (&[port, on_host, one_pod], "325 Deployment/controller/9808"),
             (&[port, on_host, on_some_nodes, one_pod], ""),
             (
-                &[port, on_host, on_some_nodes, Remove("replicas")],
+                &[port, on_host, on_some_nodes, RemoveLines("replicas")],
                 "325 Deployment/controller/9808/update",
             ),
         ],
@@ -258,14 +258,14 @@ fn pods_in_the_network_of_the_host_share_its_ports() {
 }
 
 #[test]
-fn flags_and_feature_gates_depend_on_the_version() {
+fn a_flag_or_feature_gate_is_reported_if_the_sidecar_version_lacks_it() {
     let gate = Replace(
         "(ADDRESS),",
         "(ADDRESS), '--feature-gates=Topology=true,HonorPVReclaimPolicy=true',",
     );
     let typo = Replace("election=1", "election=1, --leader-elect");
     let groups = Replace("election=1", "election=1, --enable-volume-group-snapshots=false");
-    expect(
+    expect_findings(
         None,
         &[
             (&[gate], "320 Deployment/controller/provisioner/HonorPVReclaimPolicy"),
@@ -289,7 +289,7 @@ fn flags_and_feature_gates_depend_on_the_version() {
 }
 
 #[test]
-fn arguments_that_a_sidecar_rejects() {
+fn malformed_sidecar_arguments_are_reported_even_without_an_image_tag() {
     for (arguments, case) in [
         ("(ADDRESS), --feature-gates=Topolgy=true,", "Topolgy"),
         ("(ADDRESS), --feature-gates=Topology,", "Topology"),
@@ -301,18 +301,21 @@ fn arguments_that_a_sidecar_rejects() {
     ] {
         let edit = Replace("(ADDRESS),", arguments);
         let case = format!("320 Deployment/controller/provisioner/{case}");
-        expect(None, &[(&[edit], &case), (&[edit, Replace(":v6.4.1", "@sha256:12")], &case)]);
+        expect_findings(
+            None,
+            &[(&[edit], &case), (&[edit, Replace(":v6.4.1", "@sha256:12")], &case)],
+        );
     }
     let of_library = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=ContextualLogging=true,");
     expect_not_tested(&[of_library], "CSI-ID-320", "ContextualLogging");
 }
 
 #[test]
-fn flags_of_other_builds() {
+fn a_removed_flag_is_reported_for_rebuilt_and_newer_sidecars_but_not_for_vendor_images() {
     let removed = Replace("(ADDRESS),", "(ADDRESS), --enable-leader-election,");
     let case = "320 Deployment/controller/provisioner/enable-leader-election";
     let of_vendor = Replace("csi-snapshotter:v8.2.0", "acme-csi-snapshotter:v1.2.0");
-    expect(
+    expect_findings(
         None,
         &[
             (&[removed, Replace("v6.4.1", "v6.3.0-eks-1")], case),
@@ -324,9 +327,9 @@ fn flags_of_other_builds() {
 }
 
 #[test]
-fn a_health_port_excludes_an_http_endpoint() {
+fn a_non_default_health_port_together_with_an_http_endpoint_is_reported() {
     let both = Replace("csi/csi.sock]", "csi/csi.sock, '--http-endpoint=:9808', --health-port=1]");
-    expect(
+    expect_findings(
         None,
         &[
             (&[both], "320 DaemonSet/node/liveness/health-port"),
@@ -336,12 +339,12 @@ fn a_health_port_excludes_an_http_endpoint() {
 }
 
 #[test]
-fn old_sidecars() {
+fn an_old_attacher_is_reported_but_an_old_provisioner_may_use_its_old_flags() {
     let old_flag = Replace(
         "v6.4.1, args: [--csi-address=$(ADDRESS), --",
         "v1.6.0, args: [--csi-address=$(ADDRESS), --enable-",
     );
-    expect(
+    expect_findings(
         None,
         &[
             (&[Replace("v4.13.1", "v2.2.0")], "326 Deployment/controller/attacher"),
@@ -351,9 +354,13 @@ fn old_sidecars() {
 }
 
 #[test]
-fn a_probe_with_the_wrong_port_names_that_port() {
+fn the_finding_for_a_probe_with_a_wrong_port_names_that_port() {
     let stray = Replace("port: health}", "port: 9909}");
-    assert!(report(&edited(&[stray]), None).to_string().contains("uses port 9909, but liveness"));
+    assert!(
+        check_text(&edited_manifests(&[stray]), None)
+            .to_string()
+            .contains("uses port 9909, but liveness")
+    );
     let in_controller = [
         Replace("{name: driver, ", "{name: driver, livenessProbe: {httpGet: {port: 9909}}, "),
         Replace(
@@ -362,11 +369,14 @@ fn a_probe_with_the_wrong_port_names_that_port() {
         ),
         stray,
     ];
-    expect(None, &[(&in_controller[..2], ""), (&in_controller, "323 DaemonSet/node/driver")]);
+    expect_findings(
+        None,
+        &[(&in_controller[..2], ""), (&in_controller, "323 DaemonSet/node/driver")],
+    );
 }
 
 #[test]
-fn an_endpoint_can_be_a_pattern_for_several_sockets() {
+fn a_driver_endpoint_that_is_a_pattern_for_several_sockets_is_not_tested() {
     let several = [
         Replace("unix:///csi/csi.sock", "unix:///csi/each/csi.sock"),
         Replace(
@@ -377,7 +387,7 @@ fn an_endpoint_can_be_a_pattern_for_several_sockets() {
         Replace("name: plugin, mountPath: /run/csi", "name: share, mountPath: /run/csi"),
     ];
     expect_not_tested(&several, "CSI-ID-310", "listens");
-    expect(None, &[(&several[..3], "310 DaemonSet/node")]);
+    expect_findings(None, &[(&several[..3], "310 DaemonSet/node")]);
     expect_not_tested(
         &[&several[..3], &[Replace("each", "name-replace")]].concat(),
         "CSI-ID-310",
@@ -386,54 +396,54 @@ fn an_endpoint_can_be_a_pattern_for_several_sockets() {
 }
 
 #[test]
-fn csi_driver() {
+fn a_csi_driver_object_that_contradicts_the_other_manifests_is_reported() {
     let no_policy = Replace(", fsGroupPolicy: File", "");
     let devices = [
         Replace("volumeMounts:\n", "volumeMounts:\n            - {name: dev, mountPath: /dev}\n"),
         Replace("volumes:\n", "volumes:\n        - {name: dev, hostPath: {path: /dev}}\n"),
     ];
     let capacity = Replace("Policy: File", "Policy: File, storageCapacity: true");
-    let shared_claim = Add(
+    let shared_claim = AddObject(
         "{kind: PersistentVolumeClaim, metadata: {name: data}, spec: {storageClassName: fast, accessModes: [ReadWriteMany]}}",
     );
-    expect(
+    expect_findings(
         None,
         &[
             (&[NO_ATTACHER], "331 CSIDriver/disk.acme.io"),
             (&[NO_ATTACHER, Replace("attachRequired: true, ", "")], "331 CSIDriver/disk.acme.io"),
             (&[NO_ATTACHER, Replace("Required: true", "Required: false")], ""),
-            (&[NO_ATTACHER, Without("CSIDriver")], "332 Deployment/controller"),
-            (&[Without("CSIDriver")], ""),
+            (&[NO_ATTACHER, RemoveKind("CSIDriver")], "332 Deployment/controller"),
+            (&[RemoveKind("CSIDriver")], ""),
             (&[capacity], "333 CSIDriver/disk.acme.io"),
             (&WITH_CAPACITY, "334 CSIDriver/disk.acme.io"),
             (&[&WITH_CAPACITY[..], &[capacity]].concat(), ""),
             (&[Replace(", fsGroupPolicy: File", "")], ""),
-            (&[no_policy, Remove("fstype")], "335 CSIDriver/disk.acme.io"),
-            (&[no_policy, Without("StorageClass")], ""),
+            (&[no_policy, RemoveLines("fstype")], "335 CSIDriver/disk.acme.io"),
+            (&[no_policy, RemoveKind("StorageClass")], ""),
             (
-                &[no_policy, Without("StorageClass"), devices[0], devices[1]],
+                &[no_policy, RemoveKind("StorageClass"), devices[0], devices[1]],
                 "335 CSIDriver/disk.acme.io",
             ),
-            (&[DEFAULT_POLICY], ""),
-            (&[DEFAULT_POLICY, Remove("fstype")], "335 CSIDriver/disk.acme.io"),
+            (&[DEFAULT_FS_GROUP_POLICY], ""),
+            (&[DEFAULT_FS_GROUP_POLICY, RemoveLines("fstype")], "335 CSIDriver/disk.acme.io"),
             (
                 &[
-                    DEFAULT_POLICY,
-                    Remove("fstype"),
+                    DEFAULT_FS_GROUP_POLICY,
+                    RemoveLines("fstype"),
                     Replace("(ADDRESS),", "(ADDRESS), --default-fstype=xfs,"),
                 ],
                 "",
             ),
-            (&[DEFAULT_POLICY, Replace("ext4", "nfs")], "335 CSIDriver/disk.acme.io"),
-            (&[DEFAULT_POLICY, shared_claim], "335 CSIDriver/disk.acme.io"),
+            (&[DEFAULT_FS_GROUP_POLICY, Replace("ext4", "nfs")], "335 CSIDriver/disk.acme.io"),
+            (&[DEFAULT_FS_GROUP_POLICY, shared_claim], "335 CSIDriver/disk.acme.io"),
         ],
     );
 }
 
 #[test]
-fn classes() {
+fn classes_with_wrong_parameters_or_missing_sidecars_are_reported() {
     let modify = Replace("provisioner-secret", "controller-modify-secret");
-    expect(
+    expect_findings(
         None,
         &[
             (&[Replace("io/fstype", "io/fsType")], "340 StorageClass/fast/fsType"),
@@ -450,7 +460,7 @@ fn classes() {
                 &[modify, Replace("v6.4.1", "v6.1.1")],
                 "340 StorageClass/fast/controller-modify-secret-name, 340 StorageClass/fast/controller-modify-secret-namespace",
             ),
-            (&[Remove("secret-namespace")], "341 StorageClass/fast/provisioner-secret"),
+            (&[RemoveLines("secret-namespace")], "341 StorageClass/fast/provisioner-secret"),
             (
                 &[Replace("secret-name: login", "secret-name: ''")],
                 "341 StorageClass/fast/provisioner-secret",
@@ -473,7 +483,7 @@ fn classes() {
 }
 
 #[test]
-fn what_the_manifests_do_not_show_is_not_tested() {
+fn a_rule_is_not_tested_if_the_manifests_lack_the_information() {
     let from_config_map =
         Replace("value: /csi/controller.sock", "valueFrom: {configMapKeyRef: {name: a, key: b}}");
     expect_not_tested(&[from_config_map], "CSI-ID-310", "do not show all paths");
@@ -488,42 +498,42 @@ fn what_the_manifests_do_not_show_is_not_tested() {
         "CSI-ID-310",
         "where the driver of Deployment/controller listens",
     );
-    expect_not_tested(&[Remove("name: kubelet, mountPath")], "CSI-ID-315", "another process");
-    expect_not_tested(&[Without("Deployment")], "CSI-ID-331", "no controller of disk.acme.io");
+    expect_not_tested(&[RemoveLines("name: kubelet, mountPath")], "CSI-ID-315", "another process");
+    expect_not_tested(&[RemoveKind("Deployment")], "CSI-ID-331", "no controller of disk.acme.io");
     let second_socket = Replace(
         "--endpoint=unix:///csi/controller.sock",
         "--endpoint=unix:///csi/node.sock, --directory=/csi, --controller=controller.sock",
     );
     expect_not_tested(&[second_socket], "CSI-ID-310", "listens");
-    let no_name = [Without("CSIDriver"), Without("DaemonSet")];
+    let no_name = [RemoveKind("CSIDriver"), RemoveKind("DaemonSet")];
     expect_not_tested(&no_name, "CSI-ID-340", "whether StorageClass/fast is for this driver");
     let newer = [Replace("io/fstype", "io/new"), Replace("v6.4.1", "v7.0.0")];
     expect_not_tested(&newer, "CSI-ID-340", "no known version");
 }
 
 #[test]
-fn the_sidecars_of_one_driver_do_not_serve_another() {
-    let other = edited(&[
+fn a_missing_attacher_is_reported_even_if_another_driver_has_an_attacher() {
+    let other = edited_manifests(&[
         NO_ATTACHER,
         Replace("acme", "other"),
         Replace("name: fast", "name: slow"),
         Replace("daily", "weekly"),
     ]);
-    let report = report(&format!("{GOOD}---\n{other}"), None);
-    assert_eq!(findings(&report), "331 CSIDriver/disk.other.io", "{report}");
+    let report = check_text(&format!("{GOOD_MANIFESTS}---\n{other}"), None);
+    assert_eq!(finding_cases(&report), "331 CSIDriver/disk.other.io", "{report}");
 }
 
 #[test]
-fn accepting_one_case_leaves_the_others() {
+fn skipping_one_case_of_a_rule_still_reports_its_other_cases() {
     let mut manifests = Manifests::default();
-    manifests.read(&edited(&[Remove("[pods]"), Remove("[leases]")])).unwrap();
+    manifests.read(&edited_manifests(&[RemoveLines("[pods]"), RemoveLines("[leases]")])).unwrap();
     let skipping = |entries: &[&str]| {
         let mut options = Options::default();
         options.skip = entries.iter().map(|entry| entry.to_string()).collect();
         check(&manifests, None, &options).unwrap()
     };
     let pods = "CSI-ID-301:Deployment/controller/pods";
-    assert_eq!(findings(&skipping(&[pods, "CSI-ID-010"])), "301 Deployment/controller/leases");
+    assert_eq!(finding_cases(&skipping(&[pods, "CSI-ID-010"])), "301 Deployment/controller/leases");
     skipping(&[pods, "CSI-ID-301:Deployment/controller/leases"]).assert_passed();
     skipping(&["csi-id-301"]).assert_passed();
     // One of these rules fails, and the other has no finding.

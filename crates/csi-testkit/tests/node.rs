@@ -4,7 +4,7 @@ use csi_identity::Plugin;
 use csi_testkit::Node;
 
 #[tokio::test]
-async fn a_plugin_registers_and_leaves() {
+async fn a_driver_is_registered_again_after_a_kubelet_restart_and_deregistered_when_it_stops() {
     let node = Node::start().await.unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.0.0").unwrap();
     let running = tokio::spawn(plugin.run(node.options("disk.acme.io")));
@@ -17,7 +17,7 @@ async fn a_plugin_registers_and_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn says_why_a_plugin_is_not_registered() {
+async fn waiting_for_a_missing_driver_times_out_with_the_last_kubelet_event() {
     let node = Node::start().await.unwrap();
     let error = node.registered("disk.acme.io").await.unwrap_err().to_string();
     assert!(

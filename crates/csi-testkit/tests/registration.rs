@@ -39,7 +39,9 @@ impl RunningAgent {
     }
 }
 
-async fn start_with(change: impl FnOnce(&mut Options)) -> (Node, FakePlugin, RunningAgent) {
+async fn start_node_driver_and_agent(
+    change: impl FnOnce(&mut Options),
+) -> (Node, FakePlugin, RunningAgent) {
     let node = Node::start_with(change).await.unwrap();
     let plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
     let agent = RunningAgent::start(&node).await;
@@ -47,10 +49,10 @@ async fn start_with(change: impl FnOnce(&mut Options)) -> (Node, FakePlugin, Run
 }
 
 #[tokio::test]
-async fn every_kubelet_registers_the_plugin() {
+async fn every_supported_kubelet_version_registers_the_driver() {
     for version in ["1.20", "1.28", "1.29", "1.35", "1.37", "1.38"] {
         let (node, _plugin, mut agent) =
-            start_with(|options| options.version = version.parse().unwrap()).await;
+            start_node_driver_and_agent(|options| options.version = version.parse().unwrap()).await;
         agent.wait_for(State::Registered).await;
         let driver = &node.kubelet().node().drivers[PLUGIN];
         assert_eq!((&*driver.node_id, driver.max_volumes), ("node-1", Some(16)));
@@ -60,8 +62,8 @@ async fn every_kubelet_registers_the_plugin() {
 }
 
 #[tokio::test]
-async fn a_restarted_kubelet_registers_the_plugin_again() {
-    let (node, _plugin, mut agent) = start_with(|_| {}).await;
+async fn a_restarted_kubelet_registers_the_driver_again() {
+    let (node, _plugin, mut agent) = start_node_driver_and_agent(|_| {}).await;
     agent.wait_for(State::Registered).await;
     node.kubelet().restart();
     node.deregistered(PLUGIN).await.unwrap();
@@ -70,8 +72,8 @@ async fn a_restarted_kubelet_registers_the_plugin_again() {
 }
 
 #[tokio::test]
-async fn a_kubelet_that_restarts_while_the_plugin_is_down() {
-    let (node, plugin, mut agent) = start_with(|_| {}).await;
+async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_it_returns() {
+    let (node, plugin, mut agent) = start_node_driver_and_agent(|_| {}).await;
     agent.wait_for(State::Registered).await;
     plugin.stop().await;
     let down = agent.status.wait_for(|status| status.problem);
@@ -86,10 +88,10 @@ async fn a_kubelet_that_restarts_while_the_plugin_is_down() {
 }
 
 #[tokio::test]
-async fn an_api_server_that_is_down_for_a_while() {
+async fn a_driver_is_registered_after_the_kubelet_has_refused_it_twice() {
     // Kubelets before 1.36 never try the same socket again.
     for version in ["1.35", "1.37", "1.38"] {
-        let (node, _plugin, mut agent) = start_with(|options| {
+        let (node, _plugin, mut agent) = start_node_driver_and_agent(|options| {
             options.version = version.parse().unwrap();
             options.faults = vec![KubeletFault::RefuseFirst(2)];
         })
@@ -101,7 +103,7 @@ async fn an_api_server_that_is_down_for_a_while() {
 }
 
 #[tokio::test]
-async fn a_plugin_that_moves_to_another_node_id() {
+async fn a_driver_that_restarts_with_another_node_id_is_registered_with_the_new_id() {
     let node = Node::start().await.unwrap();
     let mut agent = RunningAgent::start(&node).await;
     for node_id in ["node-1", "node-2"] {
@@ -125,8 +127,8 @@ async fn a_plugin_that_moves_to_another_node_id() {
 }
 
 #[tokio::test]
-async fn a_second_agent_takes_over() {
-    let (node, _plugin, mut first) = start_with(|_| {}).await;
+async fn a_second_agent_waits_and_registers_the_driver_when_the_first_agent_stops() {
+    let (node, _plugin, mut first) = start_node_driver_and_agent(|_| {}).await;
     first.wait_for(State::Registered).await;
     let mut second = RunningAgent::start(&node).await;
     second.wait_for(State::Blocked).await;
@@ -136,7 +138,7 @@ async fn a_second_agent_takes_over() {
 }
 
 #[tokio::test]
-async fn plugins_that_would_be_refused_are_not_offered() {
+async fn the_agent_does_not_register_a_faulty_driver_until_the_fault_is_fixed() {
     let node = Node::start().await.unwrap();
     let plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[Fault::NoIdentity]).unwrap();
     let mut agent = RunningAgent::start(&node).await;
@@ -159,7 +161,7 @@ async fn plugins_that_would_be_refused_are_not_offered() {
 /// The kubelet's directory was removed and created again, and the plugin's container still has the
 /// old one.
 #[tokio::test]
-async fn a_driver_that_registers_itself_asks_for_a_restart() {
+async fn livez_requests_a_restart_after_the_registration_directory_is_removed() {
     let node = Node::start().await.unwrap();
     let mut options = node.options(PLUGIN);
     let registry = options.agent.plugin_registration_path;

@@ -8,7 +8,7 @@ use csi_testkit::{FakePlugin, Fault, ObserveOptions, Report, observe, verify};
 use futures_util::future::{join_all, pending};
 
 #[tokio::test]
-async fn each_fault_is_found_and_nothing_else() {
+async fn each_fault_of_the_fake_driver_fails_exactly_the_expected_rules() {
     let faults = [
         (None, &[][..]),
         (Some(Fault::NoIdentity), &["CSI-ID-001", "CSI-ID-002", "CSI-ID-003"]),
@@ -24,7 +24,7 @@ async fn each_fault_is_found_and_nothing_else() {
         (Some(Fault::DiesWithFirstClient), &["CSI-ID-142"]),
         (Some(Fault::PlainTonic), &["CSI-ID-130", "CSI-ID-131"]),
     ];
-    let reports = join_all(faults.iter().map(|(fault, _)| report(*fault))).await;
+    let reports = join_all(faults.iter().map(|(fault, _)| verify_fake_driver(*fault))).await;
     for ((fault, rules), report) in faults.iter().zip(reports) {
         let failed = report.rows.iter().filter(|row| matches!(row.result, Err(Problem::Failed(_))));
         let failed: Vec<_> = failed.map(|row| row.rule.id).collect();
@@ -32,9 +32,9 @@ async fn each_fault_is_found_and_nothing_else() {
     }
 }
 
-async fn report(fault: Option<Fault>) -> Report {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+async fn verify_fake_driver(fault: Option<Fault>) -> Report {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _plugin = FakePlugin::start(&endpoint, fault.as_slice()).unwrap();
     // Longer than the slowest answer.
     let options = ObserveOptions { timeout: Duration::from_secs(3), ..Default::default() };
@@ -42,9 +42,9 @@ async fn report(fault: Option<Fault>) -> Report {
 }
 
 #[tokio::test]
-async fn a_plugin_built_with_the_library_passes() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+async fn a_driver_built_with_csi_identity_passes_even_in_strict_mode() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().node_id("node-1").unwrap();
     let options = Options { endpoint: endpoint.clone(), ..Options::default() };
     let mut report = tokio::select! {

@@ -3,17 +3,17 @@
 use std::io;
 use std::path::Path;
 
-use super::Change;
+use super::DirectoryChange;
 
 #[derive(Debug)]
-pub(super) enum Watcher {}
+pub(super) enum SocketWatcher {}
 
-impl Watcher {
-    pub(super) fn start(_: &Path) -> io::Result<(Self, Vec<Change>)> {
+impl SocketWatcher {
+    pub(super) fn start(_: &Path) -> io::Result<(Self, Vec<DirectoryChange>)> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "the simulated kubelet needs Linux"))
     }
 
-    pub(super) async fn changes(&mut self) -> io::Result<Vec<Change>> {
+    pub(super) async fn changes(&mut self) -> io::Result<Vec<DirectoryChange>> {
         match *self {}
     }
 }

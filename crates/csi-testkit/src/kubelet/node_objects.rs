@@ -50,7 +50,7 @@ impl NodeObjects {
 
     /// Labels the Node with a plugin's topology. Returns the labels that are new; they stay when
     /// the plugin goes.
-    pub(super) fn label(
+    pub(super) fn add_topology_labels(
         &mut self,
         info: &NodeGetInfoResponse,
     ) -> Result<BTreeMap<String, String>, String> {

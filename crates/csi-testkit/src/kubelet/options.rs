@@ -40,7 +40,7 @@ impl Options {
         }
     }
 
-    pub(super) fn registry(&self) -> PathBuf {
+    pub(super) fn registration_directory(&self) -> PathBuf {
         self.root.join("plugins_registry")
     }
 }

@@ -15,31 +15,31 @@ use humantime::format_duration;
 use tokio::time::sleep;
 use tonic::{Response, Status};
 
-use super::{EventKind, Fault, Shared};
+use super::{EventKind, Fault, SharedKubelet};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-const REDIAL_PAUSE: Duration = Duration::from_secs(1);
+const REDIAL_DELAY: Duration = Duration::from_secs(1);
 const GET_INFO_TIMEOUT: Duration = Duration::from_secs(1);
 const NODE_GET_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Registrar = RegistrationClient<Channel>;
+type RegistrarClient = RegistrationClient<Channel>;
 
 /// Registers the plugin behind a socket, and reports every step.
-pub(super) async fn register(kubelet: &Shared, socket: &Path, number: u64) {
-    let mut attempt = Attempt { kubelet, socket, number, driver: None };
+pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, number: u64) {
+    let mut attempt = RegistrationAttempt { kubelet, socket, number, driver: None };
     if attempt.run().await.is_ok() {
-        return kubelet.state().sockets.succeeded(socket);
+        return kubelet.state().sockets.record_success(socket);
     }
-    let pause = kubelet.state().sockets.failed(socket, Instant::now());
-    attempt.report(match pause {
+    let pause = kubelet.state().sockets.record_failure(socket, Instant::now());
+    attempt.emit_event(match pause {
         Some(pause) => EventKind::NextRetry { pause },
         None => EventKind::NoRetry,
     });
 }
 
-struct Attempt<'a> {
-    kubelet: &'a Shared,
+struct RegistrationAttempt<'a> {
+    kubelet: &'a SharedKubelet,
     socket: &'a Path,
     number: u64,
     /// Name of the plugin, once GetInfo has answered.
@@ -49,12 +49,12 @@ struct Attempt<'a> {
 /// The attempt failed, and was reported.
 struct Refused;
 
-impl Attempt<'_> {
+impl RegistrationAttempt<'_> {
     async fn run(&mut self) -> Result<(), Refused> {
         let mut registrar = self.dial().await?;
         let info = self.get_info(&mut registrar).await?;
         let retries = self.kubelet.options.version.retries_registration();
-        if let Err(reason) = self.register(&info).await {
+        if let Err(reason) = self.validate_and_install(&info).await {
             if retries {
                 self.kubelet.state().sockets.deregister(self.socket);
             }
@@ -66,40 +66,40 @@ impl Attempt<'_> {
         if notified.is_err() && retries {
             self.kubelet.deregister(self.socket, &info.name);
         } else {
-            self.report(EventKind::Registered);
+            self.emit_event(EventKind::Registered);
         }
         notified.map_err(|status| {
             self.refuse(format!("failed to send registration status: {}", status.message()))
         })
     }
 
-    async fn dial(&self) -> Result<Registrar, Refused> {
+    async fn dial(&self) -> Result<RegistrarClient, Refused> {
         let started = Instant::now();
         let authority = self.kubelet.options.version.registration_authority();
-        let result = dial(self.socket, authority).await;
-        self.report_call(started, EventKind::Dial(result.clone().map(drop)));
+        let result = connect_with_retries(self.socket, authority).await;
+        self.emit_call_event(started, EventKind::Dial(result.clone().map(drop)));
         result
-            .map(Registrar::new)
+            .map(RegistrarClient::new)
             .map_err(|status| self.refuse(format!("dial failed: {}", status.message())))
     }
 
-    async fn get_info(&mut self, registrar: &mut Registrar) -> Result<PluginInfo, Refused> {
+    async fn get_info(&mut self, registrar: &mut RegistrarClient) -> Result<PluginInfo, Refused> {
         let started = Instant::now();
-        let result = within(GET_INFO_TIMEOUT, registrar.get_info(InfoRequest {})).await;
+        let result = call_with_timeout(GET_INFO_TIMEOUT, registrar.get_info(InfoRequest {})).await;
         self.driver = result.as_ref().ok().map(|info| info.name.clone());
-        self.report_call(started, EventKind::GetInfo(result.clone()));
+        self.emit_call_event(started, EventKind::GetInfo(result.clone()));
         result.map_err(|status| {
             self.refuse(format!("failed to get plugin info: {}", status.message()))
         })
     }
 
     fn refuse(&self, reason: String) -> Refused {
-        self.report(EventKind::Refused { reason });
+        self.emit_event(EventKind::Refused { reason });
         Refused
     }
 
     /// What a kubelet does once it knows where the plugin is.
-    async fn register(&self, info: &PluginInfo) -> Result<(), String> {
+    async fn validate_and_install(&self, info: &PluginInfo) -> Result<(), String> {
         if info.r#type != "CSIPlugin" {
             return Err(format!("no handler registered for plugin type: {}", info.r#type));
         }
@@ -125,7 +125,7 @@ impl Attempt<'_> {
                         supported version"
                 .to_owned());
         }
-        self.report(EventKind::Validated);
+        self.emit_event(EventKind::Validated);
         Ok(version)
     }
 
@@ -141,16 +141,16 @@ impl Attempt<'_> {
         let started = Instant::now();
         let result = self.node_get_info(endpoint).await;
         let kind = EventKind::NodeGetInfo { endpoint: endpoint.into(), result: result.clone() };
-        self.report_call(started, kind);
+        self.emit_call_event(started, kind);
         let node = result.map_err(|status| status.message().to_owned())?;
-        self.check_faults(&info.name)?;
+        self.apply_refusal_faults(&info.name)?;
 
-        let labels = self.kubelet.state().node.label(&node);
+        let labels = self.kubelet.state().node.add_topology_labels(&node);
         let labels = labels.map_err(|reason| format!("error updating Node object: {reason}"))?;
-        self.report(EventKind::Node { node_id: node.node_id.clone(), labels });
+        self.emit_event(EventKind::Node { node_id: node.node_id.clone(), labels });
         let driver = self.kubelet.state().node.add_driver(&info.name, &node);
         let driver = driver.map_err(|reason| format!("error updating CSINode object: {reason}"))?;
-        self.report(EventKind::CsiNode(driver));
+        self.emit_event(EventKind::CsiNode(driver));
         Ok(())
     }
 
@@ -158,16 +158,17 @@ impl Attempt<'_> {
         let authority = self.kubelet.options.version.plugin_authority();
         let channel = connect(endpoint, authority, NODE_GET_INFO_TIMEOUT).await?;
         let mut node = NodeClient::new(channel);
-        within(NODE_GET_INFO_TIMEOUT, node.node_get_info(NodeGetInfoRequest::default())).await
+        call_with_timeout(NODE_GET_INFO_TIMEOUT, node.node_get_info(NodeGetInfoRequest::default()))
+            .await
     }
 
-    fn check_faults(&self, driver: &str) -> Result<(), String> {
+    fn apply_refusal_faults(&self, driver: &str) -> Result<(), String> {
         let mut state = self.kubelet.state();
         for fault in state.faults.clone() {
             match fault {
                 Fault::Refuse(reason) => return Err(reason),
                 Fault::RefuseFirst(count) => {
-                    let refused = state.refused.entry(driver.to_owned()).or_default();
+                    let refused = state.refusal_counts.entry(driver.to_owned()).or_default();
                     if *refused < count {
                         *refused += 1;
                         return Err(format!("refused {refused} of {count} times, as requested"));
@@ -180,7 +181,11 @@ impl Attempt<'_> {
     }
 
     /// Tells the registrar the result, and closes the connection as a kubelet does.
-    async fn notify(&self, mut registrar: Registrar, error: Option<String>) -> Result<(), Status> {
+    async fn notify(
+        &self,
+        mut registrar: RegistrarClient,
+        error: Option<String>,
+    ) -> Result<(), Status> {
         let faults = self.kubelet.state().faults.clone();
         if faults.contains(&Fault::NeverNotify) {
             return Ok(());
@@ -194,28 +199,30 @@ impl Attempt<'_> {
                 plugin_registered: error.is_none(),
                 error: error.clone().unwrap_or_default(),
             };
-            within(NOTIFY_TIMEOUT, registrar.notify_registration_status(status)).await.map(drop)
+            call_with_timeout(NOTIFY_TIMEOUT, registrar.notify_registration_status(status))
+                .await
+                .map(drop)
         };
-        self.report_call(started, EventKind::Notified { error, result: result.clone() });
+        self.emit_call_event(started, EventKind::Notified { error, result: result.clone() });
         result
     }
 
-    fn report(&self, kind: EventKind) {
-        self.kubelet.report(Some(self.socket), self.driver.as_deref(), None, kind);
+    fn emit_event(&self, kind: EventKind) {
+        self.kubelet.emit_event(Some(self.socket), self.driver.as_deref(), None, kind);
     }
 
-    fn report_call(&self, started: Instant, kind: EventKind) {
+    fn emit_call_event(&self, started: Instant, kind: EventKind) {
         let duration = Some(started.elapsed());
-        self.kubelet.report(Some(self.socket), self.driver.as_deref(), duration, kind);
+        self.kubelet.emit_event(Some(self.socket), self.driver.as_deref(), duration, kind);
     }
 }
 
 /// Dials again and again, a second after a failure, as gRPC does.
-async fn dial(socket: &Path, authority: Authority) -> Result<Channel, Status> {
-    let give_up_at = Instant::now() + DIAL_TIMEOUT - REDIAL_PAUSE;
+async fn connect_with_retries(socket: &Path, authority: Authority) -> Result<Channel, Status> {
+    let give_up_at = Instant::now() + DIAL_TIMEOUT - REDIAL_DELAY;
     loop {
         match connect(socket, authority, DIAL_TIMEOUT).await {
-            Err(_) if Instant::now() < give_up_at => sleep(REDIAL_PAUSE).await,
+            Err(_) if Instant::now() < give_up_at => sleep(REDIAL_DELAY).await,
             result => return result,
         }
     }
@@ -230,7 +237,7 @@ async fn connect(path: &Path, authority: Authority, timeout: Duration) -> Result
     connected.map(|()| channel).map_err(|error| Status::unavailable(error.to_string()))
 }
 
-async fn within<T>(
+async fn call_with_timeout<T>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {

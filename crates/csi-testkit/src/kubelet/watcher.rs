@@ -16,28 +16,28 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
-use super::Change;
+use super::DirectoryChange;
 
 #[derive(Debug)]
-pub(super) struct Watcher {
+pub(super) struct SocketWatcher {
     inotify: AsyncFd<OwnedFd>,
     directories: HashMap<i32, PathBuf>,
 }
 
-impl Watcher {
+impl SocketWatcher {
     /// Starts to watch, and returns the sockets that are there.
-    pub(super) fn start(root: &Path) -> io::Result<(Self, Vec<Change>)> {
+    pub(super) fn start(root: &Path) -> io::Result<(Self, Vec<DirectoryChange>)> {
         let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         #[expect(deprecated, reason = "its successor is unsafe, and an OwnedFd stays open")]
         let inotify = AsyncFd::new(inotify)?;
         let mut watcher = Self { inotify, directories: HashMap::new() };
         let mut changes = Vec::new();
-        watcher.watch(root, &mut changes)?;
+        watcher.watch_directory(root, &mut changes)?;
         Ok((watcher, changes))
     }
 
     /// Waits for changes.
-    pub(super) async fn changes(&mut self) -> io::Result<Vec<Change>> {
+    pub(super) async fn changes(&mut self) -> io::Result<Vec<DirectoryChange>> {
         let mut ready = self.inotify.readable().await?;
         let events = read_events(ready.get_inner())?;
         ready.clear_ready();
@@ -48,9 +48,9 @@ impl Watcher {
             } else if let Some(directory) = self.directories.get(&watch) {
                 let path = directory.join(std::ffi::OsStr::from_bytes(&name));
                 if flags.contains(ReadFlags::DELETE) {
-                    changes.push(Change::Removed(path));
+                    changes.push(DirectoryChange::Removed(path));
                 } else if !name.starts_with(b".") {
-                    self.look_at(path, &mut changes);
+                    self.inspect_entry(path, &mut changes);
                 }
             }
         }
@@ -58,33 +58,37 @@ impl Watcher {
     }
 
     /// Watches a directory and reads what is in it.
-    fn watch(&mut self, directory: &Path, changes: &mut Vec<Change>) -> io::Result<()> {
+    fn watch_directory(
+        &mut self,
+        directory: &Path,
+        changes: &mut Vec<DirectoryChange>,
+    ) -> io::Result<()> {
         let flags = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::DELETE;
         let watch = inotify::add_watch(&self.inotify, directory, flags | WatchFlags::ONLYDIR)?;
         self.directories.insert(watch, directory.to_owned());
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             if !entry.file_name().as_bytes().starts_with(b".") {
-                self.look_at(entry.path(), changes);
+                self.inspect_entry(entry.path(), changes);
             }
         }
         Ok(())
     }
 
-    fn look_at(&mut self, path: PathBuf, changes: &mut Vec<Change>) {
+    fn inspect_entry(&mut self, path: PathBuf, changes: &mut Vec<DirectoryChange>) {
         let looked = fs::metadata(&path).and_then(|file| {
             if file.is_dir() && !path.is_symlink() {
-                return self.watch(&path, changes);
+                return self.watch_directory(&path, changes);
             }
             changes.push(if file.file_type().is_socket() {
-                Change::Appeared(path.clone())
+                DirectoryChange::Appeared(path.clone())
             } else {
-                Change::Ignored(path.clone(), "not a socket".to_owned())
+                DirectoryChange::Ignored(path.clone(), "not a socket".to_owned())
             });
             Ok(())
         });
         if let Err(error) = looked {
-            changes.push(Change::Ignored(path, error.to_string()));
+            changes.push(DirectoryChange::Ignored(path, error.to_string()));
         }
     }
 }

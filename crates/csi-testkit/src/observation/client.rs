@@ -20,7 +20,7 @@ const MAX_MESSAGE_LEN: usize = 4 << 20;
 
 /// Where a plugin is, and how long to wait for each answer.
 #[derive(Clone, Copy)]
-pub(super) struct Target<'a> {
+pub(super) struct CallTarget<'a> {
     pub(super) endpoint: &'a Endpoint,
     pub(super) timeout: Duration,
 }
@@ -35,30 +35,33 @@ pub(crate) fn call_once<T: Message + Default>(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Lost(format!("cannot connect: {error}")))?;
     runtime.block_on(async {
-        let connection = Connection::open(Target { endpoint, timeout }).await?;
-        Connection { sends_deadline: true, ..connection }.call(rpc, request).await
+        let connection = GrpcConnection::open(CallTarget { endpoint, timeout }).await?;
+        GrpcConnection { sends_deadline: true, ..connection }.call(rpc, request).await
     })
 }
 
 /// Calls a plugin, and connects again when the plugin closed the connection.
-pub(super) struct Client<'a> {
-    pub(super) target: Target<'a>,
-    connection: Connection,
+pub(super) struct RecordingClient<'a> {
+    pub(super) target: CallTarget<'a>,
+    connection: GrpcConnection,
     pub(super) lost_connections: usize,
 }
 
-impl<'a> Client<'a> {
-    pub(super) async fn connect(target: Target<'a>) -> Result<Self, Failure> {
-        Ok(Self { target, connection: Connection::open(target).await?, lost_connections: 0 })
+impl<'a> RecordingClient<'a> {
+    pub(super) async fn connect(target: CallTarget<'a>) -> Result<Self, Failure> {
+        Ok(Self { target, connection: GrpcConnection::open(target).await?, lost_connections: 0 })
     }
 
     /// Calls an RPC with an empty request, and keeps the answer.
-    pub(super) async fn ask<T: Message + Default>(&mut self, answers: &mut Answers<T>) {
-        self.send(answers, &()).await;
+    pub(super) async fn record_empty_call<T: Message + Default>(
+        &mut self,
+        answers: &mut Answers<T>,
+    ) {
+        self.record_call(answers, &()).await;
     }
 
     /// Calls an RPC, and keeps the answer.
-    pub(super) async fn send<T: Message + Default>(
+    pub(super) async fn record_call<T: Message + Default>(
         &mut self,
         answers: &mut Answers<T>,
         request: &impl Message,
@@ -68,40 +71,40 @@ impl<'a> Client<'a> {
         answers.calls.push(Call { result, took: started.elapsed() });
     }
 
-    pub(super) async fn connection(&mut self) -> Result<&mut Connection, Failure> {
+    pub(super) async fn connection(&mut self) -> Result<&mut GrpcConnection, Failure> {
         if self.connection.is_closed() {
             self.lost_connections += 1;
-            self.connection = Connection::open(self.target).await?;
+            self.connection = GrpcConnection::open(self.target).await?;
         }
         Ok(&mut self.connection)
     }
 }
 
-pub(super) struct Connection {
+pub(super) struct GrpcConnection {
     timeout: Duration,
     sends_deadline: bool,
     requests: SendRequest<Bytes>,
     ping: PingPong,
-    driver: JoinSet<()>,
+    io_task: JoinSet<()>,
 }
 
 /// A call without its answer. Dropping it cancels the call.
 type OpenCall = (ResponseFuture, SendStream<Bytes>);
 
-impl Connection {
-    pub(super) async fn open(target: Target<'_>) -> Result<Self, Failure> {
+impl GrpcConnection {
+    pub(super) async fn open(target: CallTarget<'_>) -> Result<Self, Failure> {
         let stream = UnixStream::connect(target.endpoint.path()).await;
         let stream = stream.map_err(|error| Failure::Lost(format!("cannot connect: {error}")))?;
         let (requests, mut connection) = h2::client::handshake(stream).await?;
         let ping = connection.ping_pong().expect("it is taken once");
-        let mut driver = JoinSet::new();
-        driver.spawn(async { _ = connection.await });
-        Ok(Self { timeout: target.timeout, sends_deadline: false, requests, ping, driver })
+        let mut io_task = JoinSet::new();
+        io_task.spawn(async { _ = connection.await });
+        Ok(Self { timeout: target.timeout, sends_deadline: false, requests, ping, io_task })
     }
 
     fn is_closed(&mut self) -> bool {
-        while self.driver.try_join_next().is_some() {}
-        self.driver.is_empty()
+        while self.io_task.try_join_next().is_some() {}
+        self.io_task.is_empty()
     }
 
     /// Starts calls whose requests do not end, and complete ones. Then makes sure that the plugin
@@ -117,7 +120,7 @@ impl Connection {
             let mut calls = Vec::new();
             for number in 0..unfinished + complete {
                 let request: Option<&[u8]> = (number >= unfinished).then_some(&[]);
-                calls.push(self.start(rpc, request).await?);
+                calls.push(self.start_call(rpc, request).await?);
             }
             // The plugin answers a ping when it has read everything before it. Servers close a
             // connection after a few pings without an answer to a call in between.
@@ -129,11 +132,15 @@ impl Connection {
 
     /// Closes the socket without a word, as when a client is killed.
     pub(super) async fn close(mut self) {
-        self.driver.shutdown().await;
+        self.io_task.shutdown().await;
     }
 
     /// Starts a call. Without a request, the plugin waits for one.
-    async fn start(&mut self, rpc: &str, request: Option<&[u8]>) -> Result<OpenCall, h2::Error> {
+    async fn start_call(
+        &mut self,
+        rpc: &str,
+        request: Option<&[u8]>,
+    ) -> Result<OpenCall, h2::Error> {
         let mut head = Request::post(format!("http://localhost/csi.v1.{rpc}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
@@ -163,8 +170,8 @@ impl Connection {
     ) -> Result<T, Failure> {
         let limit = self.timeout;
         let answer = async {
-            let (response, _) = self.start(rpc, Some(&request.encode_to_vec())).await?;
-            read(response).await
+            let (response, _) = self.start_call(rpc, Some(&request.encode_to_vec())).await?;
+            read_response(response).await
         };
         let message = timeout(limit, answer).await.map_err(|_| Failure::TimedOut(limit))??;
         T::decode(message).map_err(|error| Failure::NotProtobuf(error.to_string()))
@@ -172,7 +179,7 @@ impl Connection {
 }
 
 /// Reads an answer as gRPC clients do.
-async fn read(response: ResponseFuture) -> Result<Bytes, Failure> {
+async fn read_response(response: ResponseFuture) -> Result<Bytes, Failure> {
     let (head, mut body) = response.await?.into_parts();
     let content_type = head.headers.get("content-type").map(|value| value.as_bytes());
     if head.status != StatusCode::OK

@@ -18,26 +18,26 @@ use super::{ObserveOptions, Process, Restart, Socket, socket};
 use crate::Launch;
 use crate::launcher::{Isolation, Launcher};
 
-const STOP_WITHIN: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a second instance has to take the socket of the first one.
-const TAKE_WITHIN: Duration = Duration::from_secs(1);
+const SOCKET_HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Polling interval.
-const INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How much of the driver's output to show, in bytes.
-const MAX_OUTPUT: u64 = 600;
+const MAX_OUTPUT_BYTES: u64 = 600;
 
 /// Starts instances of one driver.
-pub(super) struct Starter<'a> {
+pub(super) struct DriverStarter<'a> {
     launcher: Launcher,
     endpoint: &'a Endpoint,
     controller: Option<&'a Endpoint>,
     timeout: Duration,
 }
 
-impl<'a> Starter<'a> {
+impl<'a> DriverStarter<'a> {
     pub(super) fn new(
         command: &'a str,
         endpoint: &'a Endpoint,
@@ -55,8 +55,10 @@ impl<'a> Starter<'a> {
         options: &ObserveOptions,
     ) -> io::Result<(Socket, Option<Socket>, Result<Process, String>)> {
         let endpoint = self.endpoint;
-        let files_before = self.files();
-        let new_files = || self.files().difference(&files_before).cloned().collect::<Vec<_>>();
+        let files_before = self.files_in_socket_directory();
+        let new_files = || {
+            self.files_in_socket_directory().difference(&files_before).cloned().collect::<Vec<_>>()
+        };
         let (mut instance, started_after) = match self.start().await? {
             Ok(started) => started,
             Err(reason) => {
@@ -68,12 +70,12 @@ impl<'a> Starter<'a> {
                 return Ok((unusable(endpoint), self.controller.map(unusable), Err(reason)));
             }
         };
-        let ready_within = self.timeout.saturating_sub(started_after).max(socket::READY_WITHIN);
+        let ready_within = self.timeout.saturating_sub(started_after).max(socket::READY_TIMEOUT);
         let (socket, controller) =
-            socket::observe_both(endpoint, self.controller, options, ready_within).await?;
+            socket::observe_sockets(endpoint, self.controller, options, ready_within).await?;
         let mut extra_files = new_files();
         extra_files.retain(|name| !endpoint.path().ends_with(name));
-        let crashed = !is_served(endpoint).await;
+        let crashed = !has_server(endpoint).await;
         let mut exit_status = instance.stop().await;
         if crashed {
             // It says nothing about how the driver reacts to SIGTERM.
@@ -81,7 +83,7 @@ impl<'a> Starter<'a> {
         }
         let left_files = new_files();
         instance.kill().await;
-        let restart = self.restart(options).await?;
+        let restart = self.observe_restart(options).await?;
         self.launcher.remove_sockets(|_| true);
         Ok((
             socket,
@@ -90,7 +92,10 @@ impl<'a> Starter<'a> {
         ))
     }
 
-    async fn restart(&self, options: &ObserveOptions) -> io::Result<Result<Restart, String>> {
+    async fn observe_restart(
+        &self,
+        options: &ObserveOptions,
+    ) -> io::Result<Result<Restart, String>> {
         let instance = match self.start().await? {
             Ok((instance, _)) => instance,
             Err(reason) => return Ok(Err(reason)),
@@ -119,16 +124,16 @@ impl<'a> Starter<'a> {
         let started = Instant::now();
         while inode() == before
             && second.process.try_wait()?.is_none()
-            && started.elapsed() < TAKE_WITHIN
+            && started.elapsed() < SOCKET_HANDOVER_TIMEOUT
         {
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         second.kill().await;
         Ok(inode() == before)
     }
 
     /// The names of the driver's socket and of the files next to it, except the controller's socket.
-    fn files(&self) -> BTreeSet<String> {
+    fn files_in_socket_directory(&self) -> BTreeSet<String> {
         let directory = self.endpoint.path().parent();
         let entries = directory.into_iter().flat_map(fs::read_dir).flatten().flatten();
         let entries = entries
@@ -136,20 +141,20 @@ impl<'a> Starter<'a> {
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
-    fn spawn(&self) -> io::Result<Instance> {
-        let log_start = self.launcher.log.end();
+    fn spawn(&self) -> io::Result<DriverInstance> {
+        let log_start = self.launcher.log.end_position();
         let process = Command::from(self.launcher.command(0)?).spawn()?;
         let group = process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        Ok(Instance { process, group, log_start, connections: Vec::new() })
+        Ok(DriverInstance { process, group, log_start, connections: Vec::new() })
     }
 
     /// Starts the driver. Returns how long it took to respond, or why it does not.
-    async fn start(&self) -> io::Result<Result<(Instance, Duration), String>> {
+    async fn start(&self) -> io::Result<Result<(DriverInstance, Duration), String>> {
         let ending = Instant::now();
         for socket in &self.launcher.sockets {
-            while is_served(socket).await && ending.elapsed() < TAKE_WITHIN {
+            while has_server(socket).await && ending.elapsed() < SOCKET_HANDOVER_TIMEOUT {
                 // The last instance was killed, but has not terminated yet.
-                sleep(INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         let mut instance = self.spawn()?;
@@ -159,10 +164,11 @@ impl<'a> Starter<'a> {
             if let Some(status) = instance.process.try_wait()? {
                 // The shell found no such binary, or may not run it.
                 if matches!(status.code(), Some(126 | 127)) {
-                    let reason = format!("cannot run the command{}", self.output(&instance));
+                    let reason =
+                        format!("cannot run the command{}", self.output_for_message(&instance));
                     return Err(io::Error::other(reason));
                 }
-                return Ok(Err(format!("{status}{}", self.output(&instance))));
+                return Ok(Err(format!("{status}{}", self.output_for_message(&instance))));
             }
             let channel = Channel::new(socket.clone(), &ConnectOptions::default());
             match channel.connect().await {
@@ -174,7 +180,7 @@ impl<'a> Starter<'a> {
                     let reason = format!(
                         "no response within {:?}: {error}{}",
                         self.timeout,
-                        self.output(&instance)
+                        self.output_for_message(&instance)
                     );
                     if socket == self.endpoint {
                         return Ok(Err(reason));
@@ -182,27 +188,27 @@ impl<'a> Starter<'a> {
                     let hint = "start the controller before verify, or in --command";
                     return Err(io::Error::other(format!("{hint}: {reason}")));
                 }
-                Err(_) => sleep(INTERVAL).await,
+                Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
         Ok(Ok((instance, started.elapsed())))
     }
 
     /// The end of what an instance has written.
-    fn output(&self, instance: &Instance) -> String {
-        match self.launcher.log.since(instance.log_start, MAX_OUTPUT).trim() {
+    fn output_for_message(&self, instance: &DriverInstance) -> String {
+        match self.launcher.log.read_since(instance.log_start, MAX_OUTPUT_BYTES).trim() {
             "" => "; it wrote nothing".to_owned(),
             text => format!("; it wrote: {text}"),
         }
     }
 }
 
-async fn is_served(socket: &Endpoint) -> bool {
+async fn has_server(socket: &Endpoint) -> bool {
     UnixStream::connect(socket.path()).await.is_ok()
 }
 
 /// A driver in a separate process group, which is killed when this is dropped.
-struct Instance {
+struct DriverInstance {
     process: Child,
     group: Option<Pid>,
     log_start: u64,
@@ -210,12 +216,12 @@ struct Instance {
     connections: Vec<Channel>,
 }
 
-impl Instance {
+impl DriverInstance {
     /// Asks the driver to stop. Returns nothing if it keeps running.
     async fn stop(&mut self) -> Option<ExitStatus> {
         self.connections.clear();
         self.signal(Signal::TERM);
-        timeout(STOP_WITHIN, self.process.wait()).await.ok()?.ok()
+        timeout(STOP_TIMEOUT, self.process.wait()).await.ok()?.ok()
     }
 
     async fn kill(mut self) {
@@ -232,7 +238,7 @@ impl Instance {
     }
 }
 
-impl Drop for Instance {
+impl Drop for DriverInstance {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }

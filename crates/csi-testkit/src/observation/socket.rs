@@ -15,27 +15,27 @@ use grpc_socket::{Authority, Channel, ConnectError, ConnectOptions};
 use prost::Message;
 use tokio::time::sleep;
 
-use super::client::{Client, Connection, Target};
+use super::client::{CallTarget, GrpcConnection, RecordingClient};
 use super::{Answers, Call, Failure, NoAnswer, ObserveOptions, Socket};
 
 /// How often to repeat a call, and how long that may take in all.
 const REPEATS: u32 = 100;
-const REPEAT_FOR: Duration = Duration::from_millis(400);
+const REPEAT_TIME_BUDGET: Duration = Duration::from_millis(400);
 
 /// How long a driver that was already running may say that it is not ready yet.
-pub(super) const READY_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// From when on a Probe is slow enough to do something else meanwhile.
 const SLOW_PROBE: Duration = Duration::from_millis(200);
 
 /// How many callers come at once, and how many are lost.
-const CALLERS: usize = 8;
+const CONCURRENT_CALLERS: usize = 8;
 
 /// How long to watch a plugin that lost clients. It may answer once more before it crashes.
-const WATCH_FOR: Duration = Duration::from_millis(100);
+const CRASH_WATCH_TIME: Duration = Duration::from_millis(100);
 
 /// A secret that must not appear in errors.
-pub(crate) const SECRET: &str = "csi-identity-verify-secret";
+pub(crate) const MARKER_SECRET: &str = "csi-identity-verify-secret";
 
 const PROBE: &str = "Identity/Probe";
 
@@ -71,7 +71,7 @@ const NODE_RPCS: &[(NodeRpc, &[&str])] = &[
 ];
 
 /// Asks the driver's socket, and the socket of its Controller service if that has its own.
-pub(super) async fn observe_both(
+pub(super) async fn observe_sockets(
     plugin: &Endpoint,
     controller: Option<&Endpoint>,
     options: &ObserveOptions,
@@ -80,7 +80,7 @@ pub(super) async fn observe_both(
     let ready_by = Instant::now() + ready_within.min(Duration::from_secs(u32::MAX.into()));
     let socket = observe(plugin, options, ready_within).await?;
     let Some(controller) = controller else { return Ok((socket, None)) };
-    let ready_within = ready_by.saturating_duration_since(Instant::now()).max(READY_WITHIN);
+    let ready_within = ready_by.saturating_duration_since(Instant::now()).max(READY_TIMEOUT);
     Ok((socket, Some(observe(controller, options, ready_within).await?)))
 }
 
@@ -101,35 +101,35 @@ pub(super) async fn observe(
         }
         Err(error) => return Err(io::Error::other(error)),
     }
-    let target = Target { endpoint, timeout: options.timeout };
-    let mut client = Client::connect(target).await.map_err(io::Error::other)?;
-    socket.ask_once(&mut client).await;
+    let target = CallTarget { endpoint, timeout: options.timeout };
+    let mut client = RecordingClient::connect(target).await.map_err(io::Error::other)?;
+    socket.call_each_rpc_once(&mut client).await;
     if options.gentle {
         return Ok(socket);
     }
     socket.wait_until_ready(&mut client, ready_within).await;
-    socket.ask_again(&mut client).await;
+    socket.repeat_calls(&mut client).await;
     socket.lost_connections = client.lost_connections;
     if socket.lost_connections > 0 {
         // Whatever fails after this has the same cause, also below.
         return Ok(socket);
     }
     if socket.controller.first().is_ok() {
-        let secrets = [("password".to_owned(), SECRET.to_owned())].into();
+        let secrets = [("password".to_owned(), MARKER_SECRET.to_owned())].into();
         let request = ValidateVolumeCapabilitiesRequest { secrets, ..Default::default() };
-        client.send(&mut socket.with_secret, &request).await;
+        client.record_call(&mut socket.with_secret, &request).await;
     }
     if options.empty_requests {
         socket.call_declared_rpcs(&mut client).await;
     }
     if socket.probe.first().is_ok() {
-        socket.leave_calls(&mut client).await;
+        socket.abandon_calls(&mut client).await;
         let after_cancel = socket.probe_after_cancel.failures();
         if after_cancel.chain(socket.probe_after_lost_client.failures()).next().is_some() {
             return Ok(socket);
         }
-        socket.ask_at_once(target).await;
-        socket.ask_during_calls(&mut client).await;
+        socket.probe_concurrently(target).await;
+        socket.call_during_other_calls(&mut client).await;
     }
     if socket.info.first().is_ok() {
         socket.try_authorities(endpoint).await;
@@ -145,59 +145,59 @@ impl Socket {
             mode: mode(path),
             directory_mode: path.parent().filter(|parent| !is_empty_dir(parent)).and_then(mode),
             unusable: None,
-            info: Answers::none("Identity/GetPluginInfo"),
-            capabilities: Answers::none("Identity/GetPluginCapabilities"),
-            probe: Answers::none(PROBE),
-            controller: Answers::none("Controller/ControllerGetCapabilities"),
-            node: Answers::none("Node/NodeGetCapabilities"),
-            node_info: Answers::none("Node/NodeGetInfo"),
-            group_controller: Answers::none("GroupController/GroupControllerGetCapabilities"),
-            snapshot_metadata: Answers::none("SnapshotMetadata/GetMetadataAllocated"),
+            info: Answers::not_called("Identity/GetPluginInfo"),
+            capabilities: Answers::not_called("Identity/GetPluginCapabilities"),
+            probe: Answers::not_called(PROBE),
+            controller: Answers::not_called("Controller/ControllerGetCapabilities"),
+            node: Answers::not_called("Node/NodeGetCapabilities"),
+            node_info: Answers::not_called("Node/NodeGetInfo"),
+            group_controller: Answers::not_called("GroupController/GroupControllerGetCapabilities"),
+            snapshot_metadata: Answers::not_called("SnapshotMetadata/GetMetadataAllocated"),
             lost_connections: 0,
-            path_authority: Answers::none("Identity/GetPluginInfo"),
-            encoded_authority: Answers::none("Identity/GetPluginInfo"),
-            probe_at_once: Answers::none(PROBE),
-            probe_during_open_call: Answers::none(PROBE),
-            info_during_probe: Answers::none("Identity/GetPluginInfo"),
-            probe_after_cancel: Answers::none(PROBE),
-            probe_after_lost_client: Answers::none(PROBE),
+            path_authority: Answers::not_called("Identity/GetPluginInfo"),
+            encoded_authority: Answers::not_called("Identity/GetPluginInfo"),
+            probe_at_once: Answers::not_called(PROBE),
+            probe_during_open_call: Answers::not_called(PROBE),
+            info_during_probe: Answers::not_called("Identity/GetPluginInfo"),
+            probe_after_cancel: Answers::not_called(PROBE),
+            probe_after_lost_client: Answers::not_called(PROBE),
             declared_rpcs: Vec::new(),
-            with_secret: Answers::none("Controller/ValidateVolumeCapabilities"),
+            with_secret: Answers::not_called("Controller/ValidateVolumeCapabilities"),
         }
     }
 
-    pub(super) async fn ask_once(&mut self, client: &mut Client<'_>) {
-        client.ask(&mut self.info).await;
-        client.ask(&mut self.capabilities).await;
-        client.ask(&mut self.probe).await;
+    pub(super) async fn call_each_rpc_once(&mut self, client: &mut RecordingClient<'_>) {
+        client.record_empty_call(&mut self.info).await;
+        client.record_empty_call(&mut self.capabilities).await;
+        client.record_empty_call(&mut self.probe).await;
         let timed_out = |it: &NoAnswer<'_>| matches!(it.failure, Failure::TimedOut(_));
         if self.identity_failures().filter(timed_out).count() == 3 {
             // It hangs. Each further call would take as long.
             return;
         }
-        client.ask(&mut self.controller).await;
-        client.ask(&mut self.node).await;
-        client.ask(&mut self.node_info).await;
-        client.ask(&mut self.group_controller).await;
-        client.ask(&mut self.snapshot_metadata).await;
+        client.record_empty_call(&mut self.controller).await;
+        client.record_empty_call(&mut self.node).await;
+        client.record_empty_call(&mut self.node_info).await;
+        client.record_empty_call(&mut self.group_controller).await;
+        client.record_empty_call(&mut self.snapshot_metadata).await;
     }
 
-    async fn wait_until_ready(&mut self, client: &mut Client<'_>, limit: Duration) {
+    async fn wait_until_ready(&mut self, client: &mut RecordingClient<'_>, limit: Duration) {
         let started = Instant::now();
         let is_starting = |call: &Call<ProbeResponse>| {
             matches!(call.result, Ok(ProbeResponse { ready: Some(false) }))
         };
         while self.probe.calls.last().is_some_and(is_starting) && started.elapsed() < limit {
             sleep(Duration::from_millis(100)).await;
-            client.ask(&mut self.probe).await;
+            client.record_empty_call(&mut self.probe).await;
         }
     }
 
-    async fn ask_again(&mut self, client: &mut Client<'_>) {
-        repeat(client, &mut self.info, REPEATS).await;
-        repeat(client, &mut self.capabilities, REPEATS).await;
-        repeat(client, &mut self.probe, REPEATS).await;
-        repeat(client, &mut self.node_info, REPEATS / 10).await;
+    async fn repeat_calls(&mut self, client: &mut RecordingClient<'_>) {
+        repeat_call(client, &mut self.info, REPEATS).await;
+        repeat_call(client, &mut self.capabilities, REPEATS).await;
+        repeat_call(client, &mut self.probe, REPEATS).await;
+        repeat_call(client, &mut self.node_info, REPEATS / 10).await;
     }
 
     /// Asks as clients do that send the socket's path as `:authority`.
@@ -217,39 +217,40 @@ impl Socket {
         }
     }
 
-    async fn ask_at_once(&mut self, target: Target<'_>) {
+    async fn probe_concurrently(&mut self, target: CallTarget<'_>) {
         // A connection each, as separate processes have.
-        self.probe_at_once.calls = join_all((0..CALLERS).map(|_| probe(target))).await;
+        self.probe_at_once.calls =
+            join_all((0..CONCURRENT_CALLERS).map(|_| probe_on_new_connection(target))).await;
     }
 
-    async fn ask_during_calls(&mut self, client: &mut Client<'_>) {
+    async fn call_during_other_calls(&mut self, client: &mut RecordingClient<'_>) {
         if let Ok(connection) = client.connection().await
             && let Ok(_open_call) = connection.start_calls(PROBE, 1, 0).await
         {
-            client.ask(&mut self.probe_during_open_call).await;
+            client.record_empty_call(&mut self.probe_during_open_call).await;
         }
         if self.probe.fastest() >= Some(SLOW_PROBE) {
             let target = client.target;
             let info = async {
                 // So that the Probe comes first.
                 sleep(SLOW_PROBE / 4).await;
-                client.ask(&mut self.info_during_probe).await;
+                client.record_empty_call(&mut self.info_during_probe).await;
             };
-            tokio::join!(probe(target), info);
+            tokio::join!(probe_on_new_connection(target), info);
         }
     }
 
     /// Cancels calls, and then closes connections in the middle of calls.
-    async fn leave_calls(&mut self, client: &mut Client<'_>) {
+    async fn abandon_calls(&mut self, client: &mut RecordingClient<'_>) {
         if let Ok(connection) = client.connection().await {
-            drop(connection.start_calls(PROBE, CALLERS, CALLERS).await);
-            client.ask(&mut self.probe_after_cancel).await;
+            drop(connection.start_calls(PROBE, CONCURRENT_CALLERS, CONCURRENT_CALLERS).await);
+            client.record_empty_call(&mut self.probe_after_cancel).await;
             if self.probe_after_cancel.first().is_err() {
                 return;
             }
         }
-        for _ in 0..CALLERS {
-            if let Ok(mut connection) = Connection::open(client.target).await {
+        for _ in 0..CONCURRENT_CALLERS {
+            if let Ok(mut connection) = GrpcConnection::open(client.target).await {
                 let calls = connection.start_calls(PROBE, 1, 1).await;
                 // First the connection, so that the plugin does not see the calls being cancelled.
                 connection.close().await;
@@ -258,16 +259,16 @@ impl Socket {
         }
         let started = Instant::now();
         while self.probe_after_lost_client.failures().next().is_none()
-            && started.elapsed() < WATCH_FOR
+            && started.elapsed() < CRASH_WATCH_TIME
         {
-            self.probe_after_lost_client.calls.push(probe(client.target).await);
-            sleep(WATCH_FOR / 10).await;
+            self.probe_after_lost_client.calls.push(probe_on_new_connection(client.target).await);
+            sleep(CRASH_WATCH_TIME / 10).await;
         }
     }
 
     /// Calls the storage RPCs that the plugin declares. Each needs at least one field, so a good
     /// plugin refuses an empty request, or answers with a list.
-    async fn call_declared_rpcs(&mut self, client: &mut Client<'_>) {
+    async fn call_declared_rpcs(&mut self, client: &mut RecordingClient<'_>) {
         let controller = CONTROLLER_RPCS
             .iter()
             .filter(|(capability, _)| self.controller.declares(*capability) == Ok(true))
@@ -278,8 +279,8 @@ impl Socket {
             .map(|(capability, rpcs)| (capability.as_str_name(), *rpcs));
         for (capability, rpcs) in controller.chain(node) {
             for rpc in rpcs {
-                let mut answers = Answers::none(rpc);
-                client.ask(&mut answers).await;
+                let mut answers = Answers::not_called(rpc);
+                client.record_empty_call(&mut answers).await;
                 self.declared_rpcs.push((capability, answers));
             }
         }
@@ -287,8 +288,8 @@ impl Socket {
 }
 
 /// Repeats a call that the plugin knows.
-async fn repeat<T: Message + Default>(
-    client: &mut Client<'_>,
+async fn repeat_call<T: Message + Default>(
+    client: &mut RecordingClient<'_>,
     answers: &mut Answers<T>,
     times: u32,
 ) {
@@ -296,28 +297,28 @@ async fn repeat<T: Message + Default>(
         return;
     }
     for done in 1..=times {
-        client.ask(answers).await;
+        client.record_empty_call(answers).await;
         let hangs = answers.failures().any(|it| matches!(it.failure, Failure::TimedOut(_)));
         // By the fastest call, since a busy machine should not make the plugin look better.
-        if hangs || answers.fastest().unwrap_or_default() * done > REPEAT_FOR {
+        if hangs || answers.fastest().unwrap_or_default() * done > REPEAT_TIME_BUDGET {
             return;
         }
     }
 }
 
 /// Calls Probe on a new connection.
-async fn probe(target: Target<'_>) -> Call<ProbeResponse> {
+async fn probe_on_new_connection(target: CallTarget<'_>) -> Call<ProbeResponse> {
     let started = Instant::now();
-    let result = async { Connection::open(target).await?.call(PROBE, &()).await }.await;
+    let result = async { GrpcConnection::open(target).await?.call(PROBE, &()).await }.await;
     Call { result, took: started.elapsed() }
 }
 
 /// An emptyDir always has mode 0777, but only its pod can reach it.
 fn is_empty_dir(directory: &Path) -> bool {
-    const MARK: &str = "/kubernetes.io~empty-dir/";
+    const EMPTY_DIR_COMPONENT: &str = "/kubernetes.io~empty-dir/";
     let Ok(directory) = directory.canonicalize() else { return false };
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let is_mounted_here = |line: &str| line.split(' ').nth(4) == directory.to_str();
-    directory.to_string_lossy().contains(MARK)
-        || mounts.lines().any(|line| line.contains(MARK) && is_mounted_here(line))
+    directory.to_string_lossy().contains(EMPTY_DIR_COMPONENT)
+        || mounts.lines().any(|line| line.contains(EMPTY_DIR_COMPONENT) && is_mounted_here(line))
 }

@@ -44,7 +44,7 @@ impl fmt::Display for Annotated<'_> {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", printable(&headline(self)))?;
-        for (label, text, block) in facts(self) {
+        for (label, text, block) in labelled_lines(self) {
             writeln!(f, "  {label:<5} {}", printable(&text))?;
             f.write_str(&indented(&block.unwrap_or_default(), 8))?;
         }
@@ -96,25 +96,25 @@ impl Annotated<'_> {
 
     /// For CI: a test case for each rule, and one with an error if the run is incomplete.
     pub fn junit(&self) -> String {
-        self.junit_with("")
+        self.junit_with_appendix("")
     }
 
     /// For tickets: a section for each finding.
     pub fn markdown(&self) -> String {
-        self.markdown_with("")
+        self.markdown_with_appendix("")
     }
 
     /// For GitHub Actions: an annotation for each finding, and one with the summary.
     pub fn github(&self) -> String {
-        self.github_with("")
+        self.github_with_appendix("")
     }
 
-    pub(super) fn markdown_with(&self, appendix: &str) -> String {
+    pub(super) fn markdown_with_appendix(&self, appendix: &str) -> String {
         let mut out = format!("**{}**: {}\n", markdown(&self.report.plugin), self.summary());
         out.extend(self.why_incomplete().map(|reason| format!("\n{}\n", markdown(&reason))));
         for finding in self.findings() {
             out += &format!("\n#### {}\n\n", markdown(&headline(&finding)));
-            for (label, text, block) in facts(&finding) {
+            for (label, text, block) in labelled_lines(&finding) {
                 out += &format!("- {label}: {}\n", markdown(&text));
                 out.extend(block.map(|block| indented(&fenced(&block), 2)));
             }
@@ -123,10 +123,10 @@ impl Annotated<'_> {
         if rest.is_empty() { out } else { format!("{out}\n{}", fenced(&rest)) }
     }
 
-    pub(super) fn github_with(&self, appendix: &str) -> String {
+    pub(super) fn github_with_appendix(&self, appendix: &str) -> String {
         let mut out = String::new();
         for finding in self.findings() {
-            let level = if self.report.fails(finding.rule) { "error" } else { "warning" };
+            let level = if self.report.is_failed_by(finding.rule) { "error" } else { "warning" };
             let place = match &finding.location {
                 Some(Location { file: Some(file), line, .. }) => {
                     format!(",file={},line={line}", github_property(file))
@@ -147,7 +147,7 @@ impl Annotated<'_> {
         format!("{out}::{level} title=csi-identity verify::{rest}\n")
     }
 
-    pub(super) fn junit_with(&self, appendix: &str) -> String {
+    pub(super) fn junit_with_appendix(&self, appendix: &str) -> String {
         let test_case = |name: &str, result: &str| {
             format!(
                 "  <testcase classname=\"csi-identity\" name=\"{}\">{result}</testcase>\n",
@@ -164,7 +164,7 @@ impl Annotated<'_> {
             let text = lines(&findings.join("\n"));
             let result = match &row.result {
                 Ok(()) => String::new(),
-                Err(Problem::Failed(seen)) if self.report.fails(rule) => {
+                Err(Problem::Failed(seen)) if self.report.is_failed_by(rule) => {
                     failures += 1;
                     format!(
                         "<failure message=\"{}\" type=\"{}\">{text}</failure>",
@@ -224,10 +224,10 @@ fn headline(finding: &Finding) -> String {
 }
 
 /// What follows the headline: a label, its text, and lines of code.
-fn facts(finding: &Finding) -> Vec<(&'static str, String, Option<String>)> {
+fn labelled_lines(finding: &Finding) -> Vec<(&'static str, String, Option<String>)> {
     let Finding { rule, case, location, fix, paste, log, .. } = finding;
     let mut facts: Vec<_> =
-        location.iter().map(|at| ("at", at.to_string(), Some(snippet(at)))).collect();
+        location.iter().map(|at| ("at", at.to_string(), Some(render_snippet(at)))).collect();
     facts.push(("rule", rule.title.to_owned(), None));
     facts.push(("why", rule.reason.to_owned(), None));
     facts.push(("fix", fix.clone(), paste.clone()));
@@ -236,7 +236,7 @@ fn facts(finding: &Finding) -> Vec<(&'static str, String, Option<String>)> {
     facts
 }
 
-fn snippet(location: &Location) -> String {
+fn render_snippet(location: &Location) -> String {
     let text = printable(&location.snippet);
     let source = Snippet::source(&text).line_start(location.line);
     let source = source.annotation(AnnotationKind::Primary.span(0..text.len()));

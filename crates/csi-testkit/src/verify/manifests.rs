@@ -28,7 +28,7 @@ use csi_manifests::objects::invalid;
 #[doc(hidden)]
 pub use csi_manifests::switch;
 
-use self::findings::Findings;
+use self::findings::RuleFindings;
 use super::{Notes, Profile, Report, Rule};
 use crate::Observation;
 
@@ -150,7 +150,7 @@ pub fn check_with_notes(
             }
         }
         if !is_skipped {
-            let mut findings = Findings::default();
+            let mut findings = RuleFindings::default();
             (check.test)(&installation, &mut findings);
             rows.push(findings.into_row(&check.rule, &accepted, &mut locate, &mut notes));
         }

@@ -93,7 +93,7 @@ impl Annotated<'_> {
     pub fn verdict(&self) -> Verdict {
         if self.notes.incomplete == Some(Incomplete::Stopped) {
             Verdict::Stopped
-        } else if self.findings().iter().any(|finding| self.report.fails(finding.rule)) {
+        } else if self.findings().iter().any(|finding| self.report.is_failed_by(finding.rule)) {
             Verdict::Failed
         } else if self.why_incomplete().is_some() {
             Verdict::NotChecked
@@ -165,7 +165,7 @@ impl Annotated<'_> {
         outcomes.extend(self.report.rows.iter().filter_map(|row| match &row.result {
             Err(Problem::Failed(_)) => None,
             Err(Problem::NotTested(reason)) if reason == NOT_APPLICABLE => None,
-            _ => Some(row.outcome()),
+            _ => Some(row.result_label()),
         }));
         let counts =
             ["MUST", "BREAKS", "ADVICE", "passed", "not tested"].into_iter().filter_map(|name| {

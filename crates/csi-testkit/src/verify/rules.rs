@@ -42,7 +42,7 @@ pub struct Rule {
     pub reason: &'static str,
     /// How to fix the driver.
     pub fix: &'static str,
-    pub(super) test: Test,
+    pub(super) test: RuleTest,
 }
 
 /// How bad it is to break a rule. The worst comes first.
@@ -67,25 +67,25 @@ pub enum Problem {
 
 /// What a rule looks at.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Test {
+pub(super) enum RuleTest {
     /// GetPluginInfo's response on each socket.
-    Info(fn(&GetPluginInfoResponse) -> Outcome),
+    PluginInfo(fn(&GetPluginInfoResponse) -> RuleResult),
     /// NodeGetInfo's response on the driver's socket.
-    NodeInfo(fn(&NodeGetInfoResponse) -> Outcome),
+    NodeInfo(fn(&NodeGetInfoResponse) -> RuleResult),
     /// The driver's socket, which is where a kubelet asks.
-    Node(fn(&Socket) -> Outcome),
+    NodeSocket(fn(&Socket) -> RuleResult),
     /// Each socket.
-    Socket(fn(&Socket) -> Outcome),
+    EachSocket(fn(&Socket) -> RuleResult),
     /// Start and stop.
-    Process(fn(&Process) -> Outcome),
+    Process(fn(&Process) -> RuleResult),
     /// Everything.
-    Plugin(fn(&Observation) -> Outcome),
+    WholeDriver(fn(&Observation) -> RuleResult),
     /// More than an observation has. The [`Check`] of the rule runs with this flag.
-    Needs(&'static str),
+    NeedsFlag(&'static str),
 }
 
 /// A rule whose test takes other input than an observation.
-pub(super) struct Check<T> {
+pub(super) struct RuleCheck<T> {
     pub(super) rule: Rule,
     pub(super) test: T,
 }
@@ -96,10 +96,10 @@ macro_rules! checks {
         id: $id:expr, title: $title:expr, severity: $severity:expr, source: $source:expr,
         reason: $reason:expr, fix: $fix:expr, test: $test:expr,
     },)+) => {
-        &[$(Check {
+        &[$($crate::verify::rules::RuleCheck {
             rule: $crate::verify::Rule {
                 id: $id, title: $title, severity: $severity, source: $source,
-                reason: $reason, fix: $fix, test: $crate::verify::rules::Test::Needs($flag),
+                reason: $reason, fix: $fix, test: $crate::verify::rules::RuleTest::NeedsFlag($flag),
             },
             test: $test,
         },)+]
@@ -107,28 +107,29 @@ macro_rules! checks {
 }
 pub(super) use checks;
 
-const NEEDS_CONTROLLER: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
+const NEEDS_ALL_SOCKETS: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
 
 /// The controller plugin, if it is another one than the node plugin.
-fn controller_plugin(seen: &Observation) -> Result<&Socket, Problem> {
-    let reason = if seen.complete { "the same socket has both services" } else { NEEDS_CONTROLLER };
+fn separate_controller_socket(seen: &Observation) -> Result<&Socket, Problem> {
+    let reason =
+        if seen.complete { "the same socket has both services" } else { NEEDS_ALL_SOCKETS };
     seen.controller.as_ref().ok_or_else(|| Problem::NotTested(reason.to_owned()))
 }
 
-type Outcome = Result<(), Problem>;
+type RuleResult = Result<(), Problem>;
 
 impl Rule {
     /// Judges a driver by this rule.
     pub fn check(&self, seen: &Observation) -> Result<(), Problem> {
-        let seen = &*as_called(seen);
+        let seen = &*without_unused_services(seen);
         match self.test {
-            Test::Info(test) => on_each_socket(seen, |socket| test(socket.info.first()?)),
-            Test::NodeInfo(test) => test(seen.plugin.node_info.first()?),
-            Test::Node(test) => on_socket(&seen.plugin, test),
-            Test::Socket(test) => on_each_socket(seen, test),
-            Test::Process(test) => test(process(seen)?),
-            Test::Plugin(test) => test(seen),
-            Test::Needs(flag) => not_tested(format!("needs {flag}")),
+            RuleTest::PluginInfo(test) => on_each_socket(seen, |socket| test(socket.info.first()?)),
+            RuleTest::NodeInfo(test) => test(seen.plugin.node_info.first()?),
+            RuleTest::NodeSocket(test) => on_socket(&seen.plugin, test),
+            RuleTest::EachSocket(test) => on_each_socket(seen, test),
+            RuleTest::Process(test) => test(process_record(seen)?),
+            RuleTest::WholeDriver(test) => test(seen),
+            RuleTest::NeedsFlag(flag) => not_tested(format!("needs {flag}")),
         }
     }
 
@@ -143,8 +144,8 @@ impl Rule {
 
 /// Leaves out the calls that nobody makes if the controller has its own socket: Controller calls to
 /// the node's socket, and Node calls to the controller's socket.
-fn as_called(seen: &Observation) -> Cow<'_, Observation> {
-    fn remove<T>(unused: &mut Answers<T>, used: &Answers<T>) {
+fn without_unused_services(seen: &Observation) -> Cow<'_, Observation> {
+    fn mark_unimplemented<T>(unused: &mut Answers<T>, used: &Answers<T>) {
         for call in unused.calls.iter_mut().filter(|_| used.is_served() == Some(true)) {
             let message = "the other socket has this service".to_owned();
             call.result =
@@ -153,13 +154,13 @@ fn as_called(seen: &Observation) -> Cow<'_, Observation> {
     }
     let Some(mut controller) = seen.controller.clone() else { return Cow::Borrowed(seen) };
     let mut node = seen.plugin.clone();
-    remove(&mut node.controller, &controller.controller);
-    remove(&mut node.group_controller, &controller.group_controller);
-    remove(&mut node.snapshot_metadata, &controller.snapshot_metadata);
+    mark_unimplemented(&mut node.controller, &controller.controller);
+    mark_unimplemented(&mut node.group_controller, &controller.group_controller);
+    mark_unimplemented(&mut node.snapshot_metadata, &controller.snapshot_metadata);
     node.with_secret.calls.clear();
     node.declared_rpcs.retain(|(_, answers)| answers.rpc.starts_with("Node/"));
-    remove(&mut controller.node, &node.node);
-    remove(&mut controller.node_info, &node.node_info);
+    mark_unimplemented(&mut controller.node, &node.node);
+    mark_unimplemented(&mut controller.node_info, &node.node_info);
     controller.declared_rpcs.retain(|(_, answers)| !answers.rpc.starts_with("Node/"));
     let process = seen.process.clone();
     Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*seen })
@@ -167,23 +168,23 @@ fn as_called(seen: &Observation) -> Cow<'_, Observation> {
 
 /// Stops the test if the only known socket seems to be meant for the `other` service. Some drivers
 /// register both services in each process, and leave the unused service empty.
-fn needs_own_socket<A, B, C>(
+fn skip_if_service_is_unused<A, B, C>(
     seen: &Observation,
     (call, sibling): (&Answers<A>, &Answers<B>),
     other: &Answers<C>,
-) -> Outcome {
+) -> RuleResult {
     let Err(error) = call.first() else { return Ok(()) };
     let is_empty = error.to_string().contains("nil pointer")
         || sibling.first().is_err_and(|same| same.failure == error.failure);
     if is_empty && !seen.complete && other.first().is_ok() {
-        needs(call)?;
-        return not_tested(format!("{NEEDS_CONTROLLER}; {error}"));
+        skip_if_unimplemented(call)?;
+        return not_tested(format!("{NEEDS_ALL_SOCKETS}; {error}"));
     }
     Ok(())
 }
 
 /// The worst result of all sockets.
-fn on_each_socket(seen: &Observation, test: impl Fn(&Socket) -> Outcome) -> Outcome {
+fn on_each_socket(seen: &Observation, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
     let mut result = not_tested("no socket");
     for (name, socket) in seen.sockets() {
         match on_socket(socket, &test) {
@@ -195,14 +196,14 @@ fn on_each_socket(seen: &Observation, test: impl Fn(&Socket) -> Outcome) -> Outc
     result
 }
 
-fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> Outcome) -> Outcome {
+fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
     match &socket.unusable {
         Some(reason) => not_tested(reason),
         None => test(socket),
     }
 }
 
-fn process(seen: &Observation) -> Result<&Process, Problem> {
+fn process_record(seen: &Observation) -> Result<&Process, Problem> {
     Err(Problem::NotTested(match &seen.process {
         Some(Ok(process)) => return Ok(process),
         Some(Err(reason)) => format!("the driver did not start: {reason}"),
@@ -210,11 +211,11 @@ fn process(seen: &Observation) -> Result<&Process, Problem> {
     }))
 }
 
-fn failed(seen: impl Into<String>) -> Outcome {
+fn failed(seen: impl Into<String>) -> RuleResult {
     Err(Problem::Failed(seen.into()))
 }
 
-fn not_tested(reason: impl Into<String>) -> Outcome {
+fn not_tested(reason: impl Into<String>) -> RuleResult {
     Err(Problem::NotTested(reason.into()))
 }
 
@@ -228,16 +229,19 @@ macro_rules! fails_if {
 use fails_if;
 
 /// Fails if a call failed in this way.
-fn never<'a>(
+fn expect_no_failure<'a>(
     mut failures: impl Iterator<Item = NoAnswer<'a>>,
     in_this_way: fn(&Failure) -> bool,
-) -> Outcome {
+) -> RuleResult {
     let found = failures.find(|it| in_this_way(it.failure));
     found.map_or(Ok(()), |it| failed(it.to_string()))
 }
 
 /// Fails if an RPC changed its answer, or the part of it that is given.
-fn unchanged<T, K: PartialEq + fmt::Display>(answers: &Answers<T>, part: fn(&T) -> K) -> Outcome {
+fn expect_unchanged<T, K: PartialEq + fmt::Display>(
+    answers: &Answers<T>,
+    part: fn(&T) -> K,
+) -> RuleResult {
     let first = part(answers.first()?);
     let other = answers.good().map(part).find(|other| *other != first);
     other.map_or(Ok(()), |other| {
@@ -246,7 +250,7 @@ fn unchanged<T, K: PartialEq + fmt::Display>(answers: &Answers<T>, part: fn(&T) 
 }
 
 /// Stops the test if the driver does not implement this RPC.
-fn needs<T>(answers: &Answers<T>) -> Outcome {
+fn skip_if_unimplemented<T>(answers: &Answers<T>) -> RuleResult {
     match answers.first() {
         Err(reason) if answers.is_served() == Some(false) => Err(reason.into()),
         _ => Ok(()),
@@ -254,14 +258,14 @@ fn needs<T>(answers: &Answers<T>) -> Outcome {
 }
 
 /// Stops the test if the driver aborted a call. Another rule reports that.
-fn needs_no_abort(plugin: &Socket) -> Outcome {
+fn skip_if_call_was_aborted(plugin: &Socket) -> RuleResult {
     let mut failures = plugin.identity_failures();
     let aborted = failures.find(|it| matches!(it.failure, Failure::Lost(_)));
     aborted.map_or(Ok(()), |it| Err(it.into()))
 }
 
 /// Fails if an RPC never returned within this time.
-fn faster_than<T>(answers: &Answers<T>, seconds: u64) -> Outcome {
+fn expect_faster_than<T>(answers: &Answers<T>, seconds: u64) -> RuleResult {
     answers.first()?;
     let fastest = answers.fastest().unwrap_or_default();
     fails_if!(fastest > Duration::from_secs(seconds), "{} took {fastest:.1?}", answers.name())

@@ -66,7 +66,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 pub use self::classes::Classes;
-use self::journal::Journal;
+use self::journal::RunJournal;
 pub use self::proofs::Proof;
 pub use self::report::Report;
 use super::{Profile, Rule};
@@ -84,7 +84,7 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
 pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
     let of_rule = |id| rules::all().into_iter().find(|check| check.rule.id == id);
     let cases =
-        rule.map_or(&case::GROUPS[..], |id| of_rule(id).map_or(&[], |check| check.test.cases));
+        rule.map_or(&case::CASE_GROUPS[..], |id| of_rule(id).map_or(&[], |check| check.test.cases));
     cases.iter().map(|case| case.name()).collect()
 }
 
@@ -196,7 +196,7 @@ pub async fn verify_volumes_until(
 /// A run in the background, for a caller that needs a report even if it cannot wait for the cleanup.
 /// Dropping it stops the run.
 pub struct Run {
-    journal: Arc<Mutex<Journal>>,
+    journal: Arc<Mutex<RunJournal>>,
     is_stopped: Arc<AtomicBool>,
     ended: oneshot::Receiver<io::Result<()>>,
 }
@@ -209,7 +209,7 @@ impl Run {
     /// Fails on a system other than Linux, if the options contradict each other, or if the log or a
     /// thread cannot be created.
     pub fn start(plugin: Endpoint, mut options: Options) -> io::Result<Self> {
-        linux::require()?;
+        linux::require_linux()?;
         if options.command.is_some() && options.restart_command.is_some() {
             let message = "expected a command or a restart command, got both";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
@@ -218,7 +218,7 @@ impl Run {
             options.launch.log = Some(options.launch.log_or_temporary()?);
         }
         let (sender, ended) = oneshot::channel();
-        let journal = Journal::new(plugin.path().display().to_string(), options.clone());
+        let journal = RunJournal::new(plugin.path().display().to_string(), options.clone());
         let run =
             Self { journal: Arc::new(Mutex::new(journal)), is_stopped: Arc::default(), ended };
         let journal = Arc::clone(&run.journal);

@@ -7,29 +7,29 @@ use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-use super::{GOOD, NO_PROPAGATION, edited, findings, report};
+use super::{GOOD_MANIFESTS, NO_PROPAGATION, check_text, edited_manifests, finding_cases};
 
-fn objects(text: &str) -> Vec<Value> {
+fn parse_objects(text: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(text).unwrap()
 }
 
 #[test]
-fn a_list_from_kubectl_reports_each_pod_template_once() {
-    let mut items = objects(&edited(&[NO_PROPAGATION]));
+fn a_pod_in_a_kubectl_list_does_not_repeat_the_finding_of_its_daemon_set() {
+    let mut items = parse_objects(&edited_manifests(&[NO_PROPAGATION]));
     let owner = json!({"kind": "DaemonSet", "name": "node"});
     let spec = items.last().unwrap()["spec"]["template"]["spec"].clone();
     items.push(json!({"kind": "Pod", "metadata": {"name": "node-x", "ownerReferences": [owner]}, "spec": spec}));
     let list = json!({"kind": "List", "items": items});
-    assert_eq!(findings(&report(&list.to_string(), None)), "315 DaemonSet/node/driver");
+    assert_eq!(finding_cases(&check_text(&list.to_string(), None)), "315 DaemonSet/node/driver");
 }
 
 #[test]
-fn a_later_file_replaces_an_object() {
+fn an_object_in_a_later_file_replaces_the_earlier_object_and_is_reported_as_a_duplicate() {
     let mut manifests = Manifests::default();
-    manifests.read(&edited(&[NO_PROPAGATION])).unwrap();
-    manifests.read(GOOD).unwrap();
+    manifests.read(&edited_manifests(&[NO_PROPAGATION])).unwrap();
+    manifests.read(GOOD_MANIFESTS).unwrap();
     assert_eq!(
-        findings(&check(&manifests, None, &Options::default()).unwrap()),
+        finding_cases(&check(&manifests, None, &Options::default()).unwrap()),
         "361 DaemonSet/node"
     );
 }
@@ -66,18 +66,18 @@ fn unusable_input_is_an_error_that_names_the_cause() {
 }
 
 #[test]
-fn the_rules_are_in_the_order_of_their_ids() {
+fn the_rules_for_manifests_are_sorted_by_id() {
     let ids: Vec<_> = rules().map(|rule| rule.id).collect();
     assert!(ids.is_sorted_by(|one, next| one < next) && ids[0] == "CSI-ID-300", "{ids:?}");
 }
 
 /// Collects the JSON pointer of every value.
-fn pointers(value: &Value, pointer: String, all: &mut Vec<String>) {
+fn collect_json_pointers(value: &Value, pointer: String, all: &mut Vec<String>) {
     for (key, child) in value.as_object().into_iter().flatten() {
-        pointers(child, format!("{pointer}/{}", key.replace('/', "~1")), all);
+        collect_json_pointers(child, format!("{pointer}/{}", key.replace('/', "~1")), all);
     }
     for (index, child) in value.as_array().into_iter().flatten().enumerate() {
-        pointers(child, format!("{pointer}/{index}"), all);
+        collect_json_pointers(child, format!("{pointer}/{index}"), all);
     }
     all.push(pointer);
 }
@@ -86,12 +86,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn objects_of_any_shape_get_a_report_or_an_error(
+    fn randomly_damaged_objects_give_a_report_or_an_error_but_no_panic(
         changes in prop::collection::vec((any::<Index>(), any::<Index>(), "[-$()/:=é.a0]{0,8}"), 1..40)
     ) {
-        let good = Value::from(objects(GOOD));
+        let good = Value::from(parse_objects(GOOD_MANIFESTS));
         let mut places = Vec::new();
-        pointers(&good, String::new(), &mut places);
+        collect_json_pointers(&good, String::new(), &mut places);
         places.pop();
         let mut items = good.clone();
         for (place, choice, text) in changes {

@@ -2,14 +2,14 @@
 
 use csi_testkit::verify::manifests::{Manifests, Options, check};
 
-use super::Edit::{self, Remove, Replace, Without};
-use super::{edited, expect, expect_not_tested, findings};
+use super::Edit::{self, RemoveKind, RemoveLines, Replace};
+use super::{edited_manifests, expect_findings, expect_not_tested, finding_cases};
 
 /// Turns the registrar into an unrelated container.
 const NO_REGISTRAR: [Edit; 4] = [
     Replace("name: registrar", "name: logger"),
     Replace("csi-node-driver-registrar", "logger"),
-    Remove("--kubelet-registration-path"),
+    RemoveLines("--kubelet-registration-path"),
     Replace(", {name: registry, mountPath: /registration}", ""),
 ];
 
@@ -17,36 +17,40 @@ const NO_REGISTRAR: [Edit; 4] = [
 fn a_node_pod_without_a_registrar_fails() {
     let with = |edit| [&NO_REGISTRAR[..], &[edit]].concat();
     let finding = "312 DaemonSet/node/registrar";
-    expect(
+    expect_findings(
         None,
         &[
             (&NO_REGISTRAR, finding),
-            (&[&with(Remove("livenessprobe"))[..], &[Remove("livenessProbe")]].concat(), finding),
-            (&with(Without("CSIDriver")), finding),
+            (
+                &[&with(RemoveLines("livenessprobe"))[..], &[RemoveLines("livenessProbe")]]
+                    .concat(),
+                finding,
+            ),
+            (&with(RemoveKind("CSIDriver")), finding),
         ],
     );
 }
 
 #[test]
-fn a_driver_that_mounts_the_registry_may_register_itself() {
+fn a_missing_registrar_is_not_reported_if_the_pod_mounts_the_plugin_registry() {
     expect_not_tested(&NO_REGISTRAR[..3], "CSI-ID-312", "may register itself");
 }
 
 #[test]
-fn an_input_without_a_node_pod_reports_the_gap() {
-    expect_not_tested(&[Without("DaemonSet")], "CSI-ID-312", "no node pod of disk.acme.io");
+fn the_registration_rule_is_not_tested_without_a_node_pod() {
+    expect_not_tested(&[RemoveKind("DaemonSet")], "CSI-ID-312", "no node pod of disk.acme.io");
 }
 
 #[test]
 fn a_storage_class_without_a_provisioner_fails_only_if_the_controller_pod_is_there() {
-    expect(None, &[(&[Remove("csi-provisioner")], "343 StorageClass/fast")]);
-    expect_not_tested(&[Without("Deployment")], "CSI-ID-343", "no controller of disk.acme.io");
+    expect_findings(None, &[(&[RemoveLines("csi-provisioner")], "343 StorageClass/fast")]);
+    expect_not_tested(&[RemoveKind("Deployment")], "CSI-ID-343", "no controller of disk.acme.io");
 }
 
 #[test]
-fn accepting_a_registration_path_does_not_accept_a_wrong_mount() {
+fn skipping_a_wrong_registration_path_still_reports_a_wrong_mount() {
     let mut manifests = Manifests::default();
-    let text = edited(&[
+    let text = edited_manifests(&[
         Replace("path=/var/lib/kubelet", "path=/data/kubelet"),
         Replace("mountPath: /var/lib/kubelet", "mountPath: /kubelet"),
     ]);
@@ -56,12 +60,12 @@ fn accepting_a_registration_path_does_not_accept_a_wrong_mount() {
         let mut options = Options::default();
         options.skip.push(format!("CSI-ID-313:{case}"));
         let report = check(&manifests, None, &options).unwrap();
-        assert_eq!(findings(&report), "313 DaemonSet/node/driver/mount");
+        assert_eq!(finding_cases(&report), "313 DaemonSet/node/driver/mount");
     }
 }
 
 #[test]
-fn a_kustomization_is_refused_but_the_flux_object_of_that_kind_is_read() {
+fn a_kustomize_file_is_refused_but_a_flux_kustomization_is_accepted() {
     for (text, is_refused) in [
         ("{apiVersion: kustomize.config.k8s.io/v1beta1, kind: Kustomization}", true),
         ("{apiVersion: kustomize.config.k8s.io/v1alpha1, kind: Component}", true),

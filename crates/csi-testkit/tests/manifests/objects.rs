@@ -1,29 +1,31 @@
 //! Names that refer to nothing, and text that does not reach the cluster.
 
-use super::Edit::{self, Add, Replace};
-use super::expect;
+use super::Edit::{self, AddObject, Replace};
+use super::expect_findings;
 
-const CONTROLLER: Edit =
-    Add("{kind: ServiceAccount, metadata: {name: controller, namespace: acme}}");
-const NODE: Edit = Add("{kind: ServiceAccount, metadata: {name: node, namespace: acme}}");
-const USES_NODE: Edit =
+const CONTROLLER_ACCOUNT: Edit =
+    AddObject("{kind: ServiceAccount, metadata: {name: controller, namespace: acme}}");
+const NODE_ACCOUNT: Edit =
+    AddObject("{kind: ServiceAccount, metadata: {name: node, namespace: acme}}");
+const POD_USES_NODE_ACCOUNT: Edit =
     Replace("      volumes:\n", "      serviceAccountName: node\n      volumes:\n");
-const EXPORTED: Edit = Replace("metadata: {", "metadata: {uid: a, ");
-const ROLE: Edit = Add("{kind: ClusterRole, metadata: {name: acme-node-role}}");
-const BINDING: Edit = Add(
+const AS_CLUSTER_EXPORT: Edit = Replace("metadata: {", "metadata: {uid: a, ");
+const NODE_ROLE: Edit = AddObject("{kind: ClusterRole, metadata: {name: acme-node-role}}");
+const NODE_ROLE_BINDING: Edit = AddObject(
     "{kind: ClusterRoleBinding, metadata: {name: node}, roleRef: {name: acme-node-role, kind: ClusterRole}, subjects: [{name: node, kind: ServiceAccount, namespace: acme}]}",
 );
 
 #[test]
-fn a_missing_object_fails_only_if_an_unused_object_does_its_job() {
-    let good = [CONTROLLER, NODE, USES_NODE, ROLE, BINDING];
+fn a_reference_to_a_missing_object_is_only_advice_unless_an_unused_object_was_meant() {
+    let good =
+        [CONTROLLER_ACCOUNT, NODE_ACCOUNT, POD_USES_NODE_ACCOUNT, NODE_ROLE, NODE_ROLE_BINDING];
     let with = |edit| [&good[..], &[edit]].concat();
-    expect(
+    expect_findings(
         None,
         &[
             (&good, ""),
-            (&[USES_NODE], ""),
-            (&[USES_NODE, CONTROLLER], "304 DaemonSet/node/node"),
+            (&[POD_USES_NODE_ACCOUNT], ""),
+            (&[POD_USES_NODE_ACCOUNT, CONTROLLER_ACCOUNT], "304 DaemonSet/node/node"),
             (&with(Replace("Name: node", "Name: old")), "303 DaemonSet/node/old"),
             (
                 &with(Replace("Ref: {name: acme-", "Ref: {name: old-")),
@@ -47,14 +49,14 @@ fn a_missing_object_fails_only_if_an_unused_object_does_its_job() {
 }
 
 #[test]
-fn settings_that_refer_to_nothing() {
+fn a_missing_config_map_key_or_variable_is_reported() {
     let uses = Replace(
         "env: [{name: CSI",
         "env: [{name: A, valueFrom: {configMapKeyRef: {name: disk-config, key: a}}}, {name: CSI",
     );
-    let map = Add("{kind: ConfigMap, data: {a: b}, metadata: {name: disk-config}}");
+    let map = AddObject("{kind: ConfigMap, data: {a: b}, metadata: {name: disk-config}}");
     let other_key = Replace("{a: b}", "{c: b}");
-    expect(
+    expect_findings(
         None,
         &[
             (&[uses], ""),
@@ -74,21 +76,23 @@ fn settings_that_refer_to_nothing() {
 }
 
 #[test]
-fn a_similar_name_does_not_change_the_severity() {
+fn a_missing_config_map_is_only_advice_even_if_another_has_a_similar_name() {
     let mounts = Replace(
         "volumes:\n",
         "volumes:\n        - {name: a, configMap: {name: trusted-ca-bundle}}\n",
     );
     let finding = "304 DaemonSet/node/trusted-ca-bundle";
-    expect(
+    expect_findings(
         None,
         &[
-            (&[mounts, Add("{kind: ConfigMap, metadata: {name: disk-ca-bundle}}")], finding),
-            (&[mounts, Add("{kind: ConfigMap, metadata: {name: dashboards}}")], finding),
+            (&[mounts, AddObject("{kind: ConfigMap, metadata: {name: disk-ca-bundle}}")], finding),
+            (&[mounts, AddObject("{kind: ConfigMap, metadata: {name: dashboards}}")], finding),
             (
                 &[
                     mounts,
-                    Add("{kind: ConfigMap, metadata: {name: trusted-ca-bundle, namespace: other}}"),
+                    AddObject(
+                        "{kind: ConfigMap, metadata: {name: trusted-ca-bundle, namespace: other}}",
+                    ),
                 ],
                 "303 DaemonSet/node/trusted-ca-bundle",
             ),
@@ -97,46 +101,58 @@ fn a_similar_name_does_not_change_the_severity() {
 }
 
 #[test]
-fn a_missing_role_grants_nothing_if_the_permission_is_in_an_unbound_role_or_the_input_is_an_export()
-{
+fn a_binding_to_a_missing_role_fails_rbac_in_an_export_or_if_an_unbound_role_has_the_permission() {
     let binds_missing_role = [
-        Edit::Remove("[pods]"),
-        Add(
+        Edit::RemoveLines("[pods]"),
+        AddObject(
             "{kind: ClusterRoleBinding, metadata: {name: pods}, roleRef: {kind: ClusterRole, name: a-role}, subjects: [{kind: ServiceAccount, name: controller, namespace: acme}]}",
         ),
     ];
     let with = |edit| [&binds_missing_role[..], &[edit]].concat();
-    let unbound = Add(
+    let unbound = AddObject(
         "{kind: ClusterRole, metadata: {name: a-binding}, rules: [{apiGroups: [''], resources: [pods], verbs: ['*']}]}",
     );
     let dangling = "304 ClusterRoleBinding/pods/a-role";
     let both = format!("301 Deployment/controller/pods, {dangling}");
-    expect(
+    expect_findings(
         None,
-        &[(&binds_missing_role, dangling), (&with(unbound), &both), (&with(EXPORTED), &both)],
+        &[
+            (&binds_missing_role, dangling),
+            (&with(unbound), &both),
+            (&with(AS_CLUSTER_EXPORT), &both),
+        ],
     );
 }
 
 #[test]
-fn a_service_account_that_the_cluster_lacks_fails() {
-    expect(None, &[(&[USES_NODE, CONTROLLER, EXPORTED], "303 DaemonSet/node/node")]);
+fn a_service_account_that_is_missing_in_a_cluster_export_fails() {
+    expect_findings(
+        None,
+        &[(
+            &[POD_USES_NODE_ACCOUNT, CONTROLLER_ACCOUNT, AS_CLUSTER_EXPORT],
+            "303 DaemonSet/node/node",
+        )],
+    );
 }
 
 #[test]
-fn partial_objects() {
-    let patch = Add(
+fn patches_and_unindented_secret_keys_are_reported_but_list_items_without_a_kind_are_not() {
+    let patch = AddObject(
         "{kind: Deployment, metadata: {name: controller, namespace: acme}, spec: {replicas: 3}}",
     );
-    expect(
+    expect_findings(
         None,
         &[
             (
-                &[patch, Edit::Remove("[pods]")],
+                &[patch, Edit::RemoveLines("[pods]")],
                 "301 Deployment/controller/pods, 361 Deployment/controller",
             ),
-            (&[Add("{kind: ServiceAccountList, items: [{metadata: {name: controller}}]}")], ""),
             (
-                &[Add("{kind: Secret, metadata: {name: a}, stringData: null, b: c}")],
+                &[AddObject("{kind: ServiceAccountList, items: [{metadata: {name: controller}}]}")],
+                "",
+            ),
+            (
+                &[AddObject("{kind: Secret, metadata: {name: a}, stringData: null, b: c}")],
                 "360 Secret/a/stringData",
             ),
         ],
@@ -144,8 +160,8 @@ fn partial_objects() {
 }
 
 #[test]
-fn lost_text() {
-    expect(
+fn yaml_that_loses_an_object_or_a_field_is_reported() {
+    expect_findings(
         None,
         &[
             (
@@ -194,7 +210,7 @@ fn lost_text() {
 
 #[test]
 fn an_api_version_that_never_existed_fails() {
-    expect(
+    expect_findings(
         None,
         &[
             (

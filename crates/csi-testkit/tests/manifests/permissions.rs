@@ -1,50 +1,52 @@
 //! RBAC permissions, by version, flag and kind of binding.
 
-use super::Edit::{self, Add, Remove, Replace, Without};
-use super::{WITH_CAPACITY, edited, expect, expect_not_tested, findings, report};
+use super::Edit::{self, AddObject, RemoveKind, RemoveLines, Replace};
+use super::{
+    WITH_CAPACITY, check_text, edited_manifests, expect_findings, expect_not_tested, finding_cases,
+};
 
-const NO_PODS: Edit = Remove("[pods]");
-const PODS: &str = "301 Deployment/controller/pods";
-const SUBJECT: &str = "{kind: ServiceAccount, name: controller, namespace: acme}";
+const NO_POD_PERMISSION: Edit = RemoveLines("[pods]");
+const PODS_FINDING: &str = "301 Deployment/controller/pods";
+const CONTROLLER_SUBJECT: &str = "{kind: ServiceAccount, name: controller, namespace: acme}";
 
 #[test]
-fn versions_and_flags_decide_what_is_needed() {
-    let no_attributes = Remove("[volumeattributesclasses]");
+fn the_required_rbac_permissions_depend_on_sidecar_versions_and_flags() {
+    let no_attributes = RemoveLines("[volumeattributesclasses]");
     let attributes = "302 Deployment/controller/volumeattributesclasses";
     let no_patch = Replace("create, patch, delete", "create, delete");
-    let no_nodes = [Remove("[nodes]"), Remove("[csinodes]")];
+    let no_nodes = [RemoveLines("[nodes]"), RemoveLines("[csinodes]")];
     let no_topology = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=Topology=false,");
     let groups = Replace(
         "--leader-election=1",
         "--leader-election=1, --feature-gates=CSIVolumeGroupSnapshot=true",
     );
-    expect(
+    expect_findings(
         None,
         &[
-            (&[NO_PODS], PODS),
+            (&[NO_POD_PERMISSION], PODS_FINDING),
             (
                 &[
-                    NO_PODS,
+                    NO_POD_PERMISSION,
                     Replace("election=true", "election=true, -handle-volume-inuse-error=false"),
                 ],
                 "",
             ),
             (
                 &[
-                    NO_PODS,
+                    NO_POD_PERMISSION,
                     Replace(
                         "sig-storage/csi-resizer:v2.0.0",
                         "'hub:5000/mirrored-sig-storage-csi-resizer:v2.0.0-build.3@sha256:ab'",
                     ),
                 ],
-                PODS,
+                PODS_FINDING,
             ),
             // An informer without watch lists again and again. Newer informers need no list.
             (
                 &[Replace("[pods], verbs: [list, watch]", "[pods], verbs: [list]")],
                 "302 Deployment/controller/pods",
             ),
-            (&[Replace("[pods], verbs: [list, watch]", "[pods], verbs: [watch]")], PODS),
+            (&[Replace("[pods], verbs: [list, watch]", "[pods], verbs: [watch]")], PODS_FINDING),
             (
                 &[
                     Replace("[pods], verbs: [list, watch]", "[pods], verbs: [watch]"),
@@ -52,14 +54,14 @@ fn versions_and_flags_decide_what_is_needed() {
                 ],
                 "302 Deployment/controller/pods",
             ),
-            (&[Remove("[events]")], "302 Deployment/controller/events"),
-            (&[Remove("[leases]")], "301 Deployment/controller/leases"),
+            (&[RemoveLines("[events]")], "302 Deployment/controller/events"),
+            (&[RemoveLines("[leases]")], "301 Deployment/controller/leases"),
             (
                 &[Replace("election=true", "election=true, --leader-election-namespace=other")],
                 "301 Deployment/controller/leases",
             ),
             (
-                &[Remove("[volumeattachments/status]")],
+                &[RemoveLines("[volumeattachments/status]")],
                 "301 Deployment/controller/volumeattachments/status",
             ),
             (
@@ -72,7 +74,7 @@ fn versions_and_flags_decide_what_is_needed() {
             (
                 &[
                     no_attributes,
-                    Add(
+                    AddObject(
                         "{kind: VolumeAttributesClass, metadata: {name: gold}, driverName: disk.acme.io}",
                     ),
                 ],
@@ -81,8 +83,8 @@ fn versions_and_flags_decide_what_is_needed() {
             (
                 &[
                     no_patch,
-                    Remove("csi-resizer"),
-                    Remove("allowVolume"),
+                    RemoveLines("csi-resizer"),
+                    RemoveLines("allowVolume"),
                     Replace("v6.4.1", "v5.0.0"),
                 ],
                 "301 Deployment/controller/persistentvolumes",
@@ -90,8 +92,8 @@ fn versions_and_flags_decide_what_is_needed() {
             (
                 &[
                     no_patch,
-                    Remove("csi-resizer"),
-                    Remove("allowVolume"),
+                    RemoveLines("csi-resizer"),
+                    RemoveLines("allowVolume"),
                     Replace("v6.4.1", "v4.0.1"),
                 ],
                 "",
@@ -117,7 +119,7 @@ fn versions_and_flags_decide_what_is_needed() {
 }
 
 #[test]
-fn old_versions_need_more() {
+fn old_sidecar_versions_require_additional_rbac_permissions() {
     let no_get = Replace("[nodes], verbs: [get, ", "[nodes], verbs: [");
     let topology = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=Topology=true,");
     let groups = [
@@ -126,10 +128,10 @@ fn old_versions_need_more() {
             "rules:\n",
             "rules:\n  - {apiGroups: [groupsnapshot.storage.k8s.io], resources: ['*'], verbs: ['*']}\n",
         ),
-        Add("{kind: VolumeGroupSnapshotClass, metadata: {name: all}, driver: disk.acme.io}"),
+        AddObject("{kind: VolumeGroupSnapshotClass, metadata: {name: all}, driver: disk.acme.io}"),
         Replace("v8.2.0", "v8.1.1"),
     ];
-    expect(
+    expect_findings(
         None,
         &[
             (&[no_get, topology, Replace("v6.4.1", "v2.0.5")], "301 Deployment/controller/nodes"),
@@ -143,11 +145,11 @@ fn old_versions_need_more() {
 }
 
 #[test]
-fn only_what_is_used_breaks() {
-    let no_secrets = Remove("[secrets]");
+fn a_missing_permission_is_only_advice_unless_the_manifests_use_the_feature() {
+    let no_secrets = RemoveLines("[secrets]");
     let unused_attacher =
-        [Remove("[volumeattachments/status]"), Replace("Required: true", "Required: false")];
-    expect(
+        [RemoveLines("[volumeattachments/status]"), Replace("Required: true", "Required: false")];
+    expect_findings(
         None,
         &[
             (&unused_attacher, "302 Deployment/controller/volumeattachments/status"),
@@ -160,13 +162,13 @@ fn only_what_is_used_breaks() {
 }
 
 #[test]
-fn a_binding_that_only_admits_the_pod_is_not_its_rbac() {
-    let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(Without);
-    let binding = Add(
+fn rbac_is_not_tested_if_the_only_binding_grants_a_security_context_constraint() {
+    let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(RemoveKind);
+    let binding = AddObject(
         "{kind: ClusterRoleBinding, metadata: {name: admit}, roleRef: {kind: ClusterRole, name: privileged}, subjects: [{kind: ServiceAccount, name: controller, namespace: acme}]}",
     );
     for role in [
-        Add(
+        AddObject(
             "{kind: ClusterRole, metadata: {name: privileged}, rules: [{resources: [securitycontextconstraints], verbs: [use]}]}",
         ),
         Replace("name: privileged", "name: 'system:openshift:scc:privileged'"),
@@ -177,7 +179,7 @@ fn a_binding_that_only_admits_the_pod_is_not_its_rbac() {
 }
 
 #[test]
-fn capacities_need_their_owner() {
+fn publishing_capacity_requires_permission_to_read_the_owner_objects() {
     let capacity = [
         &WITH_CAPACITY[..],
         &[
@@ -187,10 +189,10 @@ fn capacities_need_their_owner() {
     ]
     .concat();
     let with = |edit| [&capacity[..], &[edit]].concat();
-    expect(
+    expect_findings(
         None,
         &[
-            (&with(Replace("level=-1", "level=1")), PODS),
+            (&with(Replace("level=-1", "level=1")), PODS_FINDING),
             (
                 &[&with(Replace("level=-1", "level=1"))[..], &[Replace("v6.4.1", "0.2.0")]]
                     .concat(),
@@ -209,9 +211,9 @@ fn capacities_need_their_owner() {
 }
 
 #[test]
-fn every_kind_of_binding_is_followed() {
+fn permissions_are_resolved_through_groups_users_wildcards_and_aggregated_roles() {
     let unbound = "300 Deployment/controller";
-    let aggregate = Add(
+    let aggregate = AddObject(
         "{kind: ClusterRole, metadata: {name: all}, aggregationRule: {clusterRoleSelectors: [{matchLabels: {part: csi}}]}}",
     );
     let aggregated = [
@@ -219,12 +221,15 @@ fn every_kind_of_binding_is_followed() {
         Replace("ClusterRole, name: acme", "ClusterRole, name: all"),
         Replace("ClusterRole\nmetadata: {", "ClusterRole\nmetadata: {labels: {part: csi}, "),
     ];
-    expect(
+    expect_findings(
         None,
         &[
             (&[Replace("serviceAccountName: controller", "serviceAccountName: other")], unbound),
             (
-                &[Replace(SUBJECT, "{kind: ServiceAccount, name: controller, namespace: default}")],
+                &[Replace(
+                    CONTROLLER_SUBJECT,
+                    "{kind: ServiceAccount, name: controller, namespace: default}",
+                )],
                 unbound,
             ),
             (&[Replace("kind: ClusterRoleBinding", "kind: RoleBinding")], unbound),
@@ -236,50 +241,69 @@ fn every_kind_of_binding_is_followed() {
                 unbound,
             ),
             (
-                &[NO_PODS, Replace(SUBJECT, "{kind: Group, name: 'system:serviceaccounts:acme'}")],
-                PODS,
+                &[
+                    NO_POD_PERMISSION,
+                    Replace(
+                        CONTROLLER_SUBJECT,
+                        "{kind: Group, name: 'system:serviceaccounts:acme'}",
+                    ),
+                ],
+                PODS_FINDING,
             ),
             (
                 &[
-                    NO_PODS,
-                    Replace(SUBJECT, "{kind: User, name: 'system:serviceaccount:acme:controller'}"),
+                    NO_POD_PERMISSION,
+                    Replace(
+                        CONTROLLER_SUBJECT,
+                        "{kind: User, name: 'system:serviceaccount:acme:controller'}",
+                    ),
                 ],
-                PODS,
+                PODS_FINDING,
             ),
-            (&[NO_PODS, Replace(", namespace: acme}\n", "}\n")], PODS),
+            (&[NO_POD_PERMISSION, Replace(", namespace: acme}\n", "}\n")], PODS_FINDING),
             (
-                &[NO_PODS, Replace("ClusterRole, name: acme", "ClusterRole, name: cluster-admin")],
+                &[
+                    NO_POD_PERMISSION,
+                    Replace("ClusterRole, name: acme", "ClusterRole, name: cluster-admin"),
+                ],
                 "",
             ),
-            (&[NO_PODS, Replace("[nodes]", "['*']")], ""),
+            (&[NO_POD_PERMISSION, Replace("[nodes]", "['*']")], ""),
             (&[Replace("[volumeattachments/status]", "['*/status']")], ""),
-            (&[Replace("[pods],", "[pods], resourceNames: [one],")], PODS),
-            (&[Replace("[\"\"], resources: [pods]", "[apps], resources: [pods]")], PODS),
+            (&[Replace("[pods],", "[pods], resourceNames: [one],")], PODS_FINDING),
+            (&[Replace("[\"\"], resources: [pods]", "[apps], resources: [pods]")], PODS_FINDING),
         ],
     );
-    let report = report(&edited(&aggregated), None);
+    let report = check_text(&edited_manifests(&aggregated), None);
     assert!(report.rows[..3].iter().all(|row| row.result.is_ok()), "{report}");
-    expect_not_tested(&[&aggregated[..], &[NO_PODS]].concat(), "CSI-ID-301", "may aggregate");
+    expect_not_tested(
+        &[&aggregated[..], &[NO_POD_PERMISSION]].concat(),
+        "CSI-ID-301",
+        "may aggregate",
+    );
 }
 
 #[test]
-fn an_unusual_image_does_not_turn_the_check_off() {
+fn a_missing_permission_is_also_reported_for_an_unusual_image_name_or_tag() {
     for image in [
         "csi-resizer@sha256:12",
         "csi-resizer:v2.99.0",
         "google_containers_csi-resizer-arm64:v2.0.0",
         "ose-csi-external-resizer-rhel9:v4.18.0",
     ] {
-        expect(
+        expect_findings(
             None,
-            &[(&[NO_PODS, Replace("csi-resizer:v2.0.0", image)], "301 Deployment/controller/pods")],
+            &[(
+                &[NO_POD_PERMISSION, Replace("csi-resizer:v2.0.0", image)],
+                "301 Deployment/controller/pods",
+            )],
         );
     }
 }
 
 #[test]
 fn permissions_that_the_manifests_do_not_show_are_not_tested() {
-    let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(Without);
+    let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(RemoveKind);
     for (edits, reason) in [
         (&no_rbac[..], "do not contain the roles"),
         (&no_rbac[..2], "do not contain the roles"),
@@ -287,12 +311,18 @@ fn permissions_that_the_manifests_do_not_show_are_not_tested() {
         (&no_rbac[..1], "ClusterRole/acme is bound, but is not in the manifests"),
         (&[Replace("v2.0.0", "canary")], "sidecar version"),
         (&[Replace("v2.0.0", "v2.99.0")], "sidecar version"),
-        (&[NO_PODS, Replace("csi-resizer:v2.0.0", "vendor-resizer:v2.0.0")], "sidecar version"),
-        (&[NO_PODS, Replace("election=true", "election=true, --kubeconfig=/guest")], "kubeconfig"),
+        (
+            &[NO_POD_PERMISSION, Replace("csi-resizer:v2.0.0", "vendor-resizer:v2.0.0")],
+            "sidecar version",
+        ),
+        (
+            &[NO_POD_PERMISSION, Replace("election=true", "election=true, --kubeconfig=/guest")],
+            "kubeconfig",
+        ),
         (
             &[
                 Replace("secret-namespace: acme", "secret-namespace: ${pvc.namespace}"),
-                Remove("[secrets]"),
+                RemoveLines("[secrets]"),
             ],
             "each PVC",
         ),
@@ -309,52 +339,52 @@ fn permissions_that_the_manifests_do_not_show_are_not_tested() {
 }
 
 #[test]
-fn our_controllers_have_their_own_needs() {
+fn csi_identity_controllers_require_other_permissions_than_upstream_sidecars() {
     let stand_in = Replace("csi-resizer:v2.0.0", "csi-resizer:0.2.0");
     let agent = [
-        Remove("csi-attacher"),
-        Remove("csi-resizer"),
-        Remove("csi-snapshotter"),
+        RemoveLines("csi-attacher"),
+        RemoveLines("csi-resizer"),
+        RemoveLines("csi-snapshotter"),
         Replace(
             "sig-storage/csi-provisioner:v6.4.1, args: [",
             "tools:1, args: [agent, '--controllers=provisioner,attacher,resizer,snapshotter', ",
         ),
     ];
     let with = |edit| [&agent[..], &[edit]].concat();
-    expect(
+    expect_findings(
         None,
         &[
-            (&[stand_in, NO_PODS, Remove("[volumeattributesclasses]")], ""),
+            (&[stand_in, NO_POD_PERMISSION, RemoveLines("[volumeattributesclasses]")], ""),
             (
-                &[stand_in, Remove("[persistentvolumeclaims/status]")],
+                &[stand_in, RemoveLines("[persistentvolumeclaims/status]")],
                 "301 Deployment/controller/persistentvolumeclaims/status",
             ),
-            (&with(NO_PODS), ""),
-            (&with(Remove("[leases]")), "301 Deployment/controller/leases"),
+            (&with(NO_POD_PERMISSION), ""),
+            (&with(RemoveLines("[leases]")), "301 Deployment/controller/leases"),
             (&with(Replace("attacher,", "")), "331 CSIDriver/disk.acme.io"),
         ],
     );
 }
 
 #[test]
-fn built_in_controllers_elect_a_leader_unless_they_run_on_every_node() {
+fn built_in_controllers_require_lease_permissions_unless_they_run_in_a_daemon_set() {
     let built_in = [
-        Remove("-election"),
-        Remove("[leases]"),
+        RemoveLines("-election"),
+        RemoveLines("[leases]"),
         Replace(
             "args: [--endpoint",
             "args: ['--controllers=provisioner,attacher,resizer,snapshotter', --endpoint",
         ),
     ];
     let on_nodes = [&built_in[..], &[Replace("kind: Deployment", "kind: DaemonSet")]].concat();
-    expect(None, &[(&built_in, "301 Deployment/controller/leases"), (&on_nodes, "")]);
+    expect_findings(None, &[(&built_in, "301 Deployment/controller/leases"), (&on_nodes, "")]);
 }
 
 #[test]
-fn our_snapshotter_on_a_node_watches_pvs() {
+fn the_built_in_snapshotter_on_a_node_requires_permissions_for_pvs() {
     let on_node = [
-        Without("Deployment"),
-        Without("StorageClass"),
+        RemoveKind("Deployment"),
+        RemoveKind("StorageClass"),
         Replace("Required: true", "Required: false"),
         Replace("    spec:\n", "    spec:\n      serviceAccountName: controller\n"),
         Replace(
@@ -362,14 +392,14 @@ fn our_snapshotter_on_a_node_watches_pvs() {
             "          args: [--controllers=snapshotter, --state-dir=/data]\n          securityContext",
         ),
     ];
-    let no_pvs = [&on_node[..], &[Remove("[persistentvolumes]")]].concat();
-    expect(None, &[(&on_node, ""), (&no_pvs, "301 DaemonSet/node/persistentvolumes")]);
+    let no_pvs = [&on_node[..], &[RemoveLines("[persistentvolumes]")]].concat();
+    expect_findings(None, &[(&on_node, ""), (&no_pvs, "301 DaemonSet/node/persistentvolumes")]);
 }
 
 #[test]
-fn a_finding_says_what_to_add() {
-    let report = report(&edited(&[Remove("[leases]")]), None);
+fn an_rbac_finding_names_the_missing_verbs_the_resource_and_the_containers() {
+    let report = check_text(&edited_manifests(&[RemoveLines("[leases]")]), None);
     let seen = "Deployment/controller/leases: the service account controller lacks get, update, create on \
         leases.coordination.k8s.io in acme (for provisioner, attacher, resizer, snapshotter)";
-    assert!(report.to_string().contains(seen) && !report.passed(), "{}", findings(&report));
+    assert!(report.to_string().contains(seen) && !report.passed(), "{}", finding_cases(&report));
 }

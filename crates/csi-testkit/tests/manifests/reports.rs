@@ -7,17 +7,17 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-use super::Edit::{Add, Remove, Replace};
-use super::{NO_PROPAGATION, edited};
+use super::Edit::{AddObject, RemoveLines, Replace};
+use super::{NO_PROPAGATION, edited_manifests};
 
-fn checked(text: &str) -> (Report, Notes) {
+fn report_and_notes(text: &str) -> (Report, Notes) {
     let mut manifests = Manifests::default();
     manifests.read_named("a,b.yaml", text).unwrap();
     check_with_notes(&manifests, None, &Options::default()).unwrap()
 }
 
-fn formats(text: &str) -> [String; 5] {
-    let (report, notes) = checked(text);
+fn all_formats(text: &str) -> [String; 5] {
+    let (report, notes) = report_and_notes(text);
     let report = report.with(&notes);
     [
         report.to_string(),
@@ -29,15 +29,15 @@ fn formats(text: &str) -> [String; 5] {
 }
 
 #[test]
-fn every_format_has_the_same_facts() {
-    let text = edited(&[
-        Remove("[pods]"),
-        Remove("[leases]"),
-        Remove("[events]"),
+fn every_report_format_shows_the_message_location_fix_and_case() {
+    let text = edited_manifests(&[
+        RemoveLines("[pods]"),
+        RemoveLines("[leases]"),
+        RemoveLines("[events]"),
         Replace("v4.13.1", "canary"),
         Replace("kind: Role\n", "# Source: acme/templates/role.yaml\nkind: Role\n"),
     ]);
-    let formats = formats(&text);
+    let formats = all_formats(&text);
     for fact in [
         "lacks list, watch on pods",
         "a,b.yaml",
@@ -68,9 +68,9 @@ fn every_format_has_the_same_facts() {
 }
 
 #[test]
-fn pasting_the_fixes_grants_the_permissions() {
-    let mut text = edited(&[Remove("apiGroups")]);
-    let (report, notes) = checked(&text);
+fn pasting_the_suggested_rbac_rules_removes_all_findings() {
+    let mut text = edited_manifests(&[RemoveLines("apiGroups")]);
+    let (report, notes) = report_and_notes(&text);
     assert!(!report.passed());
     for finding in notes.findings {
         let kind = if finding.fix.contains("ClusterRole/acme") {
@@ -81,36 +81,38 @@ fn pasting_the_fixes_grants_the_permissions() {
         let rules = format!("{kind}\nrules:\n");
         text = text.replace(&rules, &format!("{rules}{}\n", finding.paste.unwrap()));
     }
-    let (report, notes) = checked(&text);
+    let (report, notes) = report_and_notes(&text);
     assert!(notes.findings.is_empty(), "{report}");
 }
 
 #[test]
-fn no_format_shows_a_secret() {
-    let text = edited(&[
+fn no_report_format_shows_a_secret_value() {
+    let text = edited_manifests(&[
         Replace("parameters:", "parameters:\n  pin: 31415926 # 31415926"),
         Replace("election=1", "election=1, --password=31415926, --token:31415926"),
         Replace("{name: CSI", "{name: PIN, value: 31415926}, {name: CSI"),
-        Add("{kind: Secret, metadata: {name: login}, stringData: {a: '31415926'}}"),
-        Add("{kind: Secret, metadata: {name: login}, stringData: {b: '31415926'}}"),
+        AddObject("{kind: Secret, metadata: {name: login}, stringData: {a: '31415926'}}"),
+        AddObject("{kind: Secret, metadata: {name: login}, stringData: {b: '31415926'}}"),
     ]);
     let items: Vec<Value> = serde_saphyr::from_multiple(&text).unwrap();
     for text in [text, json!({"kind": "List", "items": items}).to_string()] {
         assert_eq!(
-            checked(&text).1.findings.iter().flat_map(|finding| &finding.location).count(),
+            report_and_notes(&text).1.findings.iter().flat_map(|finding| &finding.location).count(),
             3
         );
-        formats(&text).iter().for_each(|report| assert!(!report.contains("31415926"), "{report}"));
+        all_formats(&text)
+            .iter()
+            .for_each(|report| assert!(!report.contains("31415926"), "{report}"));
     }
 }
 
 #[test]
-fn text_stays_text() {
+fn markup_and_control_characters_from_manifests_are_escaped_in_each_format() {
     let key = Replace(
         "csi.storage.k8s.io/fstype",
         r#""csi.storage.k8s.io/__A__[b](c)<d>```类%0A\e[31m\n::error::""#,
     );
-    let [text, _, junit, markdown, github] = formats(&edited(&[key]));
+    let [text, _, junit, markdown, github] = all_formats(&edited_manifests(&[key]));
     assert!(!text.contains('\x1b') && !text.contains("\n::"), "{text}");
     assert!(junit.contains("&lt;d&gt;```类") && !junit.contains("<d>"), "{junit}");
     assert!(
@@ -124,18 +126,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 30, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn a_finding_has_its_line(
+    fn a_finding_has_the_correct_line_number_in_any_file_layout(
         start in "\u{feff}?(# 类\n|\n|---\n|---\nkind: CustomResourceDefinition\n---\n|---\na: b\n\\.\\.\\.\n){0,5}",
         end in "\r?\n",
         is_list: bool,
     ) {
-        let mut text = edited(&[NO_PROPAGATION]);
+        let mut text = edited_manifests(&[NO_PROPAGATION]);
         if is_list {
             let items: Vec<Value> = serde_saphyr::from_multiple(&text).unwrap();
             text = format!("{:#}", json!({"kind": "List", "items": items}));
         }
         let text = (start + &text).replace('\n', &end);
-        let location = checked(&text).1.findings.remove(0).location.unwrap();
+        let location = report_and_notes(&text).1.findings.remove(0).location.unwrap();
         let line = text.lines().nth(location.line - 1).unwrap();
         prop_assert_eq!(location.snippet.replace('"', ""), "mountPath: /var/lib/kubelet");
         prop_assert!(line.replace('"', "").contains("mountPath: /var/lib/kubelet"));

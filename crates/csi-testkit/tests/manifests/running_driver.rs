@@ -10,10 +10,10 @@ use csi_proto::csi::v1::{
 };
 use csi_testkit::{FakePlugin, Fault, Observation, ObserveOptions, observe};
 
-use super::Edit::{Remove, Replace, Without};
-use super::{NO_RESIZER, NO_SNAPSHOTTER, WITH_CAPACITY, expect};
+use super::Edit::{RemoveKind, RemoveLines, Replace};
+use super::{NO_RESIZER, NO_SNAPSHOTTER, WITH_CAPACITY, expect_findings};
 
-const ALL: [Rpc; 4] = [
+const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
     Rpc::CreateDeleteVolume,
     Rpc::PublishUnpublishVolume,
     Rpc::ExpandVolume,
@@ -21,7 +21,7 @@ const ALL: [Rpc; 4] = [
 ];
 
 /// Observes a driver with a topology that stages volumes, and gives it these capabilities.
-async fn driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
+async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _plugin = FakePlugin::start(&endpoint, faults).unwrap();
@@ -42,24 +42,27 @@ async fn driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
 }
 
 #[tokio::test]
-async fn declared_capabilities_need_their_objects() {
+async fn a_declared_capability_without_its_sidecar_permission_or_setting_is_reported() {
     let unused_secret = [
         Replace("provisioner-secret", "controller-expand-secret"),
-        Remove("[secrets]"),
-        Remove("allowVolumeExpansion"),
+        RemoveLines("[secrets]"),
+        RemoveLines("allowVolumeExpansion"),
     ];
     let only_pods = [
         Replace("mountPath: /var/lib/kubelet,", "mountPath: /var/lib/kubelet/pods,"),
         Replace("path: /var/lib/kubelet}", "path: /var/lib/kubelet/pods}"),
     ];
-    expect(
-        Some(&driver(&ALL, &[]).await),
+    expect_findings(
+        Some(&observe_driver(&CONTROLLER_CAPABILITIES, &[]).await),
         &[
             (&[], ""),
-            (&[Remove("[nodes]"), Replace("v6.4.1", "v5.0.1")], "301 Deployment/controller/nodes"),
-            (&[Remove("[csinodes]")], "301 Deployment/controller/csinodes"),
-            (&[Remove("[volumeattachments]")], "301 Deployment/controller/volumeattachments"),
-            (&[Remove("[volumeattributesclasses]"), Replace("v2.0.0", "v2.1.0")], ""),
+            (
+                &[RemoveLines("[nodes]"), Replace("v6.4.1", "v5.0.1")],
+                "301 Deployment/controller/nodes",
+            ),
+            (&[RemoveLines("[csinodes]")], "301 Deployment/controller/csinodes"),
+            (&[RemoveLines("[volumeattachments]")], "301 Deployment/controller/volumeattachments"),
+            (&[RemoveLines("[volumeattributesclasses]"), Replace("v2.0.0", "v2.1.0")], ""),
             (&unused_secret, ""),
             (&unused_secret[..2], "301 Deployment/controller/secrets"),
             (&only_pods, "316 DaemonSet/node"),
@@ -73,38 +76,58 @@ async fn declared_capabilities_need_their_objects() {
             ),
             (&[Replace("disk.acme.io", "disk.acme.com")], "350 CSIDriver/disk.acme.com"),
             (&[Replace("Required: true", "Required: false")], "351 CSIDriver/disk.acme.io"),
-            (&[NO_RESIZER, Remove("allowVolumeExpansion")], "353 CSIDriver/disk.acme.io/resizer"),
+            (
+                &[NO_RESIZER, RemoveLines("allowVolumeExpansion")],
+                "353 CSIDriver/disk.acme.io/resizer",
+            ),
             (&[NO_RESIZER], "342 StorageClass/fast"),
             (
-                &[NO_SNAPSHOTTER, Without("VolumeSnapshotClass")],
+                &[NO_SNAPSHOTTER, RemoveKind("VolumeSnapshotClass")],
                 "353 CSIDriver/disk.acme.io/snapshotter",
             ),
             (&[Replace("v6.4.1", "v4.0.1")], "354 Deployment/controller/provisioner"),
         ],
     );
-    let with = async |rpc| driver(&[&ALL[..], &[rpc]].concat(), &[]).await;
-    expect(Some(&with(Rpc::GetCapacity).await), &[(&[], "353 CSIDriver/disk.acme.io/capacity")]);
-    expect(
+    let with =
+        async |rpc| observe_driver(&[&CONTROLLER_CAPABILITIES[..], &[rpc]].concat(), &[]).await;
+    expect_findings(
+        Some(&with(Rpc::GetCapacity).await),
+        &[(&[], "353 CSIDriver/disk.acme.io/capacity")],
+    );
+    expect_findings(
         Some(&with(Rpc::ModifyVolume).await),
         &[(
-            &[Remove("[volumeattributesclasses]")],
+            &[RemoveLines("[volumeattributesclasses]")],
             "301 Deployment/controller/volumeattributesclasses",
         )],
     );
 }
 
 #[tokio::test]
-async fn objects_need_their_capabilities() {
-    expect(Some(&driver(&ALL[..3], &[]).await), &[(&[], "352 Deployment/controller/snapshotter")]);
-    expect(
-        Some(&driver(&[ALL[0], ALL[1], ALL[3]], &[]).await),
+async fn a_sidecar_or_class_that_needs_an_undeclared_capability_is_reported() {
+    expect_findings(
+        Some(&observe_driver(&CONTROLLER_CAPABILITIES[..3], &[]).await),
+        &[(&[], "352 Deployment/controller/snapshotter")],
+    );
+    expect_findings(
+        Some(
+            &observe_driver(
+                &[
+                    CONTROLLER_CAPABILITIES[0],
+                    CONTROLLER_CAPABILITIES[1],
+                    CONTROLLER_CAPABILITIES[3],
+                ],
+                &[],
+            )
+            .await,
+        ),
         &[
-            (&[Remove("allowVolumeExpansion")], "352 Deployment/controller/resizer"),
+            (&[RemoveLines("allowVolumeExpansion")], "352 Deployment/controller/resizer"),
             (&[NO_RESIZER], "342 StorageClass/fast"),
         ],
     );
-    expect(
-        Some(&driver(&ALL, &[Fault::NoTopology]).await),
+    expect_findings(
+        Some(&observe_driver(&CONTROLLER_CAPABILITIES, &[Fault::NoTopology]).await),
         &[
             (&[], "354 Deployment/controller/provisioner"),
             (&[Replace("(ADDRESS),", "(ADDRESS), --feature-gates=Topology=false,")], ""),

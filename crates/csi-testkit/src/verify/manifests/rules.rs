@@ -13,16 +13,17 @@ mod sockets;
 
 use csi_manifests::installation::Installation;
 
-use super::findings::Findings;
+use super::findings::RuleFindings;
 use crate::verify::{Profile, Severity};
 
 const BREAKS: Severity = Severity::Breaks(&[Profile::Kubernetes]);
 
 /// A rule, and the function that applies it to every object.
-pub(super) type Check = crate::verify::rules::Check<fn(&Installation<'_>, &mut Findings)>;
+pub(super) type ManifestCheck =
+    crate::verify::rules::RuleCheck<fn(&Installation<'_>, &mut RuleFindings)>;
 
 /// Sorted by ID.
-pub(super) fn all() -> impl Iterator<Item = &'static Check> {
+pub(super) fn all() -> impl Iterator<Item = &'static ManifestCheck> {
     let subjects = [
         permissions::RULES,
         references::RULES,

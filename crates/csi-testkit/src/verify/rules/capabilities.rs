@@ -11,14 +11,15 @@ use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::plugin_capability::volume_expansion::Type as Expansion;
 use csi_proto::csi::v1::{GetPluginCapabilitiesResponse, PluginCapability};
 
+use super::RuleTest::{EachSocket, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::{Plugin, Socket};
-use super::process::{restart, same};
+use super::process::{expect_same_after_restart, restart_record};
 use super::{
-    NEEDS_CONTROLLER, Outcome, Problem, Rule, controller_plugin, fails_if, needs, needs_no_abort,
-    needs_own_socket, never, not_tested, on_each_socket, on_socket, process, unchanged,
+    NEEDS_ALL_SOCKETS, Problem, Rule, RuleResult, expect_no_failure, expect_unchanged, fails_if,
+    not_tested, on_each_socket, on_socket, process_record, separate_controller_socket,
+    skip_if_call_was_aborted, skip_if_service_is_unused, skip_if_unimplemented,
 };
-use crate::observation::{Answers, Failure, Observation, Socket as Answered};
+use crate::observation::{Answers, Failure, Observation, Socket};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
 pub(super) static RULES: &[Rule] = &[
@@ -29,9 +30,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability",
         reason: "An entry without a type means nothing, and csi-sanity fails.",
         fix: "Set the type of each capability. An unset type appears as UNKNOWN.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
-            let empty = capabilities.iter().any(|capability| name(capability) == "UNKNOWN(0)");
+            let empty =
+                capabilities.iter().any(|capability| capability_name(capability) == "UNKNOWN(0)");
             fails_if!(empty, "GetPluginCapabilities has an entry without a type")
         }),
     },
@@ -43,7 +45,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "UNKNOWN has no meaning, and CSI has removed VOLUME_CONDITION (11 in the \
                  Controller service, 4 in the Node service). Current callers ignore these values.",
         fix: "Leave out the capability. Report the health of volumes with GET_VOLUME_HEALTH.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let controller = plugin.controller.good().take(1).flat_map(|it| &it.capabilities);
             let controller =
                 controller.map(|it| it.r#type.map_or(0, |ControllerType::Rpc(rpc)| rpc.r#type));
@@ -71,9 +73,12 @@ pub(super) static RULES: &[Rule] = &[
         reason: "No known caller reads this capability, and csi-sanity fails. A newer \
                  specification may define it.",
         fix: "Use the constants that are generated from csi.proto.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
-            let found = capabilities.iter().find(|capability| is_undefined(capability)).map(name);
+            let found = capabilities
+                .iter()
+                .find(|capability| is_undefined(capability))
+                .map(capability_name);
             fails_if!(found.is_some(), "the driver declares {}", found.unwrap_or_default())
         }),
     },
@@ -85,9 +90,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Duplicates are harmless, but often mean that the driver appends to the same list \
                  in each call.",
         fix: "Build the list once, when the driver starts.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let capabilities = &plugin.capabilities.first()?.capabilities;
-            let different: BTreeSet<_> = capabilities.iter().map(name).collect();
+            let different: BTreeSet<_> = capabilities.iter().map(capability_name).collect();
             let (all, different) = (capabilities.len(), different.len());
             fails_if!(
                 different < all,
@@ -104,10 +109,14 @@ pub(super) static RULES: &[Rule] = &[
                  when they started.",
         fix: "Build the list when the driver starts, regardless of the state of the storage \
               system.",
-        test: Plugin(|seen| {
-            on_each_socket(seen, |plugin| unchanged(&plugin.capabilities, names))?;
-            let Ok(after) = process(seen).and_then(restart) else { return Ok(()) };
-            same(&seen.plugin.capabilities, &after.socket.capabilities, names)
+        test: WholeDriver(|seen| {
+            on_each_socket(seen, |plugin| expect_unchanged(&plugin.capabilities, capability_list))?;
+            let Ok(after) = process_record(seen).and_then(restart_record) else { return Ok(()) };
+            expect_same_after_restart(
+                &seen.plugin.capabilities,
+                &after.socket.capabilities,
+                capability_list,
+            )
         }),
     },
     Rule {
@@ -118,13 +127,13 @@ pub(super) static RULES: &[Rule] = &[
         reason: "A caller may ask any instance. If the node instance does not declare \
                  CONTROLLER_SERVICE, Nomad uses no controller.",
         fix: "Use the same list in both binaries. It must cover what all instances serve together.",
-        test: Plugin(|seen| {
-            let controller = controller_plugin(seen)?;
+        test: WholeDriver(|seen| {
+            let controller = separate_controller_socket(seen)?;
             if seen.plugin.info.first()?.vendor_version != controller.info.first()?.vendor_version {
                 return not_tested("the two instances have different versions");
             }
-            let node = names(seen.plugin.capabilities.first()?);
-            let controller = names(controller.capabilities.first()?);
+            let node = capability_list(seen.plugin.capabilities.first()?);
+            let controller = capability_list(controller.capabilities.first()?);
             fails_if!(
                 node != controller,
                 "the node instance declares {node}, but the controller instance declares \
@@ -139,11 +148,13 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24",
         reason: "A sidecar exits if its call fails, and its container restarts.",
         fix: "Return both responses from memory.",
-        test: Socket(|plugin| {
-            needs_no_abort(plugin)?;
+        test: EachSocket(|plugin| {
+            skip_if_call_was_aborted(plugin)?;
             plugin.info.first()?;
             plugin.capabilities.first()?;
-            never(plugin.info.failures().chain(plugin.capabilities.failures()), |_| true)
+            expect_no_failure(plugin.info.failures().chain(plugin.capabilities.failures()), |_| {
+                true
+            })
         }),
     },
     Rule {
@@ -154,8 +165,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "external-provisioner, external-attacher and external-resizer call the Controller \
             service and exit.",
         fix: "Register the Controller service on the gRPC server, or do not declare it.",
-        test: Plugin(|seen| {
-            declared_exists(seen, Service::ControllerService, |socket| {
+        test: WholeDriver(|seen| {
+            expect_served_if_declared(seen, Service::ControllerService, |socket| {
                 socket.controller.is_served()
             })
         }),
@@ -168,8 +179,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers ignore the service. Volumes are not created, and they appear attached \
                  when they are not.",
         fix: "Return CONTROLLER_SERVICE from GetPluginCapabilities.",
-        test: Socket(|plugin| {
-            served_is_declared(&plugin.controller, plugin, Service::ControllerService)
+        test: EachSocket(|plugin| {
+            expect_declared_if_served(&plugin.controller, plugin, Service::ControllerService)
         }),
     },
     Rule {
@@ -180,8 +191,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability.Service",
         reason: "Volume group snapshots fail.",
         fix: "Register the GroupController service on the gRPC server, or do not declare it.",
-        test: Plugin(|seen| {
-            declared_exists(seen, Service::GroupControllerService, |socket| {
+        test: WholeDriver(|seen| {
+            expect_served_if_declared(seen, Service::GroupControllerService, |socket| {
                 socket.group_controller.is_served()
             })
         }),
@@ -193,8 +204,12 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, GetPluginCapabilities",
         reason: "Kubernetes works without it, but other orchestrators may not use the service.",
         fix: "Return GROUP_CONTROLLER_SERVICE from GetPluginCapabilities.",
-        test: Socket(|plugin| {
-            served_is_declared(&plugin.group_controller, plugin, Service::GroupControllerService)
+        test: EachSocket(|plugin| {
+            expect_declared_if_served(
+                &plugin.group_controller,
+                plugin,
+                Service::GroupControllerService,
+            )
         }),
     },
     Rule {
@@ -205,8 +220,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability.Service",
         reason: "external-snapshot-metadata starts, but all its calls return UNIMPLEMENTED.",
         fix: "Register the SnapshotMetadata service on the gRPC server, or do not declare it.",
-        test: Plugin(|seen| {
-            declared_exists(seen, Service::SnapshotMetadataService, |socket| {
+        test: WholeDriver(|seen| {
+            expect_served_if_declared(seen, Service::SnapshotMetadataService, |socket| {
                 socket.snapshot_metadata.is_served()
             })
         }),
@@ -218,8 +233,12 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-snapshot-metadata",
         reason: "external-snapshot-metadata does not start.",
         fix: "Return SNAPSHOT_METADATA_SERVICE from GetPluginCapabilities.",
-        test: Socket(|plugin| {
-            served_is_declared(&plugin.snapshot_metadata, plugin, Service::SnapshotMetadataService)
+        test: EachSocket(|plugin| {
+            expect_declared_if_served(
+                &plugin.snapshot_metadata,
+                plugin,
+                Service::SnapshotMetadataService,
+            )
         }),
     },
     Rule {
@@ -230,7 +249,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes get no node affinity, so pods start on nodes that cannot reach them.",
         fix: "Return VOLUME_ACCESSIBILITY_CONSTRAINTS from GetPluginCapabilities. If no PV \
             uses the topology, NodeGetInfo may return no topology instead.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let declared = plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
             let topology = &plugin.node_info.first()?.accessible_topology;
             let segments = topology.as_ref().map_or(0, |topology| topology.segments.len());
@@ -249,7 +268,7 @@ pub(super) static RULES: &[Rule] = &[
             key found\".",
         fix: "Return accessible_topology from NodeGetInfo, remove the capability, or run the \
               provisioner with --feature-gates=Topology=false.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let declared = plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
             let topology = &plugin.node_info.first()?.accessible_topology;
             let empty = topology.as_ref().is_none_or(|topology| topology.segments.is_empty());
@@ -264,7 +283,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Users expect to expand volumes that are in use, but neither service can expand a \
                  volume.",
         fix: "Declare EXPAND_VOLUME in the Controller or Node service, or do not declare ONLINE.",
-        test: Plugin(|seen| {
+        test: WholeDriver(|seen| {
             if !seen.plugin.capabilities.declares_expansion(Expansion::Online)? {
                 return Ok(());
             }
@@ -285,7 +304,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Only the Controller service can expand a volume that no node uses.",
         fix: "Declare EXPAND_VOLUME in the Controller service, or declare ONLINE instead of \
               OFFLINE.",
-        test: Plugin(|seen| {
+        test: WholeDriver(|seen| {
             if !seen.plugin.capabilities.declares_expansion(Expansion::Offline)? {
                 return Ok(());
             }
@@ -302,15 +321,15 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-provisioner, external-attacher, external-resizer, external-snapshotter",
         reason: "The sidecars call it at startup, and exit if it fails.",
         fix: "Return the list from memory.",
-        test: Plugin(|seen| {
+        test: WholeDriver(|seen| {
             on_socket(seen.controller.as_ref().unwrap_or(&seen.plugin), |plugin| {
-                needs(&plugin.controller)?;
-                needs_own_socket(
+                skip_if_unimplemented(&plugin.controller)?;
+                skip_if_service_is_unused(
                     seen,
                     (&plugin.controller, &plugin.with_secret),
                     &plugin.node_info,
                 )?;
-                never(plugin.controller.failures(), |failure| {
+                expect_no_failure(plugin.controller.failures(), |failure| {
                     matches!(failure, Failure::Error { .. })
                 })
             })
@@ -323,7 +342,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Controller Service RPC and Node Service RPC",
         reason: "Orchestrators call the RPC because of the capability, and each call fails.",
         fix: "Implement the RPC, or do not declare its capability.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             if plugin.declared_rpcs.is_empty() {
                 return not_tested("needs --empty-requests, and a driver with storage RPCs");
             }
@@ -346,7 +365,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "This RPC needs no capability, so callers expect every Controller service to \
                  implement it.",
         fix: "Implement ValidateVolumeCapabilities. Return NOT_FOUND if the volume does not exist.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             if plugin.with_secret.calls.is_empty() {
                 return not_tested("the socket has no Controller service");
             }
@@ -359,7 +378,7 @@ pub(super) static RULES: &[Rule] = &[
 ];
 
 /// A capability as in csi.proto, `UNKNOWN(0)` if it has no type.
-fn name(capability: &PluginCapability) -> String {
+fn capability_name(capability: &PluginCapability) -> String {
     let (name, number) = match &capability.r#type {
         Some(Type::Service(service)) => (service.r#type().as_str_name(), service.r#type),
         Some(Type::VolumeExpansion(way)) => (way.r#type().as_str_name(), way.r#type),
@@ -378,17 +397,17 @@ fn is_undefined(capability: &PluginCapability) -> bool {
 }
 
 /// All capabilities, in an order that does not depend on the driver.
-fn names(answer: &GetPluginCapabilitiesResponse) -> String {
-    let names: BTreeSet<_> = answer.capabilities.iter().map(name).collect();
+fn capability_list(answer: &GetPluginCapabilitiesResponse) -> String {
+    let names: BTreeSet<_> = answer.capabilities.iter().map(capability_name).collect();
     format!("[{}]", Vec::from_iter(names).join(", "))
 }
 
 /// Fails if a service is declared, but is on no socket of the driver.
-fn declared_exists(
+fn expect_served_if_declared(
     seen: &Observation,
     service: Service,
-    is_served: fn(&Answered) -> Option<bool>,
-) -> Outcome {
+    is_served: fn(&Socket) -> Option<bool>,
+) -> RuleResult {
     if !seen.plugin.capabilities.declares(service)? {
         return Ok(());
     }
@@ -397,13 +416,17 @@ fn declared_exists(
         return Ok(());
     }
     if !seen.complete {
-        return not_tested(NEEDS_CONTROLLER);
+        return not_tested(NEEDS_ALL_SOCKETS);
     }
     fails_if!(true, "{} is declared, but no socket has the service", service.as_str_name())
 }
 
 /// Fails if a service answers, but is not declared.
-fn served_is_declared<T>(answers: &Answers<T>, plugin: &Answered, service: Service) -> Outcome {
+fn expect_declared_if_served<T>(
+    answers: &Answers<T>,
+    plugin: &Socket,
+    service: Service,
+) -> RuleResult {
     if answers.is_served() == Some(false) {
         let service = answers.rpc.split('/').next().unwrap_or_default();
         return not_tested(format!("the socket has no {service} service"));
@@ -415,10 +438,10 @@ fn served_is_declared<T>(answers: &Answers<T>, plugin: &Answered, service: Servi
 
 fn controller_can_expand(seen: &Observation) -> Result<bool, Problem> {
     let declares =
-        |(_, socket): (_, &Answered)| socket.controller.declares(ControllerRpc::ExpandVolume).ok();
+        |(_, socket): (_, &Socket)| socket.controller.declares(ControllerRpc::ExpandVolume).ok();
     match seen.sockets().find_map(declares) {
         Some(can) => Ok(can),
         None if seen.complete => Ok(false),
-        None => Err(Problem::NotTested(NEEDS_CONTROLLER.to_owned())),
+        None => Err(Problem::NotTested(NEEDS_ALL_SOCKETS.to_owned())),
     }
 }

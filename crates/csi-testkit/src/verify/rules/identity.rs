@@ -2,9 +2,12 @@
 
 use csi_identity::{PluginName, is_semver};
 
+use super::RuleTest::{EachSocket, PluginInfo, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::{Info, Plugin, Socket};
-use super::{Outcome, Rule, controller_plugin, fails_if, needs, never, process, unchanged};
+use super::{
+    Rule, RuleResult, expect_no_failure, expect_unchanged, fails_if, process_record,
+    separate_controller_socket, skip_if_unimplemented,
+};
 use crate::observation::{Answers, Failure};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
@@ -18,7 +21,7 @@ pub(super) static RULES: &[Rule] = &[
                  get the driver's name.",
         fix: "Implement GetPluginInfo, and register the Identity service on the driver's gRPC \
               server.",
-        test: Socket(|plugin| implemented(&plugin.info)),
+        test: EachSocket(|plugin| expect_implemented(&plugin.info)),
     },
     Rule {
         id: "CSI-ID-002",
@@ -29,7 +32,7 @@ pub(super) static RULES: &[Rule] = &[
                  call is not implemented.",
         fix: "Implement GetPluginCapabilities. A driver without capabilities returns an empty \
               list.",
-        test: Socket(|plugin| implemented(&plugin.capabilities)),
+        test: EachSocket(|plugin| expect_implemented(&plugin.capabilities)),
     },
     Rule {
         id: "CSI-ID-003",
@@ -39,7 +42,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Every sidecar calls Probe at startup, and exits if Probe is not implemented. \
                  livenessprobe makes the kubelet restart the driver.",
         fix: "Implement Probe. A driver that has nothing to check returns ready=true.",
-        test: Socket(|plugin| implemented(&plugin.probe)),
+        test: EachSocket(|plugin| expect_implemented(&plugin.probe)),
     },
     Rule {
         id: "CSI-ID-004",
@@ -49,7 +52,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers give up after one error: the sidecars exit, and Nomad restarts the \
                  driver.",
         fix: "Return the name and version from memory, without calling the storage system.",
-        test: Socket(|plugin| no_error(&plugin.info)),
+        test: EachSocket(|plugin| expect_no_error(&plugin.info)),
     },
     Rule {
         id: "CSI-ID-005",
@@ -58,7 +61,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24, Nomad",
         reason: "The sidecars exit, and Nomad reports the driver as unhealthy.",
         fix: "Return the list from memory. It depends only on the driver's version.",
-        test: Socket(|plugin| no_error(&plugin.capabilities)),
+        test: EachSocket(|plugin| expect_no_error(&plugin.capabilities)),
     },
     Rule {
         id: "CSI-ID-006",
@@ -67,8 +70,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "node-driver-registrar 2.17, livenessprobe 2.19, csi-lib-utils 0.24, Nomad",
         reason: "Registration, provisioning and health checks time out.",
         fix: "Do not wait for locks or for the storage system in these RPCs.",
-        test: Socket(|plugin| {
-            never(plugin.identity_failures(), |failure| matches!(failure, Failure::TimedOut(_)))
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.identity_failures(), |failure| {
+                matches!(failure, Failure::TimedOut(_))
+            })
         }),
     },
     Rule {
@@ -79,9 +84,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "No gRPC client can call the driver.",
         fix: "Serve gRPC on the socket, without TLS. If the driver already does this, find out \
               why its server does not accept connections.",
-        test: Plugin(|seen| {
+        test: WholeDriver(|seen| {
             if matches!(seen.process, Some(Err(_))) {
-                return process(seen).map(drop);
+                return process_record(seen).map(drop);
             }
             let reason = seen.sockets().find_map(|(_, socket)| socket.unusable.as_deref());
             fails_if!(reason.is_some(), "{}", reason.unwrap_or_default())
@@ -96,8 +101,10 @@ pub(super) static RULES: &[Rule] = &[
             connection.",
         fix: "Look for a crash in the driver's log, and for timeouts in the settings of its \
               server.",
-        test: Socket(|plugin| {
-            never(plugin.identity_failures(), |failure| matches!(failure, Failure::Lost(_)))
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.identity_failures(), |failure| {
+                matches!(failure, Failure::Lost(_))
+            })
         }),
     },
     Rule {
@@ -108,7 +115,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "node-driver-registrar and the sidecars exit with \"driver name is empty\". Nomad \
                  refuses the driver.",
         fix: "Return a name in your domain, such as disk.example.com.",
-        test: Info(|info| fails_if!(info.name.is_empty(), "the name is empty")),
+        test: PluginInfo(|info| fails_if!(info.name.is_empty(), "the name is empty")),
     },
     Rule {
         id: "CSI-ID-011",
@@ -118,7 +125,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The API server refuses longer names in CSINode and PersistentVolume, so no node \
             gets the driver.",
         fix: "Choose a shorter name.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let len = info.name.len();
             fails_if!(len > PluginName::MAX_LEN, "the name has {len} characters")
         }),
@@ -133,7 +140,7 @@ pub(super) static RULES: &[Rule] = &[
                  the driver.",
         fix: "Choose another name, and change it in the CSIDriver object and in StorageClasses \
             too.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let name = info.name.as_str();
             let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
             let at_ends = |c: char| c == '-' || c == '.';
@@ -150,7 +157,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The API server refuses the name in CSINode, so the kubelet does not register the \
                  driver.",
         fix: "Remove double dots, and dashes next to dots.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let bad = ["..", ".-", "-."].iter().any(|bad| info.name.contains(bad));
             fails_if!(bad, "the name {:?} has a dot next to a dot or dash", info.name)
         }),
@@ -162,7 +169,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "Kubernetes, names of CSIDriver and Lease objects",
         reason: "No CSIDriver object can have this name, and the sidecars cannot elect a leader.",
         fix: "Use lower case, in the manifests too.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let upper_case = info.name.contains(|c: char| c.is_ascii_uppercase());
             fails_if!(upper_case, "the name {:?} has capital letters", info.name)
         }),
@@ -174,7 +181,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, GetPluginInfo",
         reason: "Another driver may have the same short name, and one node cannot have both.",
         fix: "Add your domain: disk.example.com instead of disk.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let short = !info.name.is_empty() && !info.name.contains('.');
             fails_if!(short, "the name {:?} has no domain", info.name)
         }),
@@ -186,7 +193,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, GetPluginInfo",
         reason: "Users cannot see which version runs on a node.",
         fix: "Return the build's version as vendor_version.",
-        test: Info(|info| fails_if!(info.vendor_version.is_empty(), "vendor_version is empty")),
+        test: PluginInfo(|info| {
+            fails_if!(info.vendor_version.is_empty(), "vendor_version is empty")
+        }),
     },
     Rule {
         id: "CSI-ID-020",
@@ -195,7 +204,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Size Limits",
         reason: "Callers may reject a longer version.",
         fix: "Return the version alone, and put the rest into the manifest.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let len = info.vendor_version.len();
             fails_if!(len > 128, "vendor_version has {len} bytes")
         }),
@@ -207,7 +216,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "Guides to CSI drivers; the specification accepts any text",
         reason: "Tools cannot compare versions, and gocsi refuses them.",
         fix: "Return a version such as 1.2.3 or 1.2.3-rc.1.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let version = &info.vendor_version;
             fails_if!(
                 !version.is_empty() && !is_semver(version),
@@ -222,7 +231,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Size Limits",
         reason: "Callers may refuse larger maps.",
         fix: "Shorten the manifest, for example by replacing long text with a link.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let len: usize = info.manifest.iter().map(|(key, value)| key.len() + value.len()).sum();
             fails_if!(len > 4096, "the manifest has {len} bytes")
         }),
@@ -235,7 +244,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "On some distributions the path of the registration socket is too long, so the \
                  driver cannot register.",
         fix: "Choose a name of at most 39 characters.",
-        test: Info(|info| {
+        test: PluginInfo(|info| {
             let len = info.name.len();
             fails_if!((40..=PluginName::MAX_LEN).contains(&len), "the name has {len} characters")
         }),
@@ -248,7 +257,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "A volume refers to its driver by name. If the name changes, existing volumes \
                  cannot be attached or mounted.",
         fix: "Return a constant.",
-        test: Socket(|plugin| unchanged(&plugin.info, |info| info.name.clone())),
+        test: EachSocket(|plugin| expect_unchanged(&plugin.info, |info| info.name.clone())),
     },
     Rule {
         id: "CSI-ID-026",
@@ -257,7 +266,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, GetPluginInfo",
         reason: "Users cannot see which version runs on a node.",
         fix: "Return the version of the build.",
-        test: Socket(|plugin| unchanged(&plugin.info, |info| info.vendor_version.clone())),
+        test: EachSocket(|plugin| {
+            expect_unchanged(&plugin.info, |info| info.vendor_version.clone())
+        }),
     },
     Rule {
         id: "CSI-ID-027",
@@ -267,8 +278,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes get the controller's driver name, and the kubelet finds no driver with \
                  that name on the node.",
         fix: "Use the same constant in both binaries.",
-        test: Plugin(|seen| {
-            let controller = controller_plugin(seen)?;
+        test: WholeDriver(|seen| {
+            let controller = separate_controller_socket(seen)?;
             let (node, controller) =
                 (&seen.plugin.info.first()?.name, &controller.info.first()?.name);
             fails_if!(
@@ -280,7 +291,7 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
-fn implemented<T>(answers: &Answers<T>) -> Outcome {
+fn expect_implemented<T>(answers: &Answers<T>) -> RuleResult {
     match answers.is_served() {
         Some(true) => Ok(()),
         Some(false) => fails_if!(true, "{} is not implemented", answers.name()),
@@ -288,7 +299,9 @@ fn implemented<T>(answers: &Answers<T>) -> Outcome {
     }
 }
 
-fn no_error<T>(answers: &Answers<T>) -> Outcome {
-    needs(answers)?;
-    never(answers.first().err().into_iter(), |failure| matches!(failure, Failure::Error { .. }))
+fn expect_no_error<T>(answers: &Answers<T>) -> RuleResult {
+    skip_if_unimplemented(answers)?;
+    expect_no_failure(answers.first().err().into_iter(), |failure| {
+        matches!(failure, Failure::Error { .. })
+    })
 }

@@ -5,9 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use csi_identity::{check_label_syntax, reserved_labels};
 use csi_proto::csi::v1::NodeGetInfoResponse;
 
+use super::RuleTest::{NodeInfo, NodeSocket, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::{Node, NodeInfo, Plugin};
-use super::{Rule, fails_if, needs, needs_own_socket, never, on_socket, unchanged};
+use super::{
+    Rule, expect_no_failure, expect_unchanged, fails_if, on_socket, skip_if_service_is_unused,
+    skip_if_unimplemented,
+};
 use crate::observation::Failure;
 use crate::verify::Profile::{Kubernetes, Nomad};
 
@@ -20,8 +23,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The kubelet calls NodeGetInfo during registration, and refuses the driver if the \
                  call fails.",
         fix: "Implement NodeGetInfo, and return at least node_id.",
-        test: Node(|plugin| {
-            needs(&plugin.node)?;
+        test: NodeSocket(|plugin| {
+            skip_if_unimplemented(&plugin.node)?;
             fails_if!(plugin.node_info.is_served() == Some(false), "NodeGetInfo is not implemented")
         }),
     },
@@ -32,9 +35,11 @@ pub(super) static RULES: &[Rule] = &[
         source: "kubelet",
         reason: "The kubelet calls NodeGetCapabilities before each mount, so all mounts fail.",
         fix: "Implement NodeGetCapabilities. An empty list is fine.",
-        test: Node(|plugin| {
+        test: NodeSocket(|plugin| {
             plugin.node_info.first()?;
-            never(plugin.node.failures(), |failure| matches!(failure, Failure::Error { .. }))
+            expect_no_failure(plugin.node.failures(), |failure| {
+                matches!(failure, Failure::Error { .. })
+            })
         }),
     },
     Rule {
@@ -95,7 +100,7 @@ pub(super) static RULES: &[Rule] = &[
         test: NodeInfo(|node| {
             let prefix =
                 |key: &String| key.rsplit_once('/').map_or("", |(prefix, _)| prefix).to_owned();
-            let prefixes: BTreeSet<_> = keys(node).map(prefix).collect();
+            let prefixes: BTreeSet<_> = topology_keys(node).map(prefix).collect();
             fails_if!(prefixes.len() > 1, "the topology keys have different prefixes: {prefixes:?}")
         }),
     },
@@ -109,11 +114,12 @@ pub(super) static RULES: &[Rule] = &[
               If PVs already exist, keep the keys and accept this finding, because \
               the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
-            let different: BTreeSet<_> = keys(node).map(|key| key.to_lowercase()).collect();
+            let different: BTreeSet<_> =
+                topology_keys(node).map(|key| key.to_lowercase()).collect();
             fails_if!(
-                different.len() < keys(node).count(),
+                different.len() < topology_keys(node).count(),
                 "topology keys differ only in case: {:?}",
-                Vec::from_iter(keys(node))
+                Vec::from_iter(topology_keys(node))
             )
         }),
     },
@@ -127,7 +133,7 @@ pub(super) static RULES: &[Rule] = &[
               If PVs already exist, keep the keys and accept this finding, because \
               the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
-            let long = keys(node).find(|key| key.rfind('/').is_some_and(|len| len > 63));
+            let long = topology_keys(node).find(|key| key.rfind('/').is_some_and(|len| len > 63));
             long.map_or(Ok(()), |key| {
                 fails_if!(true, "the topology key {key:?} has too long a prefix")
             })
@@ -188,8 +194,8 @@ pub(super) static RULES: &[Rule] = &[
             1.36 the node then stays without the driver.",
         fix: "Determine the node ID and the topology when the driver starts, and do not change \
               them.",
-        test: Node(|plugin| {
-            unchanged(&plugin.node_info, |node| {
+        test: NodeSocket(|plugin| {
+            expect_unchanged(&plugin.node_info, |node| {
                 let topology = node.accessible_topology.iter().flat_map(|it| &it.segments);
                 format!("{:?} with topology {:?}", node.node_id, BTreeMap::from_iter(topology))
             })
@@ -202,11 +208,15 @@ pub(super) static RULES: &[Rule] = &[
         source: "kubelet, Nomad",
         reason: "The kubelet refuses the driver. Before Kubernetes 1.36, it does not retry.",
         fix: "Get the node information before you start serving, and return it from memory.",
-        test: Plugin(|seen| {
+        test: WholeDriver(|seen| {
             on_socket(&seen.plugin, |plugin| {
-                needs(&plugin.node_info)?;
-                needs_own_socket(seen, (&plugin.node_info, &plugin.node), &plugin.controller)?;
-                never(plugin.node_info.failures(), |failure| {
+                skip_if_unimplemented(&plugin.node_info)?;
+                skip_if_service_is_unused(
+                    seen,
+                    (&plugin.node_info, &plugin.node),
+                    &plugin.controller,
+                )?;
+                expect_no_failure(plugin.node_info.failures(), |failure| {
                     matches!(failure, Failure::Error { .. })
                 })
             })
@@ -214,6 +224,6 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
-fn keys(node: &NodeGetInfoResponse) -> impl Iterator<Item = &String> {
+fn topology_keys(node: &NodeGetInfoResponse) -> impl Iterator<Item = &String> {
     node.accessible_topology.iter().flat_map(|topology| topology.segments.keys())
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use csi_proto::csi::v1::ProbeResponse;
 use tonic::Code;
 
+use super::RuleTest::EachSocket;
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::Socket;
-use super::protocol::is_malformed;
-use super::{Rule, fails_if, faster_than, needs_no_abort, never};
+use super::protocol::is_decode_error;
+use super::{Rule, expect_faster_than, expect_no_failure, fails_if, skip_if_call_was_aborted};
 use crate::observation::{Answers, Call, Failure};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
@@ -21,8 +21,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars exit. They retry only after DEADLINE_EXCEEDED.",
         fix: "Return ready=false while the driver starts, and FAILED_PRECONDITION with a reason \
               if it is broken.",
-        test: Socket(|plugin| {
-            never(plugin.probe.first().err().into_iter(), |failure| {
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.probe.first().err().into_iter(), |failure| {
                 use Code::{FailedPrecondition, Unimplemented};
                 matches!(failure, Failure::Error { code, .. } if !matches!(code, FailedPrecondition | Unimplemented))
             })
@@ -36,8 +36,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars exit, and livenessprobe makes the kubelet restart the driver.",
         fix: "Fix the problem that the message describes. If the driver only needs more time, \
               return ready=false instead of an error.",
-        test: Socket(|plugin| {
-            never(plugin.probe.first().err().into_iter(), |failure| {
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.probe.first().err().into_iter(), |failure| {
                 matches!(failure, Failure::Error { code: Code::FailedPrecondition, .. })
             })
         }),
@@ -51,7 +51,7 @@ pub(super) static RULES: &[Rule] = &[
                  driver.",
         fix: "Return ready=true once the driver has started, or FAILED_PRECONDITION if it cannot \
               start.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             plugin.probe.first()?;
             let ready = plugin.probe.good().any(|answer| answer.ready != Some(false));
             fails_if!(!ready, "Probe returned ready=false for 2 s")
@@ -64,7 +64,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csc, the command line client of gocsi",
         reason: "Most callers treat an unset field as true, but csc crashes on a nil pointer.",
         fix: "Return ready=true.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             fails_if!(plugin.probe.first()?.ready.is_none(), "Probe does not set ready")
         }),
     },
@@ -75,7 +75,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "livenessprobe 2.17 and later",
         reason: "livenessprobe makes the kubelet restart the driver, although the driver works.",
         fix: "Check the storage system in the background, and let Probe return the last result.",
-        test: Socket(|plugin| faster_than(&plugin.probe, 3)),
+        test: EachSocket(|plugin| expect_faster_than(&plugin.probe, 3)),
     },
     Rule {
         id: "CSI-ID-065",
@@ -85,7 +85,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Older versions of livenessprobe make the kubelet restart the driver, although \
                  the driver works.",
         fix: "Check the storage system in the background, and let Probe return the last result.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             plugin.probe.first()?;
             let took = plugin.probe.fastest().unwrap_or_default();
             fails_if!((1..3).contains(&took.as_secs()), "Probe took {took:.1?}")
@@ -98,8 +98,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24, livenessprobe 2.19, Nomad",
         reason: "A caller that sees a failure exits, or causes a restart of the driver.",
         fix: "Report a failure only after the check behind Probe failed several times in a row.",
-        test: Socket(|plugin| {
-            needs_no_abort(plugin)?;
+        test: EachSocket(|plugin| {
+            skip_if_call_was_aborted(plugin)?;
             let changes = readiness_changes(&plugin.probe);
             fails_if!(
                 changes > 1,
@@ -116,8 +116,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Several callers call Probe every few seconds. After some time the driver fails \
                  on every node.",
         fix: "Look for connections, files or threads that each call leaks.",
-        test: Socket(|plugin| {
-            needs_no_abort(plugin)?;
+        test: EachSocket(|plugin| {
+            skip_if_call_was_aborted(plugin)?;
             let calls = &plugin.probe.calls;
             let bad = calls.iter().position(|call| !is_ready(call)).unwrap_or_default();
             let worn_out = bad > 0 && readiness_changes(&plugin.probe) == 1;
@@ -132,8 +132,10 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Go callers always see ready=true, and other callers cannot decode the response.",
         fix: "Generate the code from the official csi.proto, where ready is a \
               google.protobuf.BoolValue.",
-        test: Socket(|plugin| {
-            never(plugin.probe.failures(), |failure| is_malformed(failure, "wire type"))
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.probe.failures(), |failure| {
+                is_decode_error(failure, "wire type")
+            })
         }),
     },
     Rule {
@@ -143,7 +145,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "livenessprobe and each sidecar call Probe at the same time",
         reason: "Concurrent Probe calls queue up, so later callers can time out.",
         fix: "Do not hold a lock while Probe calls the storage system.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let alone = plugin.probe.fastest().unwrap_or_default();
             let slowest =
                 plugin.probe_at_once.calls.iter().map(|call| call.took).max().unwrap_or_default();
@@ -163,7 +165,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "node-driver-registrar and the sidecars call while livenessprobe calls Probe",
         reason: "Calls that do not need the storage system have to wait for Probe.",
         fix: "Do not let Probe and other RPCs share a lock, and do not block the server's threads.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let probe = plugin.probe.fastest().unwrap_or_default();
             let during = plugin.info_during_probe.fastest().unwrap_or_default();
             let slow = plugin.info.fastest() < Some(probe / 4) && during > probe / 2;
@@ -177,7 +179,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "node-driver-registrar 2.17, external-attacher, Nomad",
         reason: "node-driver-registrar and external-attacher exit, and Nomad restarts the driver.",
         fix: "Return the response from memory.",
-        test: Socket(|plugin| faster_than(&plugin.info, 1)),
+        test: EachSocket(|plugin| expect_faster_than(&plugin.info, 1)),
     },
     Rule {
         id: "CSI-ID-072",
@@ -187,7 +189,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-attacher",
         reason: "external-attacher exits.",
         fix: "Return both responses from memory.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             plugin.controller.first()?;
             let took = plugin.capabilities.fastest().unwrap_or_default()
                 + plugin.controller.fastest().unwrap_or_default();

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use super::RuleTest::{EachSocket, Process, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::{Plugin, Process, Socket};
-use super::{Outcome, Problem, Rule, failed, fails_if, needs, process};
-use crate::observation::{Answers, Process as Started, Restart};
+use super::{Problem, Rule, RuleResult, failed, fails_if, process_record, skip_if_unimplemented};
+use crate::observation::{Answers, Process as ProcessRecord, Restart};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
 pub(super) static RULES: &[Rule] = &[
@@ -17,7 +17,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Any local user can call the driver, which runs as root, to publish volumes or \
                  delete data.",
         fix: "Bind the socket with mode 0600, or 0660 and a group.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let mode = plugin.mode.unwrap_or_default();
             fails_if!(mode & 0o002 != 0, "the socket has mode {mode:04o}")
         }),
@@ -29,7 +29,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "path_resolution(7)",
         reason: "Any local user can replace the socket, and then receive the secrets of volumes.",
         fix: "Give the directory mode 0755 or a stricter mode.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let mode = plugin.directory_mode.unwrap_or_default();
             // With the sticky bit, as on /tmp, only the owner may replace a file.
             fails_if!(mode & 0o1002 == 0o002, "the socket's directory has mode {mode:04o}")
@@ -43,9 +43,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers connect to the driver at this address.",
         fix: "Read the environment variable CSI_ENDPOINT, and listen on that socket. The value \
               has the form unix:///path.",
-        test: Plugin(|seen| match &seen.process {
+        test: WholeDriver(|seen| match &seen.process {
             Some(Err(reason)) => failed(reason),
-            _ => process(seen).map(drop),
+            _ => process_record(seen).map(drop),
         }),
     },
     Rule {
@@ -111,7 +111,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "After a crash or a power failure somebody has to remove the socket by hand.",
         fix: "If no process listens on the old socket, remove it before you bind the new socket.",
         test: Process(|process| {
-            restart(process)?.after_crash.as_ref().err().map_or(Ok(()), failed)
+            restart_record(process)?.after_crash.as_ref().err().map_or(Ok(()), failed)
         }),
     },
     Rule {
@@ -122,11 +122,15 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes refer to their driver and their node by name.",
         fix: "Derive these values from constants and from the machine, not from random numbers or \
               the time.",
-        test: Plugin(|seen| {
-            let (before, after) = (&seen.plugin, &restart(process(seen)?)?.socket);
-            same(&before.info, &after.info, |it| format!("{} {}", it.name, it.vendor_version))?;
-            needs(&before.node_info)?;
-            same(&before.node_info, &after.node_info, |node| node.node_id.clone())
+        test: WholeDriver(|seen| {
+            let (before, after) = (&seen.plugin, &restart_record(process_record(seen)?)?.socket);
+            expect_same_after_restart(&before.info, &after.info, |it| {
+                format!("{} {}", it.name, it.vendor_version)
+            })?;
+            skip_if_unimplemented(&before.node_info)?;
+            expect_same_after_restart(&before.node_info, &after.node_info, |node| {
+                node.node_id.clone()
+            })
         }),
     },
     Rule {
@@ -138,7 +142,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Connect to the socket before you replace it, and exit if the connection succeeds.",
         test: Process(|process| {
             fails_if!(
-                !restart(process)?.kept_socket,
+                !restart_record(process)?.kept_socket,
                 "a second instance replaced the socket of a running instance"
             )
         }),
@@ -166,13 +170,17 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
-pub(super) fn restart(process: &Started) -> Result<&Restart, Problem> {
+pub(super) fn restart_record(process: &ProcessRecord) -> Result<&Restart, Problem> {
     let reason = |_| Problem::NotTested("the driver did not start again".to_owned());
     process.restart.as_ref().map_err(reason)
 }
 
 /// Fails if an answer changed with a restart.
-pub(super) fn same<T>(before: &Answers<T>, after: &Answers<T>, part: fn(&T) -> String) -> Outcome {
+pub(super) fn expect_same_after_restart<T>(
+    before: &Answers<T>,
+    after: &Answers<T>,
+    part: fn(&T) -> String,
+) -> RuleResult {
     let (rpc, before, after) = (before.name(), part(before.first()?), part(after.first()?));
     fails_if!(before != after, "{rpc} returned {before} before the restart, and {after} after it")
 }

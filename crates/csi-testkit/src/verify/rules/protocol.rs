@@ -2,10 +2,10 @@
 
 use tonic::Code;
 
+use super::RuleTest::EachSocket;
 use super::Severity::{Advice, Breaks, Must};
-use super::Test::Socket;
-use super::{Outcome, Rule, fails_if, needs_no_abort, never, not_tested};
-use crate::observation::{Answers, Failure, SECRET};
+use super::{Rule, RuleResult, expect_no_failure, fails_if, not_tested, skip_if_call_was_aborted};
+use crate::observation::{Answers, Failure, MARKER_SECRET};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
 pub(super) static RULES: &[Rule] = &[
@@ -16,9 +16,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Error Scheme",
         reason: "The message is all that users see in events and logs.",
         fix: "Say what is wrong: \"pool p0 is offline\".",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             // For an RPC that does not exist, the gRPC library answers, often without a message.
-            never(
+            expect_no_failure(
                 plugin.failures(),
                 |failure| matches!(failure, Failure::Error { code, message, .. } if message.is_empty() && *code != Code::Unimplemented),
             )
@@ -31,8 +31,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Error Scheme",
         reason: "The specification does not allow error details, and callers do not show them.",
         fix: "Put everything into the message.",
-        test: Socket(|plugin| {
-            never(plugin.failures(), |failure| {
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.failures(), |failure| {
                 matches!(failure, Failure::Error { has_details: true, .. })
             })
         }),
@@ -44,11 +44,13 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Security, which recommends it; events of Kubernetes and Nomad",
         reason: "Callers write error messages to logs and events, where anybody can read them.",
         fix: "Mention only the name of the invalid field, and never print a whole request.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             if plugin.with_secret.calls.is_empty() {
                 return not_tested("the socket has no Controller service");
             }
-            never(plugin.with_secret.failures(), |failure| failure.to_string().contains(SECRET))
+            expect_no_failure(plugin.with_secret.failures(), |failure| {
+                failure.to_string().contains(MARKER_SECRET)
+            })
         }),
     },
     Rule {
@@ -58,11 +60,11 @@ pub(super) static RULES: &[Rule] = &[
         source: "protobuf, Encoding",
         reason: "No caller can decode the response.",
         fix: "Generate the code from the official csi.proto.",
-        test: Socket(|plugin| {
-            never(plugin.failures(), |failure| {
-                is_malformed(failure, "")
-                    && !is_malformed(failure, "wire type")
-                    && !is_malformed(failure, "UTF-8")
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.failures(), |failure| {
+                is_decode_error(failure, "")
+                    && !is_decode_error(failure, "wire type")
+                    && !is_decode_error(failure, "UTF-8")
             })
         }),
     },
@@ -73,9 +75,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto",
         reason: "Go callers do not see the field, and other callers cannot decode the response.",
         fix: "Generate the code from the official csi.proto.",
-        test: Socket(|plugin| {
+        test: EachSocket(|plugin| {
             let others = plugin.failures().filter(|it| it.rpc != plugin.probe.rpc);
-            never(others, |failure| is_malformed(failure, "wire type"))
+            expect_no_failure(others, |failure| is_decode_error(failure, "wire type"))
         }),
     },
     Rule {
@@ -85,7 +87,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "protobuf, Scalar Value Types",
         reason: "Callers cannot decode the response.",
         fix: "Convert external data, such as serial numbers and host names, to UTF-8.",
-        test: Socket(|plugin| never(plugin.failures(), |failure| is_malformed(failure, "UTF-8"))),
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.failures(), |failure| is_decode_error(failure, "UTF-8"))
+        }),
     },
     Rule {
         id: "CSI-ID-114",
@@ -96,8 +100,10 @@ pub(super) static RULES: &[Rule] = &[
                  response.",
         fix: "Serve the socket with a gRPC server. Remove any HTTP server or proxy that responds \
               in its place.",
-        test: Socket(|plugin| {
-            never(plugin.identity_failures(), |failure| matches!(failure, Failure::NotGrpc(_)))
+        test: EachSocket(|plugin| {
+            expect_no_failure(plugin.identity_failures(), |failure| {
+                matches!(failure, Failure::NotGrpc(_))
+            })
         }),
     },
     Rule {
@@ -108,8 +114,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Every sidecar exits when it loses its connection, so its container keeps \
                  restarting.",
         fix: "Set no maximum age and no idle timeout for connections.",
-        test: Socket(|plugin| {
-            needs_no_abort(plugin)?;
+        test: EachSocket(|plugin| {
+            skip_if_call_was_aborted(plugin)?;
             let lost = plugin.lost_connections;
             fails_if!(lost > 0, "the driver closed {lost} connections")
         }),
@@ -123,7 +129,7 @@ pub(super) static RULES: &[Rule] = &[
                  logs nothing. Later versions send a host name.",
         fix: "You need a fix only for these versions. In Rust, serve with grpc-socket. In \
               Node.js, put a proxy that replaces the authority in front of grpc-js.",
-        test: Socket(|plugin| still_works(&plugin.path_authority, &plugin.info)),
+        test: EachSocket(|plugin| expect_still_works(&plugin.path_authority, &plugin.info)),
     },
     Rule {
         id: "CSI-ID-131",
@@ -133,7 +139,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Servers that expect a host name reset the call, and the driver logs nothing.",
         fix: "In Rust, serve with grpc-socket. In other languages, update the gRPC library, or \
               add a proxy that replaces the authority.",
-        test: Socket(|plugin| still_works(&plugin.encoded_authority, &plugin.info)),
+        test: EachSocket(|plugin| expect_still_works(&plugin.encoded_authority, &plugin.info)),
     },
     Rule {
         id: "CSI-ID-141",
@@ -143,7 +149,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers cancel calls when they restart or time out. After that, the driver stops \
                  responding.",
         fix: "Release locks when a call is cancelled.",
-        test: Socket(|plugin| still_works(&plugin.probe_after_cancel, &plugin.probe)),
+        test: EachSocket(|plugin| expect_still_works(&plugin.probe_after_cancel, &plugin.probe)),
     },
     Rule {
         id: "CSI-ID-142",
@@ -152,7 +158,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "gRPC over HTTP/2",
         reason: "When one caller crashes, the driver becomes unavailable to all other callers.",
         fix: "Do not exit when a connection fails, and ignore SIGPIPE.",
-        test: Socket(|plugin| still_works(&plugin.probe_after_lost_client, &plugin.probe)),
+        test: EachSocket(|plugin| {
+            expect_still_works(&plugin.probe_after_lost_client, &plugin.probe)
+        }),
     },
     Rule {
         id: "CSI-ID-144",
@@ -162,7 +170,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "One slow caller blocks all other callers.",
         fix: "Handle several calls at a time. Add threads, or remove the limit on concurrent \
               calls.",
-        test: Socket(|plugin| still_works(&plugin.probe_during_open_call, &plugin.probe)),
+        test: EachSocket(|plugin| {
+            expect_still_works(&plugin.probe_during_open_call, &plugin.probe)
+        }),
     },
     Rule {
         id: "CSI-ID-145",
@@ -171,21 +181,21 @@ pub(super) static RULES: &[Rule] = &[
         source: "livenessprobe and each sidecar call Probe at the same time",
         reason: "Some callers get an error. They exit, or cause a restart of the driver.",
         fix: "Do not refuse a call because another one is running.",
-        test: Socket(|plugin| still_works(&plugin.probe_at_once, &plugin.probe)),
+        test: EachSocket(|plugin| expect_still_works(&plugin.probe_at_once, &plugin.probe)),
     },
 ];
 
-pub(super) fn is_malformed(failure: &Failure, because: &str) -> bool {
+pub(super) fn is_decode_error(failure: &Failure, because: &str) -> bool {
     matches!(failure, Failure::NotProtobuf(message) if message.contains(because))
 }
 
 /// Fails if an RPC that works otherwise does not work here.
-fn still_works<T>(answers: &Answers<T>, otherwise: &Answers<T>) -> Outcome {
+fn expect_still_works<T>(answers: &Answers<T>, otherwise: &Answers<T>) -> RuleResult {
     if let Some(failure) = otherwise.failures().next() {
         return Err(failure.into());
     }
     if answers.calls.is_empty() {
         return not_tested(format!("{} was not called", answers.name()));
     }
-    never(answers.failures(), |_| true)
+    expect_no_failure(answers.failures(), |_| true)
 }

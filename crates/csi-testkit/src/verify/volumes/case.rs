@@ -1,8 +1,8 @@
 //! The cases in which a rule is tested, and the names by which users select them.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Case {
-    Files,
+pub(super) enum TestCase {
+    Filesystem,
     Block,
     Inline,
     Snapshot,
@@ -17,13 +17,14 @@ pub(super) enum Case {
 }
 
 /// These cases can be selected without a rule, and then stand for every case that they cover.
-pub(super) const GROUPS: [Case; 4] = [Case::Block, Case::Inline, Case::Snapshot, Case::Clone];
+pub(super) const CASE_GROUPS: [TestCase; 4] =
+    [TestCase::Block, TestCase::Inline, TestCase::Snapshot, TestCase::Clone];
 
-impl Case {
+impl TestCase {
     /// The name in reports and in `--skip`. It never changes.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Files => "filesystem",
+            Self::Filesystem => "filesystem",
             Self::Block => "raw-block",
             Self::Inline => "inline",
             Self::Snapshot => "snapshot",
@@ -53,7 +54,7 @@ impl Case {
     /// Whether `other` uses everything that this case uses, so that a bug here shows there too.
     pub(super) fn covers(self, other: Self) -> bool {
         match self {
-            Self::Files => other != Self::Inline,
+            Self::Filesystem => other != Self::Inline,
             Self::Block => other.is_block(),
             Self::Snapshot | Self::Restore => other.uses_snapshot(),
             Self::Clone => other.is_clone(),
@@ -66,7 +67,7 @@ impl Case {
         match selector.split_once(':') {
             Some((id, name)) => id == rule && name == self.name(),
             None if selector == rule => true,
-            None => GROUPS.iter().any(|group| group.name() == selector && group.covers(self)),
+            None => CASE_GROUPS.iter().any(|group| group.name() == selector && group.covers(self)),
         }
     }
 }

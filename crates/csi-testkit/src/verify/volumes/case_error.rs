@@ -5,14 +5,14 @@ use std::{fmt, io};
 
 use tonic::Code;
 
-pub(super) type Step<T = ()> = Result<T, Stop>;
+pub(super) type CaseResult<T = ()> = Result<T, CaseError>;
 
 #[derive(Clone, Debug)]
-pub(super) enum Stop {
+pub(super) enum CaseError {
     /// A call has failed, and can be retried. Without a code, there was no response.
-    Call { rpc: String, code: Option<Code>, message: String, text: String },
+    CallFailed { rpc: String, code: Option<Code>, message: String, text: String },
     /// The driver breaks the rule.
-    Failed(Violation),
+    Failed(RuleViolation),
     /// The driver or the machine does not let the rule get as far as its question.
     NotTested(String),
     /// The storage is full, so the rule cannot be tested. The text is the driver's error.
@@ -22,12 +22,12 @@ pub(super) enum Stop {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Violation {
+pub(super) struct RuleViolation {
     /// When it happened: empty, or words that end in a colon and a space.
     situation: String,
     /// What happened, for the user.
     text: String,
-    cause: Box<Cause>,
+    cause: Box<ViolationCause>,
     /// The RPC whose response is wrong.
     rpc: Option<String>,
     /// Lost data fails the run, whatever the severity of the rule is.
@@ -36,7 +36,7 @@ pub(super) struct Violation {
 
 /// Identifies a bug, so that the report has it once although several rules run into it.
 #[derive(Clone, Debug, PartialEq)]
-enum Cause {
+enum ViolationCause {
     /// A call has failed. `words` has the driver's message, without IDs and numbers.
     Call { rpc: String, code: Option<Code>, words: Vec<String> },
     /// A pod has got an error from its volume.
@@ -45,28 +45,28 @@ enum Cause {
     Check(&'static Location<'static>),
 }
 
-impl Stop {
+impl CaseError {
     #[track_caller]
     pub(super) fn failed(text: impl Into<String>) -> Self {
-        Self::Failed(Violation::new(text.into(), Cause::Check(Location::caller())))
+        Self::Failed(RuleViolation::new(text.into(), ViolationCause::Check(Location::caller())))
     }
 
     /// Like [`failed`](Self::failed), for an RPC that returns OK although it has not done its work.
     #[track_caller]
     pub(super) fn wrong_response(rpc: &str, response: &str) -> Self {
-        let cause = Cause::Check(Location::caller());
-        let violation = Violation::new(format!("{rpc} returns {response}"), cause);
-        Self::Failed(Violation { rpc: Some(rpc.to_owned()), ..violation })
+        let cause = ViolationCause::Check(Location::caller());
+        let violation = RuleViolation::new(format!("{rpc} returns {response}"), cause);
+        Self::Failed(RuleViolation { rpc: Some(rpc.to_owned()), ..violation })
     }
 
     #[track_caller]
     pub(super) fn lost_data(text: String) -> Self {
-        let violation = Violation::new(text, Cause::Check(Location::caller()));
-        Self::Failed(Violation { is_data_loss: true, ..violation })
+        let violation = RuleViolation::new(text, ViolationCause::Check(Location::caller()));
+        Self::Failed(RuleViolation { is_data_loss: true, ..violation })
     }
 
     pub(super) fn code(&self) -> Option<Code> {
-        if let Self::Call { code, .. } = self { *code } else { None }
+        if let Self::CallFailed { code, .. } = self { *code } else { None }
     }
 
     /// Whether Kubernetes assumes after this error that the call has done nothing.
@@ -84,11 +84,11 @@ impl Stop {
     }
 
     pub(super) fn is_data_loss(&self) -> bool {
-        matches!(self, Self::Failed(Violation { is_data_loss: true, .. }))
+        matches!(self, Self::Failed(RuleViolation { is_data_loss: true, .. }))
     }
 
     /// Ignores a failure, but not the user's wish to stop.
-    pub(super) fn unless_interrupted(self) -> Step {
+    pub(super) fn unless_interrupted(self) -> CaseResult {
         if let Self::Interrupted = self { Err(self) } else { Ok(()) }
     }
 
@@ -98,35 +98,37 @@ impl Stop {
     }
 
     /// Says in which situation the driver has failed.
-    pub(super) fn when(self, situation: &str) -> Self {
-        match self.settled() {
+    pub(super) fn in_situation(self, situation: &str) -> Self {
+        match self.into_final() {
             Self::Failed(finding) => {
                 let situation = format!("{situation}: {}", finding.situation);
-                Self::Failed(Violation { situation, ..finding })
+                Self::Failed(RuleViolation { situation, ..finding })
             }
             other => other,
         }
     }
 
     /// Turns a failed call, which nobody will retry, into the result of its rule.
-    pub(super) fn settled(self) -> Self {
+    pub(super) fn into_final(self) -> Self {
         match self {
-            Self::Call { code: Some(Code::ResourceExhausted), text, .. } => Self::NoCapacity(text),
-            Self::Call { rpc, code, message, text } => {
+            Self::CallFailed { code: Some(Code::ResourceExhausted), text, .. } => {
+                Self::NoCapacity(text)
+            }
+            Self::CallFailed { rpc, code, message, text } => {
                 let words = message.split_whitespace();
                 let words = words.filter(|word| !word.contains(char::is_numeric));
                 let words = words.map(str::to_owned).collect();
                 let responder = code.map(|_| rpc.clone());
-                let violation = Violation::new(text, Cause::Call { rpc, code, words });
-                Self::Failed(Violation { rpc: responder, ..violation })
+                let violation = RuleViolation::new(text, ViolationCause::Call { rpc, code, words });
+                Self::Failed(RuleViolation { rpc: responder, ..violation })
             }
             other => other,
         }
     }
 }
 
-impl Violation {
-    fn new(text: String, cause: Cause) -> Self {
+impl RuleViolation {
+    fn new(text: String, cause: ViolationCause) -> Self {
         Self {
             situation: String::new(),
             text,
@@ -149,24 +151,24 @@ impl Violation {
     }
 }
 
-impl fmt::Display for Stop {
+impl fmt::Display for CaseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Call { text, .. } | Self::NotTested(text) => text.fmt(f),
+            Self::CallFailed { text, .. } | Self::NotTested(text) => text.fmt(f),
             Self::NoCapacity(text) => write!(f, "the storage has no capacity left: {text}"),
-            Self::Failed(Violation { situation, text, .. }) => write!(f, "{situation}{text}"),
+            Self::Failed(RuleViolation { situation, text, .. }) => write!(f, "{situation}{text}"),
             Self::Interrupted => "the run was stopped".fmt(f),
         }
     }
 }
 
 /// An error that a pod gets from its volume.
-impl From<io::Error> for Stop {
+impl From<io::Error> for CaseError {
     fn from(error: io::Error) -> Self {
         let text = format!("a pod gets this error from its volume: {error}");
         match error.kind() {
             io::ErrorKind::StorageFull => Self::NotTested(text),
-            kind => Self::Failed(Violation::new(text, Cause::Io(kind))),
+            kind => Self::Failed(RuleViolation::new(text, ViolationCause::Io(kind))),
         }
     }
 }
@@ -175,12 +177,12 @@ impl From<io::Error> for Stop {
 macro_rules! ensure {
     ($condition:expr, $($seen:tt)+) => {
         if !$condition {
-            return Err($crate::verify::volumes::case_error::Stop::failed(format!($($seen)+)));
+            return Err($crate::verify::volumes::case_error::CaseError::failed(format!($($seen)+)));
         }
     };
 }
 pub(super) use ensure;
 
-pub(super) fn not_tested<T>(reason: impl Into<String>) -> Step<T> {
-    Err(Stop::NotTested(reason.into()))
+pub(super) fn not_tested<T>(reason: impl Into<String>) -> CaseResult<T> {
+    Err(CaseError::NotTested(reason.into()))
 }

@@ -13,8 +13,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
-use self::key_value_files::{Map, Plain};
-pub(super) use self::settings::Settings;
+use self::key_value_files::{KeyValueFile, StringMap};
+pub(super) use self::settings::RequestSettings;
 use csi_manifests::objects::{self, invalid};
 
 /// The parameters and secrets of volumes and snapshots. By default there are none.
@@ -27,11 +27,11 @@ pub struct Classes {
     objects: Vec<Value>,
     secrets: Vec<Secret>,
     /// The secrets of csi-sanity's file, by RPC.
-    by_rpc: BTreeMap<String, Map>,
-    parameters: Option<Map>,
-    snapshot_parameters: Option<Map>,
+    secrets_by_rpc: BTreeMap<String, StringMap>,
+    parameters: Option<StringMap>,
+    snapshot_parameters: Option<StringMap>,
     /// The names of the classes to use.
-    chosen: Vec<String>,
+    chosen_names: Vec<String>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -44,12 +44,12 @@ struct Secret {
     /// Whether Kubernetes or Helm uses its type for something else, such as a certificate.
     has_other_purpose: bool,
     /// An error matters only if the driver needs this Secret.
-    values: Result<Map, String>,
+    values: Result<StringMap, String>,
 }
 
 /// What a file of plain keys and values stands for.
 #[derive(Clone, Copy, PartialEq)]
-enum Purpose {
+enum FilePurpose {
     Secrets,
     Parameters,
     SnapshotParameters,
@@ -66,7 +66,7 @@ impl Classes {
     ///
     /// Fails if the file is invalid or ambiguous, or has nothing of the above.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
-        self.read_as(text, Purpose::Secrets)
+        self.read_as(text, FilePurpose::Secrets)
     }
 
     /// Like [`read`](Self::read), but plain keys and values are the parameters of volumes, as in
@@ -76,7 +76,7 @@ impl Classes {
     ///
     /// As for [`read`](Self::read).
     pub fn read_parameters(&mut self, text: &str) -> io::Result<()> {
-        self.read_as(text, Purpose::Parameters)
+        self.read_as(text, FilePurpose::Parameters)
     }
 
     /// Like [`read_parameters`](Self::read_parameters), for the parameters of snapshots.
@@ -85,18 +85,21 @@ impl Classes {
     ///
     /// As for [`read`](Self::read).
     pub fn read_snapshot_parameters(&mut self, text: &str) -> io::Result<()> {
-        self.read_as(text, Purpose::SnapshotParameters)
+        self.read_as(text, FilePurpose::SnapshotParameters)
     }
 
     /// Selects a StorageClass or VolumeSnapshotClass by its name, if the driver has several.
     pub fn choose(&mut self, name: impl Into<String>) {
-        self.chosen.push(name.into());
+        self.chosen_names.push(name.into());
     }
 
     /// Replaces each secret in a text by `***`, also in its usual encodings.
     pub fn hide_secrets(&self, text: &str) -> String {
-        let maps =
-            self.secrets.iter().flat_map(|secret| &secret.values).chain(self.by_rpc.values());
+        let maps = self
+            .secrets
+            .iter()
+            .flat_map(|secret| &secret.values)
+            .chain(self.secrets_by_rpc.values());
         // A file of secrets may have been given as parameters by mistake.
         let parameters = self.parameters.iter().chain(&self.snapshot_parameters).flatten();
         redaction::hide(
@@ -105,30 +108,30 @@ impl Classes {
         )
     }
 
-    fn read_as(&mut self, text: &str, purpose: Purpose) -> io::Result<()> {
+    fn read_as(&mut self, text: &str, purpose: FilePurpose) -> io::Result<()> {
         let text = text.trim_start_matches('\u{feff}');
         if let Some(values) = key_value_files::read_assignments(text)? {
             return self.add_values(values, purpose);
         }
         let documents = objects::read(text)?;
         match key_value_files::read_map(text, &documents)? {
-            Some(Plain::Values(values)) => self.add_values(values, purpose),
-            Some(Plain::ByRpc(_)) if !self.by_rpc.is_empty() => {
+            Some(KeyValueFile::Values(values)) => self.add_values(values, purpose),
+            Some(KeyValueFile::ByRpc(_)) if !self.secrets_by_rpc.is_empty() => {
                 Err(invalid("expected one file with csi-sanity's secrets, got two"))
             }
-            Some(Plain::ByRpc(secrets)) => {
-                self.by_rpc = secrets;
+            Some(KeyValueFile::ByRpc(secrets)) => {
+                self.secrets_by_rpc = secrets;
                 Ok(())
             }
             None => self.add_objects(documents, purpose),
         }
     }
 
-    fn add_values(&mut self, values: Map, purpose: Purpose) -> io::Result<()> {
+    fn add_values(&mut self, values: StringMap, purpose: FilePurpose) -> io::Result<()> {
         let parameters = match purpose {
-            Purpose::Parameters => &mut self.parameters,
-            Purpose::SnapshotParameters => &mut self.snapshot_parameters,
-            Purpose::Secrets => {
+            FilePurpose::Parameters => &mut self.parameters,
+            FilePurpose::SnapshotParameters => &mut self.snapshot_parameters,
+            FilePurpose::Secrets => {
                 self.secrets.push(Secret {
                     name: String::new(),
                     namespace: String::new(),
@@ -148,14 +151,14 @@ impl Classes {
         }
     }
 
-    fn add_objects(&mut self, documents: Vec<Value>, purpose: Purpose) -> io::Result<()> {
+    fn add_objects(&mut self, documents: Vec<Value>, purpose: FilePurpose) -> io::Result<()> {
         let is_class = |object: &Value| {
-            matches!(field(object, "/kind"), "StorageClass" | "VolumeSnapshotClass")
+            matches!(text_at(object, "/kind"), "StorageClass" | "VolumeSnapshotClass")
         };
-        let is_explicit = purpose == Purpose::Secrets && !documents.iter().any(is_class);
+        let is_explicit = purpose == FilePurpose::Secrets && !documents.iter().any(is_class);
         let mut is_used = false;
         for object in &documents {
-            match field(object, "/kind") {
+            match text_at(object, "/kind") {
                 "Secret" => self.secrets.push(Secret::new(object, is_explicit)),
                 "CSIDriver" | "StorageClass" | "VolumeSnapshotClass" => {
                     // Two files may have the same object.
@@ -174,7 +177,7 @@ impl Classes {
             is_used = true;
         }
         let got =
-            documents.iter().map(|object| field(object, "/kind")).find(|kind| !kind.is_empty());
+            documents.iter().map(|object| text_at(object, "/kind")).find(|kind| !kind.is_empty());
         let got = got.map_or("no object".to_owned(), |kind| format!("the kind {kind:?}"));
         let message =
             format!("expected a StorageClass, a VolumeSnapshotClass or a Secret, got {got}");
@@ -190,7 +193,7 @@ impl fmt::Debug for Classes {
 
 impl Secret {
     fn new(object: &Value, is_explicit: bool) -> Self {
-        let kind = field(object, "/type");
+        let kind = text_at(object, "/type");
         let other_purposes = [
             "kubernetes.io/tls",
             "kubernetes.io/docker",
@@ -198,28 +201,28 @@ impl Secret {
             "helm.sh/",
         ];
         Self {
-            name: field(object, "/metadata/name").to_owned(),
-            namespace: field(object, "/metadata/namespace").to_owned(),
+            name: text_at(object, "/metadata/name").to_owned(),
+            namespace: text_at(object, "/metadata/namespace").to_owned(),
             is_explicit,
             has_other_purpose: other_purposes.iter().any(|prefix| kind.starts_with(prefix)),
-            values: decode(object),
+            values: decode_secret_data(object),
         }
     }
 }
 
-fn decode(secret: &Value) -> Result<Map, String> {
-    let mut values = strings(&secret["data"])?;
+fn decode_secret_data(secret: &Value) -> Result<StringMap, String> {
+    let mut values = string_map(&secret["data"])?;
     for (key, value) in &mut values {
         let bytes = BASE64_STANDARD.decode(value.split_whitespace().collect::<String>()).ok();
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
         *value = text.ok_or_else(|| format!("invalid data {key:?}: expected text in base64"))?;
     }
-    values.extend(strings(&secret["stringData"])?);
+    values.extend(string_map(&secret["stringData"])?);
     Ok(values)
 }
 
 /// The API server rejects numbers and booleans here too.
-fn strings(map: &Value) -> Result<Map, String> {
+fn string_map(map: &Value) -> Result<StringMap, String> {
     if !(map.is_object() || map.is_null()) {
         return Err("expected a map of keys and values".to_owned());
     }
@@ -232,6 +235,6 @@ fn strings(map: &Value) -> Result<Map, String> {
 }
 
 /// The text at a JSON pointer, or the empty text.
-fn field<'a>(object: &'a Value, pointer: &str) -> &'a str {
+fn text_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

@@ -12,12 +12,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Options;
 use crate::home;
-use crate::launcher::{Isolation, Launcher, is_free};
+use crate::launcher::{Isolation, Launcher, has_no_server};
 
 /// A process that is stuck in the kernel does not end.
-const END_WITHIN: Duration = Duration::from_secs(30);
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct Container {
+pub(super) struct DriverContainer {
     launcher: Launcher,
     starts: u32,
     unshare: Option<Child>,
@@ -25,7 +25,7 @@ pub(super) struct Container {
     pub(super) was_killed: bool,
 }
 
-impl Container {
+impl DriverContainer {
     /// Returns `None` for a driver that somebody else starts.
     pub(super) fn new(endpoint: &Endpoint, options: &Options) -> io::Result<Option<Self>> {
         let Options { command: Some(command), controller, launch, .. } = options else {
@@ -55,8 +55,8 @@ impl Container {
     pub(super) fn kill(&mut self) {
         self.was_killed = true;
         let start = Instant::now();
-        while self.is_running() && start.elapsed() < END_WITHIN {
-            let first = self.unshare.iter().flat_map(|it| children(it.id())).next();
+        while self.is_running() && start.elapsed() < KILL_TIMEOUT {
+            let first = self.unshare.iter().flat_map(|it| child_pids(it.id())).next();
             if let Some(first) = first.and_then(|id| Pid::from_raw(id.cast_signed())) {
                 // It may have ended.
                 let _ = kill_process(first, Signal::KILL);
@@ -66,31 +66,31 @@ impl Container {
     }
 
     /// A name that the previous container has created in its `HOME`, and that this container lacks.
-    pub(super) fn lost_from_home(&self) -> Option<PathBuf> {
-        home::new_entry(&self.launcher.home(self.starts.checked_sub(1)?)?)
+    pub(super) fn file_lost_from_home(&self) -> Option<PathBuf> {
+        home::find_new_entry(&self.launcher.home(self.starts.checked_sub(1)?)?)
     }
 
     /// The command lines of the processes that the command has started.
-    pub(super) fn arguments(&self) -> String {
+    pub(super) fn command_lines(&self) -> String {
         let mut open: Vec<_> = self.unshare.iter().map(Child::id).collect();
         let mut all = String::new();
         while let Some(id) = open.pop() {
             let line = fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
             all += &String::from_utf8_lossy(&line);
-            open.extend(children(id));
+            open.extend(child_pids(id));
         }
         all
     }
 }
 
-impl Drop for Container {
+impl Drop for DriverContainer {
     fn drop(&mut self) {
         self.kill();
-        self.launcher.remove_sockets(|socket| self.starts > 0 && is_free(socket));
+        self.launcher.remove_sockets(|socket| self.starts > 0 && has_no_server(socket));
     }
 }
 
-fn children(id: u32) -> Vec<u32> {
+fn child_pids(id: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
     let lists = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok());
     lists.collect::<String>().split_whitespace().filter_map(|it| it.parse().ok()).collect()

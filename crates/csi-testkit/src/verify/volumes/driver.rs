@@ -17,9 +17,9 @@ use prost::Message;
 use tonic::Code;
 
 use super::capability::Capability;
-use super::case_error::{Step, Stop, not_tested};
-use super::classes::Settings;
-use super::container::Container;
+use super::case_error::{CaseError, CaseResult, not_tested};
+use super::classes::RequestSettings;
+use super::container::DriverContainer;
 use super::{Options, user_commands};
 use crate::DriverLog;
 use crate::observation::{Failure, call_once};
@@ -34,25 +34,25 @@ const SHOWN: (usize, usize) = (150, 250);
 /// How many lines of the log to show with a finding.
 const LOG_LINES: usize = 4;
 
-pub(super) struct Driver {
+pub(super) struct TestedDriver {
     pub(super) options: Options,
-    pub(super) settings: Settings,
+    pub(super) settings: RequestSettings,
     pub(super) info: GetPluginInfoResponse,
     pub(super) node: NodeGetInfoResponse,
     pub(super) declared: BTreeSet<Capability>,
     /// While it is set, each call has this secret too.
-    pub(super) marked_secret: Mutex<Option<String>>,
+    pub(super) marker_secret: Mutex<Option<String>>,
     /// The messages of all errors, with their secrets.
     pub(super) errors: Mutex<String>,
-    pub(super) container: Option<Mutex<Container>>,
+    pub(super) container: Option<Mutex<DriverContainer>>,
     /// The output of the container.
     pub(super) log: Option<DriverLog>,
     endpoint: Endpoint,
     is_stopped: Arc<AtomicBool>,
-    is_cleaning: AtomicBool,
+    is_cleaning_up: AtomicBool,
 }
 
-impl Driver {
+impl TestedDriver {
     /// Starts the driver if that is up to us, and asks for its capabilities.
     pub(super) fn connect(
         endpoint: Endpoint,
@@ -60,20 +60,20 @@ impl Driver {
         is_stopped: Arc<AtomicBool>,
     ) -> io::Result<Self> {
         let mut driver = Self {
-            container: Container::new(&endpoint, &options)?.map(Mutex::new),
+            container: DriverContainer::new(&endpoint, &options)?.map(Mutex::new),
             log: options.launch.log.clone().filter(|_| options.command.is_some()),
             options,
-            settings: Settings::default(),
+            settings: RequestSettings::default(),
             info: GetPluginInfoResponse::default(),
             node: NodeGetInfoResponse::default(),
             declared: BTreeSet::new(),
-            marked_secret: Mutex::default(),
+            marker_secret: Mutex::default(),
             errors: Mutex::default(),
             endpoint,
             is_stopped,
-            is_cleaning: false.into(),
+            is_cleaning_up: false.into(),
         };
-        driver.start().and_then(|()| driver.ask()).map_err(fatal)?;
+        driver.start().and_then(|()| driver.query_info_and_capabilities()).map_err(to_io_error)?;
         driver.settings = driver.options.classes.for_driver(&driver.info.name)?;
         if driver.options.other_node_id.as_ref() == Some(&driver.node.node_id) {
             let message = "expected another node in --other-node-id, got the driver's own node";
@@ -81,39 +81,43 @@ impl Driver {
         }
         // A command that does not work would only leave some rules untested, and the run would pass.
         if driver.options.restart_command.is_some() {
-            driver.kill().and_then(|()| driver.start()).map_err(fatal)?;
+            driver.kill().and_then(|()| driver.start()).map_err(to_io_error)?;
         }
         Ok(driver)
     }
 
-    pub(super) fn has(&self, capability: impl Into<Capability>) -> bool {
+    pub(super) fn declares(&self, capability: impl Into<Capability>) -> bool {
         self.declared.contains(&capability.into())
     }
 
     /// Calls an RPC such as `Node/NodeStageVolume` once.
-    pub(super) fn call<T: Message + Default>(&self, rpc: &str, request: impl Message) -> Step<T> {
-        self.call_within(self.options.timeout, rpc, request)
+    pub(super) fn call<T: Message + Default>(
+        &self,
+        rpc: &str,
+        request: impl Message,
+    ) -> CaseResult<T> {
+        self.call_with_timeout(self.options.timeout, rpc, request)
     }
 
-    pub(super) fn call_within<T: Message + Default>(
+    pub(super) fn call_with_timeout<T: Message + Default>(
         &self,
         limit: Duration,
         rpc: &str,
         request: impl Message,
-    ) -> Step<T> {
+    ) -> CaseResult<T> {
         let controller =
             self.options.controller.as_ref().filter(|_| rpc.starts_with("Controller/"));
         self.call_at(controller.unwrap_or(&self.endpoint), limit, rpc, request)
     }
 
     /// Retries a failed call with the sidecars' backoff, so only an error that stays is a bug.
-    pub(super) fn retried<T>(&self, mut call: impl FnMut() -> Step<T>) -> Step<T> {
+    pub(super) fn with_retries<T>(&self, mut call: impl FnMut() -> CaseResult<T>) -> CaseResult<T> {
         let start = Instant::now();
         let mut backoff = FIRST_BACKOFF;
         let mut failing_since = None;
         loop {
             let error = match call() {
-                Err(error @ Stop::Call { .. }) => error,
+                Err(error @ CaseError::CallFailed { .. }) => error,
                 result => return result,
             };
             // The driver may still be working on the call.
@@ -124,7 +128,7 @@ impl Driver {
             };
             if since.elapsed() > limit || !self.is_running() {
                 return Err(if is_busy {
-                    error.when("still after --volume-timeout")
+                    error.in_situation("still after --volume-timeout")
                 } else {
                     error
                 });
@@ -132,34 +136,39 @@ impl Driver {
             if backoff >= 8 * FIRST_BACKOFF {
                 (self.options.progress)(&format!("retrying in {backoff:?}: {error}"));
             }
-            self.pause(backoff)?;
+            self.sleep_unless_stopped(backoff)?;
             backoff *= 2;
         }
     }
 
     /// How long a cloud may take to show a change: one minute by default.
-    pub(super) fn lag(&self) -> Duration {
+    pub(super) fn consistency_timeout(&self) -> Duration {
         self.options.retry_for.saturating_mul(6).max(Duration::from_secs(3))
     }
 
     /// Waits for something that a cloud shows with a delay, and returns whether it has happened.
-    pub(super) fn eventually(&self, mut has_happened: impl FnMut() -> Step<bool>) -> Step<bool> {
-        let limit = self.lag();
+    pub(super) fn wait_until(
+        &self,
+        mut has_happened: impl FnMut() -> CaseResult<bool>,
+    ) -> CaseResult<bool> {
+        let limit = self.consistency_timeout();
         let start = Instant::now();
-        while !self.retried(&mut has_happened)? {
+        while !self.with_retries(&mut has_happened)? {
             if start.elapsed() > limit {
                 return Ok(false);
             }
-            self.pause((start.elapsed() / 2).clamp(Duration::from_millis(50), limit / 6))?;
+            self.sleep_unless_stopped(
+                (start.elapsed() / 2).clamp(Duration::from_millis(50), limit / 6),
+            )?;
         }
         Ok(true)
     }
 
     /// Sleeps, unless the user wants the run to end.
-    pub(super) fn pause(&self, time: Duration) -> Step {
+    pub(super) fn sleep_unless_stopped(&self, time: Duration) -> CaseResult {
         let start = Instant::now();
         while start.elapsed() < time {
-            self.go_on()?;
+            self.fail_if_stopped()?;
             sleep(Duration::from_millis(10));
         }
         Ok(())
@@ -168,22 +177,22 @@ impl Driver {
     /// The secrets for an RPC such as `NodeStageVolume`.
     pub(super) fn secrets(&self, rpc: &str) -> HashMap<String, String> {
         let mut secrets = self.settings.secrets(rpc);
-        let marked = self.marked_secret.lock().clone();
+        let marked = self.marker_secret.lock().clone();
         secrets.extend(marked.map(|mark| ("csi-verify-password".into(), mark)));
         secrets
     }
 
     /// Fails if the user wants the run to end, except while we clean up.
-    pub(super) fn go_on(&self) -> Step {
+    pub(super) fn fail_if_stopped(&self) -> CaseResult {
         let goes_on =
-            self.is_cleaning.load(Ordering::SeqCst) || !self.is_stopped.load(Ordering::SeqCst);
-        if goes_on { Ok(()) } else { Err(Stop::Interrupted) }
+            self.is_cleaning_up.load(Ordering::SeqCst) || !self.is_stopped.load(Ordering::SeqCst);
+        if goes_on { Ok(()) } else { Err(CaseError::Interrupted) }
     }
 
-    pub(super) fn cleaning<T>(&self, clean: impl FnOnce() -> T) -> T {
-        let was_cleaning = self.is_cleaning.swap(true, Ordering::SeqCst);
+    pub(super) fn during_cleanup<T>(&self, clean: impl FnOnce() -> T) -> T {
+        let was_cleaning = self.is_cleaning_up.swap(true, Ordering::SeqCst);
         let result = clean();
-        self.is_cleaning.store(was_cleaning, Ordering::SeqCst);
+        self.is_cleaning_up.store(was_cleaning, Ordering::SeqCst);
         result
     }
 
@@ -192,13 +201,13 @@ impl Driver {
     }
 
     /// With a restart command, the next process of the driver starts at once.
-    pub(super) fn kill(&self) -> Step {
+    pub(super) fn kill(&self) -> CaseResult {
         if let Some(command) = &self.options.restart_command {
             return user_commands::restart(command, &self.endpoint, self.options.timeout).or_else(
                 |error| {
                     not_tested(format!(
                         "--restart-command failed: {}",
-                        self.shown(&error.to_string())
+                        self.text_for_report(&error.to_string())
                     ))
                 },
             );
@@ -211,9 +220,9 @@ impl Driver {
     }
 
     /// Starts a new container unless one is running, and waits until the driver is ready.
-    pub(super) fn start(&self) -> Step {
+    pub(super) fn start(&self) -> CaseResult {
         if let Some(container) = self.container.as_ref().filter(|_| !self.is_running()) {
-            container.lock().start().map_err(|error| Stop::NotTested(error.to_string()))?;
+            container.lock().start().map_err(|error| CaseError::NotTested(error.to_string()))?;
         }
         let Options { launch, retry_for, controller, timeout, .. } = &self.options;
         let start = Instant::now();
@@ -222,8 +231,10 @@ impl Driver {
                 let reason = match self.call_at(socket, *timeout, "Identity/Probe", ()) {
                     Ok(ProbeResponse { ready: Some(false) }) => "Probe returns ready=false".into(),
                     // Another rule is about a socket without the Identity service.
-                    Ok(_) | Err(Stop::Call { code: Some(Code::Unimplemented), .. }) => break,
-                    Err(Stop::Call { text, .. }) => text,
+                    Ok(_) | Err(CaseError::CallFailed { code: Some(Code::Unimplemented), .. }) => {
+                        break;
+                    }
+                    Err(CaseError::CallFailed { text, .. }) => text,
                     Err(other) => return Err(other),
                 };
                 // Nobody will start a driver that is not ours.
@@ -232,7 +243,7 @@ impl Driver {
                 if start.elapsed() > limit || !self.is_running() {
                     let output = self.last_output();
                     let text = format!("the driver is not ready at {socket}: {reason}{output}");
-                    return Err(Stop::failed(text));
+                    return Err(CaseError::failed(text));
                 }
                 sleep((start.elapsed() / 10).clamp(Duration::from_millis(5), FIRST_BACKOFF));
             }
@@ -251,17 +262,19 @@ impl Driver {
 
     /// The position in the log at which the next line will start.
     pub(super) fn log_end(&self) -> u64 {
-        self.log.as_ref().map_or(0, DriverLog::end)
+        self.log.as_ref().map_or(0, DriverLog::end_position)
     }
 
     /// The last lines of the log after a position, without secrets.
     pub(super) fn log_lines(&self, position: u64) -> Vec<String> {
-        let text = self.log.as_ref().map(|log| log.since(position, 1 << 20)).unwrap_or_default();
+        let text =
+            self.log.as_ref().map(|log| log.read_since(position, 1 << 20)).unwrap_or_default();
         // util-linux's unshare writes such a line when its child is killed.
         let lines = text
             .lines()
             .filter(|line| !line.trim().is_empty() && !line.starts_with("unshare: sigprocmask"));
-        let mut lines: Vec<_> = lines.rev().take(LOG_LINES).map(|line| self.shown(line)).collect();
+        let mut lines: Vec<_> =
+            lines.rev().take(LOG_LINES).map(|line| self.text_for_report(line)).collect();
         lines.reverse();
         lines
     }
@@ -270,19 +283,19 @@ impl Driver {
     pub(super) fn last_output(&self) -> String {
         match self.log_lines(0).join(" ") {
             lines if lines.is_empty() => lines,
-            lines => format!("; it wrote: {}", self.shown(&lines)),
+            lines => format!("; it wrote: {}", self.text_for_report(&lines)),
         }
     }
 
     /// A path as the driver sees it. Other namespaces get a mount, but no later change of its flags.
-    pub(super) fn view(&self, path: &Path) -> Option<PathBuf> {
+    pub(super) fn path_in_driver_namespace(&self, path: &Path) -> Option<PathBuf> {
         let root = super::linux::root_of_server(self.endpoint.path())?;
         let inside = PathBuf::from(format!("{root}{}", path.display()));
         inside.exists().then_some(inside)
     }
 
     /// The driver's text for a report: without secrets, on one line, and not too long.
-    pub(super) fn shown(&self, text: &str) -> String {
+    pub(super) fn text_for_report(&self, text: &str) -> String {
         let text = self.options.classes.hide_secrets(&without_colors(text));
         let text: Vec<char> =
             text.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();
@@ -299,13 +312,13 @@ impl Driver {
         limit: Duration,
         rpc: &str,
         request: impl Message,
-    ) -> Step<T> {
-        self.go_on()?;
+    ) -> CaseResult<T> {
+        self.fail_if_stopped()?;
         let name = rpc.rsplit('/').next().unwrap_or_default();
         call_once(socket, limit, rpc, &request).map_err(|failure| {
             let Failure::Error { code, message, .. } = failure else {
                 let text = format!("{name}: {failure}");
-                return Stop::Call {
+                return CaseError::CallFailed {
                     rpc: name.to_owned(),
                     code: None,
                     message: String::new(),
@@ -313,15 +326,15 @@ impl Driver {
                 };
             };
             self.errors.lock().push_str(&message);
-            let message = self.shown(&message);
+            let message = self.text_for_report(&message);
             let text = format!("{name} returns {}: {message}", code_name(code));
-            Stop::Call { rpc: name.to_owned(), code: Some(code), message, text }
+            CaseError::CallFailed { rpc: name.to_owned(), code: Some(code), message, text }
         })
     }
 
-    fn ask(&mut self) -> Step {
+    fn query_info_and_capabilities(&mut self) -> CaseResult {
         self.info = self.call("Identity/GetPluginInfo", ())?;
-        self.node = self.retried(|| self.call("Node/NodeGetInfo", ()))?;
+        self.node = self.with_retries(|| self.call("Node/NodeGetInfo", ()))?;
         let plugin: GetPluginCapabilitiesResponse =
             self.call("Identity/GetPluginCapabilities", ())?;
         for capability in plugin.capabilities.iter().flat_map(|entry| entry.r#type) {
@@ -361,9 +374,9 @@ impl Driver {
 }
 
 /// The error of a run that cannot begin.
-pub(super) fn fatal(stop: Stop) -> io::Error {
+pub(super) fn to_io_error(stop: CaseError) -> io::Error {
     match stop {
-        Stop::Interrupted => io::ErrorKind::Interrupted.into(),
+        CaseError::Interrupted => io::ErrorKind::Interrupted.into(),
         stop => io::Error::other(stop.to_string()),
     }
 }

@@ -8,22 +8,22 @@ use csi_identity::ControllerCapability::CreateDeleteVolume;
 
 use super::Options;
 use super::capability::Capability;
-use super::case_error::Stop;
-use super::evidence::Evidence;
-use super::plan::{self, Planned};
+use super::case_error::CaseError;
+use super::evidence::CaseRecord;
+use super::plan::{self, PlannedCase};
 use super::proofs::proofs;
 use super::report::Report;
-use super::resources::Ledger;
-use super::rules::{self, BASE, LEAKS};
+use super::resources::ResourceLedger;
+use super::rules::{self, BASIC_RULE, LEAK_RULE};
 use crate::verify::{self, Finding, Incomplete, Notes, Problem, Row};
 
-pub(super) struct Journal {
+pub(super) struct RunJournal {
     /// The driver's name, version and socket.
     pub(super) driver: String,
     pub(super) declared: BTreeSet<Capability>,
     /// One entry for each case of the plan that has ended.
-    pub(super) evidence: Vec<Evidence>,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) records: Vec<CaseRecord>,
+    pub(super) ledger: Arc<ResourceLedger>,
     /// What the lists have shown and the ledger does not know.
     pub(super) leaked: Vec<String>,
     /// Why the run could not do what the user has asked for.
@@ -32,12 +32,12 @@ pub(super) struct Journal {
     started: Instant,
 }
 
-impl Journal {
+impl RunJournal {
     pub(super) fn new(driver: String, options: Options) -> Self {
         Self {
             driver,
             declared: BTreeSet::new(),
-            evidence: Vec::new(),
+            records: Vec::new(),
             ledger: Arc::default(),
             leaked: Vec::new(),
             unchecked: None,
@@ -50,7 +50,7 @@ impl Journal {
         let mut notes = Notes::default();
         let mut rows = Vec::new();
         let plan = plan::plan(&self.options);
-        for cases in plan.chunk_by(Planned::has_rule_of) {
+        for cases in plan.chunk_by(PlannedCase::has_same_rule) {
             let rule = &cases[0].check.rule;
             let row = self.row(rule.id).unwrap_or_else(|| Row {
                 rule,
@@ -65,9 +65,10 @@ impl Journal {
         rows.sort_by_key(|row| row.rule.id);
         notes.incomplete = match was_stopped {
             true => Some(Incomplete::Stopped),
-            false => {
-                self.why_untested().or_else(|| self.why_cut_short()).map(Incomplete::NotChecked)
-            }
+            false => self
+                .why_nothing_was_tested()
+                .or_else(|| self.why_incomplete())
+                .map(Incomplete::NotChecked),
         };
         if !notes.details.is_empty() || notes.incomplete.is_some() {
             notes.log = self.options.launch.log.as_ref().and_then(|log| log.keep());
@@ -76,7 +77,7 @@ impl Journal {
         let took = self.started.elapsed();
         Report {
             rules: verify::Report { plugin: self.driver.clone(), rows, strict: false, took },
-            capabilities: proofs(&self.declared, &self.evidence),
+            capabilities: proofs(&self.declared, &self.records),
             left: left.map(|text| self.options.classes.hide_secrets(&text)).collect(),
             was_stopped,
             notes,
@@ -85,9 +86,9 @@ impl Journal {
 
     /// A rule fails if a case fails, and otherwise passes if a case passes. `None` if it has not run.
     pub(super) fn row(&self, id: &str) -> Option<Row> {
-        let cases = self.evidence.iter().filter(|case| case.rule.id == id);
+        let cases = self.records.iter().filter(|case| case.rule.id == id);
         let first = cases.clone().next()?;
-        if let Some(row) = Row::failed(&self.findings(id), ". ") {
+        if let Some(row) = Row::from_findings(&self.findings(id), ". ") {
             return Some(row);
         }
         let mut selected = cases.filter(|case| case.is_selected);
@@ -104,36 +105,39 @@ impl Journal {
 
     fn findings(&self, id: &str) -> Vec<Finding> {
         let cases =
-            self.evidence.iter().filter(|case| case.rule.id == id && case.duplicate_of.is_none());
-        let finding = |case: &Evidence| {
-            let Err(stop @ Stop::Failed(_)) = &case.result else { return None };
-            let rule =
-                if stop.is_data_loss() { rules::with_lost_data(case.rule) } else { case.rule };
+            self.records.iter().filter(|case| case.rule.id == id && case.duplicate_of.is_none());
+        let finding = |case: &CaseRecord| {
+            let Err(stop @ CaseError::Failed(_)) = &case.result else { return None };
+            let rule = if stop.is_data_loss() {
+                rules::raised_for_data_loss(case.rule)
+            } else {
+                case.rule
+            };
             let mut message = stop.to_string();
-            if id == BASE && !case.is_selected {
+            if id == BASIC_RULE && !case.is_selected {
                 message += " (this case always runs, because all others depend on it)";
             }
-            let log = case.shown.log.clone();
+            let log = case.evidence.log.clone();
             Some(Finding { case: case.selector(), log, ..Finding::new(rule, message) })
         };
         cases.filter_map(finding).collect()
     }
 
-    fn why_cut_short(&self) -> Option<String> {
-        let exhausted = self.evidence.iter().find_map(|case| match &case.result {
-            Err(stop @ Stop::NoCapacity(_)) => Some(format!("{}: {stop}", case.selector())),
+    fn why_incomplete(&self) -> Option<String> {
+        let exhausted = self.records.iter().find_map(|case| match &case.result {
+            Err(stop @ CaseError::NoCapacity(_)) => Some(format!("{}: {stop}", case.selector())),
             _ => None,
         });
         exhausted.or_else(|| self.unchecked.clone())
     }
 
     /// A run that has tested no volume says nothing about the driver.
-    fn why_untested(&self) -> Option<String> {
-        let reason = |case: &Evidence| case.result.as_ref().err()?.why_not_tested();
+    fn why_nothing_was_tested(&self) -> Option<String> {
+        let reason = |case: &CaseRecord| case.result.as_ref().err()?.why_not_tested();
         // Inline volumes do not make up for the volumes that the driver declares.
-        let base = self.evidence.iter().find(|case| case.rule.id == BASE).and_then(reason);
+        let base = self.records.iter().find(|case| case.rule.id == BASIC_RULE).and_then(reason);
         let selected =
-            self.evidence.iter().filter(|case| case.is_selected && case.rule.id != LEAKS);
+            self.records.iter().filter(|case| case.is_selected && case.rule.id != LEAK_RULE);
         let reasons: Option<Vec<_>> = selected.map(reason).collect();
         match (base, reasons) {
             (Some(reason), reasons)

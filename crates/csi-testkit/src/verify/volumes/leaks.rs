@@ -5,39 +5,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use csi_identity::ControllerCapability::{CreateDeleteSnapshot, CreateDeleteVolume};
 use parking_lot::Mutex;
 
-use super::case_error::{Step, Stop, ensure, not_tested};
-use super::evidence::Evidence;
-use super::inventory::{Entry, Inventory, Newcomer, Source};
-use super::journal::Journal;
-use super::resources::{Spec, Testbed};
+use super::case_error::{CaseError, CaseResult, ensure, not_tested};
+use super::evidence::CaseRecord;
+use super::inventory::{ListEntry, ListSource, NewEntry, StorageInventory};
+use super::journal::RunJournal;
+use super::resources::{Testbed, VolumeSpec};
 
 pub(super) const NEEDS_LIST: &str = "the driver does not list its volumes; add --list-command";
 
-type Leaks = BTreeMap<Entry, Newcomer>;
+type Leaks = BTreeMap<ListEntry, NewEntry>;
 
 pub(super) struct LeakSearch<'a> {
     pub(super) testbed: &'a Testbed,
-    pub(super) journal: &'a Mutex<Journal>,
-    pub(super) inventory: Inventory,
+    pub(super) journal: &'a Mutex<RunJournal>,
+    pub(super) inventory: StorageInventory,
 }
 
 impl LeakSearch<'_> {
     /// Lists everything again, and returns the leaks. The journal has them too, for a run that is killed.
-    pub(super) fn update(&mut self) -> Step<Leaks> {
-        let case = self.journal.lock().evidence.len();
-        let updated = self.inventory.update(&self.testbed.driver, case);
+    pub(super) fn update(&mut self) -> CaseResult<Leaks> {
+        let case_index = self.journal.lock().records.len();
+        let updated = self.inventory.update(&self.testbed.driver, case_index);
         // The ledger reports these, and some of them may belong to somebody else.
         let undeleted = self.testbed.ledger.ids();
-        let mut leaks = self.inventory.new.clone();
+        let mut leaks = self.inventory.new_entries.clone();
         leaks.retain(|entry, _| !undeleted.iter().any(|id| entry.mentions(id)));
-        self.journal.lock().leaked = leaks.iter().map(describe).collect();
+        self.journal.lock().leaked = leaks.iter().map(describe_leak).collect();
         updated.map(|()| leaks)
     }
 
     /// Tests the rule about leaks. With an `obstacle`, it only cleans up.
-    pub(super) fn finish(&mut self, obstacle: Step) -> Step {
+    pub(super) fn finish(&mut self, obstacle: CaseResult) -> CaseResult {
         let is_current = obstacle.clone().and_then(|()| self.wait_for_lists());
-        let leaks = self.testbed.driver.cleaning(|| self.settle());
+        let leaks = self.testbed.driver.during_cleanup(|| self.find_and_delete_leaks());
         let mut journal = self.journal.lock();
         let mut leaks = leaks.or_else(|stop| {
             let reason =
@@ -48,55 +48,56 @@ impl LeakSearch<'_> {
         obstacle?;
 
         // A finding already says why its own case has left something.
-        let origin = |leak: &Newcomer| journal.evidence.get(leak.case);
-        leaks.retain(|_, leak| !origin(leak).is_some_and(Evidence::fails_run));
+        let origin = |leak: &NewEntry| journal.records.get(leak.case_index);
+        leaks.retain(|_, leak| !origin(leak).is_some_and(CaseRecord::fails_run));
         if leaks.is_empty() {
             let left = journal.ledger.left().len();
-            let is_explained = journal.evidence.iter().any(Evidence::fails_run);
+            let is_explained = journal.records.iter().any(CaseRecord::fails_run);
             ensure!(left == 0 || is_explained, "{left} volumes or snapshots could not be deleted");
             return is_current;
         }
 
         let mut counts = Vec::new();
         for (source, capability) in [
-            (Source::Volumes, CreateDeleteVolume),
-            (Source::Snapshots, CreateDeleteSnapshot),
-            (Source::Command, CreateDeleteVolume),
+            (ListSource::Volumes, CreateDeleteVolume),
+            (ListSource::Snapshots, CreateDeleteSnapshot),
+            (ListSource::Command, CreateDeleteVolume),
         ] {
             let count = leaks.keys().filter(|entry| entry.source == source).count();
             if count > 0 {
-                self.testbed.uses(capability);
+                self.testbed.mark_tested_if_declared(capability);
                 counts.push(format!("{count} in {source}"));
             }
         }
         let cases: BTreeSet<_> =
-            leaks.values().filter_map(origin).map(Evidence::selector).collect();
+            leaks.values().filter_map(origin).map(CaseRecord::selector).collect();
         let mut seen = format!("the storage has new entries after the run: {}", counts.join(", "));
         if !cases.is_empty() {
             seen += &format!("; they were first listed after {}", Vec::from_iter(cases).join(", "));
         }
-        if leaks.values().any(|leak| !leak.is_ours) {
+        if leaks.values().any(|leak| !leak.is_from_this_run) {
             seen += "; check that nobody else has used the storage during the run";
         }
-        Err(Stop::failed(seen))
+        Err(CaseError::failed(seen))
     }
 
     /// Creates one more volume, and waits until the lists have it. Then a list that lags has every
     /// leak too, and a list that is always empty is found out.
-    fn wait_for_lists(&mut self) -> Step {
+    fn wait_for_lists(&mut self) -> CaseResult {
         let testbed = self.testbed;
         let mut missing = self.inventory.sources_of_volumes();
         if missing.is_empty() {
             return not_tested(NEEDS_LIST);
         }
-        let earlier = self.inventory.new.clone();
-        let marker = testbed.volume(Spec::default());
-        let waited = marker.provide().and_then(|()| {
-            testbed.driver.eventually(|| {
+        let earlier = self.inventory.new_entries.clone();
+        let marker = testbed.new_volume(VolumeSpec::default());
+        let waited = marker.create_with_retries().and_then(|()| {
+            testbed.driver.wait_until(|| {
                 self.update()?;
-                for (entry, newcomer) in &self.inventory.new {
+                for (entry, newcomer) in &self.inventory.new_entries {
                     // A command may print neither our names nor the driver's IDs.
-                    let is_anonymous = entry.source == Source::Command && !newcomer.is_ours;
+                    let is_anonymous =
+                        entry.source == ListSource::Command && !newcomer.is_from_this_run;
                     let is_marker = entry.mentions(&marker.id()) || entry.mentions(marker.name());
                     if is_marker || (is_anonymous && !earlier.contains_key(entry)) {
                         missing.remove(&entry.source);
@@ -110,25 +111,25 @@ impl LeakSearch<'_> {
         }
         let Some(source) = missing.last() else { return Ok(()) };
         let reason = format!("a new volume does not appear in {source}");
-        if *source == Source::Command {
+        if *source == ListSource::Command {
             self.journal.lock().unchecked = Some(format!("leaks could not be found: {reason}"));
         }
         not_tested(reason)
     }
 
     /// Returns what the run has leaked. Afterwards, the journal has the part that is still there.
-    fn settle(&mut self) -> Step<Leaks> {
+    fn find_and_delete_leaks(&mut self) -> CaseResult<Leaks> {
         let testbed = self.testbed;
         let mut found = Leaks::new();
         // A cloud lists a deleted volume for a while.
-        testbed.driver.eventually(|| {
+        testbed.driver.wait_until(|| {
             found = self.update()?;
             Ok(found.is_empty())
         })?;
-        let deletable = |leaks: &Leaks| -> Vec<Entry> {
-            let ours = leaks
-                .iter()
-                .filter(|(entry, leak)| leak.is_ours && entry.source != Source::Command);
+        let deletable = |leaks: &Leaks| -> Vec<ListEntry> {
+            let ours = leaks.iter().filter(|(entry, leak)| {
+                leak.is_from_this_run && entry.source != ListSource::Command
+            });
             ours.map(|(entry, _)| entry.clone()).collect()
         };
         let mut ours = deletable(&found);
@@ -136,18 +137,19 @@ impl LeakSearch<'_> {
             // A source may be deletable only after its restore or clone.
             for _ in 0..2 {
                 ours.retain(|entry| {
-                    testbed.delete(entry.source == Source::Snapshots, &entry.id).is_err()
+                    testbed.delete(entry.source == ListSource::Snapshots, &entry.id).is_err()
                 });
             }
             // If the last list fails, the journal still has the one before.
             let _ =
-                testbed.driver.eventually(|| Ok(deletable(&self.update()?).len() <= ours.len()));
+                testbed.driver.wait_until(|| Ok(deletable(&self.update()?).len() <= ours.len()));
         }
         Ok(found)
     }
 }
 
-fn describe((entry, leak): (&Entry, &Newcomer)) -> String {
-    let doubt = if leak.is_ours { "" } else { " (new, but it may belong to somebody else)" };
+fn describe_leak((entry, leak): (&ListEntry, &NewEntry)) -> String {
+    let doubt =
+        if leak.is_from_this_run { "" } else { " (new, but it may belong to somebody else)" };
     format!("{entry}{doubt}")
 }

@@ -11,7 +11,7 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::thread::UnshareFlags;
 
 /// Fails on other systems.
-pub(super) fn require() -> io::Result<()> {
+pub(super) fn require_linux() -> io::Result<()> {
     Ok(())
 }
 
@@ -35,11 +35,11 @@ pub(super) fn unmount_lazily(point: &Path) -> io::Result<()> {
 }
 
 /// The directory of a block device in sysfs.
-pub(super) fn sysfs_of(device: u64) -> Option<PathBuf> {
+pub(super) fn sysfs_directory(device: u64) -> Option<PathBuf> {
     Some(format!("/sys/dev/block/{}:{}", major(device), minor(device)).into())
 }
 
-pub(super) fn sync_file_system(path: &Path) -> io::Result<()> {
+pub(super) fn sync_filesystem(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(path)?)?)
 }
 
@@ -53,6 +53,6 @@ pub(super) fn root_of_server(socket: &Path) -> Option<String> {
     Some(format!("/proc/{}/root", peer.pid))
 }
 
-pub(super) fn file_system_magic(path: &Path) -> io::Result<u32> {
+pub(super) fn filesystem_magic(path: &Path) -> io::Result<u32> {
     Ok(rustix::fs::statfs(path)?.f_type as u32)
 }

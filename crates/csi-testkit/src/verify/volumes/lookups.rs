@@ -4,16 +4,16 @@ use csi_identity::ControllerCapability::{ListVolumes, ListVolumesPublishedNodes}
 use csi_proto::csi::v1::*;
 use tonic::Code;
 
-use super::case_error::{Step, not_tested};
-use super::driver::Driver;
+use super::case_error::{CaseResult, not_tested};
+use super::driver::TestedDriver;
 
 /// More than any test system has. A driver may return the same page forever.
 const MAX_PAGES: usize = 1000;
 
-impl Driver {
+impl TestedDriver {
     /// All volumes, with the nodes that each is attached to.
-    pub(super) fn list_volumes(&self) -> Step<Vec<(Volume, Vec<String>)>> {
-        all_pages("ListVolumes", |starting_token| {
+    pub(super) fn list_volumes(&self) -> CaseResult<Vec<(Volume, Vec<String>)>> {
+        collect_pages("ListVolumes", |starting_token| {
             let request = ListVolumesRequest { starting_token, ..Default::default() };
             let page: ListVolumesResponse = self.call("Controller/ListVolumes", request)?;
             let entries = page.entries.into_iter().filter_map(|entry| {
@@ -24,8 +24,8 @@ impl Driver {
     }
 
     /// The snapshot with this ID, or all snapshots if the ID is empty.
-    pub(super) fn list_snapshots(&self, id: &str) -> Step<Vec<Snapshot>> {
-        all_pages("ListSnapshots", |starting_token| {
+    pub(super) fn list_snapshots(&self, id: &str) -> CaseResult<Vec<Snapshot>> {
+        collect_pages("ListSnapshots", |starting_token| {
             let request = ListSnapshotsRequest {
                 starting_token,
                 snapshot_id: id.to_owned(),
@@ -38,30 +38,30 @@ impl Driver {
         })
     }
 
-    pub(super) fn is_listed(&self, id: &str) -> Step<bool> {
+    pub(super) fn is_listed(&self, id: &str) -> CaseResult<bool> {
         Ok(self.list_volumes()?.iter().any(|(volume, _)| volume.volume_id == id))
     }
 
-    pub(super) fn lists_nodes(&self) -> bool {
-        self.has(ListVolumes) && self.has(ListVolumesPublishedNodes)
+    pub(super) fn lists_published_nodes(&self) -> bool {
+        self.declares(ListVolumes) && self.declares(ListVolumesPublishedNodes)
     }
 
     /// Whether ListVolumes shows the volume as attached to the driver's node.
-    pub(super) fn is_listed_as_attached(&self, id: &str) -> Step<bool> {
+    pub(super) fn is_listed_as_attached(&self, id: &str) -> CaseResult<bool> {
         let mut volumes = self.list_volumes()?.into_iter();
         Ok(volumes
             .any(|(volume, nodes)| volume.volume_id == id && nodes.contains(&self.node.node_id)))
     }
 
     /// Whether ControllerGetVolume returns a volume with this ID.
-    pub(super) fn finds_volume(&self, id: &str) -> Step<bool> {
+    pub(super) fn finds_volume(&self, id: &str) -> CaseResult<bool> {
         let request = ControllerGetVolumeRequest { volume_id: id.to_owned() };
         let response: ControllerGetVolumeResponse =
             empty_if_not_found(self.call("Controller/ControllerGetVolume", request))?;
         Ok(response.volume.is_some_and(|volume| volume.volume_id == id))
     }
 
-    pub(super) fn get_snapshot(&self, id: &str) -> Step<Option<Snapshot>> {
+    pub(super) fn get_snapshot(&self, id: &str) -> CaseResult<Option<Snapshot>> {
         let request =
             GetSnapshotRequest { snapshot_id: id.to_owned(), secrets: self.secrets("GetSnapshot") };
         let response: GetSnapshotResponse =
@@ -70,7 +70,10 @@ impl Driver {
     }
 }
 
-fn all_pages<T>(rpc: &str, page: impl Fn(String) -> Step<(Vec<T>, String)>) -> Step<Vec<T>> {
+fn collect_pages<T>(
+    rpc: &str,
+    page: impl Fn(String) -> CaseResult<(Vec<T>, String)>,
+) -> CaseResult<Vec<T>> {
     let mut all = Vec::new();
     let mut token = String::new();
     for _ in 0..MAX_PAGES {
@@ -84,7 +87,7 @@ fn all_pages<T>(rpc: &str, page: impl Fn(String) -> Step<(Vec<T>, String)>) -> S
     not_tested(format!("{rpc} returns more than {MAX_PAGES} pages"))
 }
 
-fn empty_if_not_found<T: Default>(response: Step<T>) -> Step<T> {
+fn empty_if_not_found<T: Default>(response: CaseResult<T>) -> CaseResult<T> {
     match response {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(T::default()),
         other => other,

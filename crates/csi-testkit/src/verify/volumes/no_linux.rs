@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub(super) fn require() -> io::Result<()> {
+pub(super) fn require_linux() -> io::Result<()> {
     unsupported()
 }
 
@@ -19,11 +19,11 @@ pub(super) fn unmount_lazily(_: &Path) -> io::Result<()> {
     unsupported()
 }
 
-pub(super) fn sysfs_of(_: u64) -> Option<PathBuf> {
+pub(super) fn sysfs_directory(_: u64) -> Option<PathBuf> {
     None
 }
 
-pub(super) fn sync_file_system(_: &Path) -> io::Result<()> {
+pub(super) fn sync_filesystem(_: &Path) -> io::Result<()> {
     unsupported()
 }
 
@@ -35,7 +35,7 @@ pub(super) fn root_of_server(_: &Path) -> Option<String> {
     None
 }
 
-pub(super) fn file_system_magic(_: &Path) -> io::Result<u32> {
+pub(super) fn filesystem_magic(_: &Path) -> io::Result<u32> {
     unsupported()
 }
 

@@ -3,24 +3,24 @@
 use csi_identity::ControllerCapability::{CloneVolume, CreateDeleteSnapshot, CreateDeleteVolume};
 
 use super::Options;
-use super::case::Case;
-use super::driver::Driver;
-use super::rules::{self, BASE, Check, LEAKS};
+use super::case::TestCase;
+use super::driver::TestedDriver;
+use super::rules::{self, BASIC_RULE, LEAK_RULE, VolumeCheck};
 
-pub(super) struct Planned {
-    pub(super) check: &'static Check,
-    pub(super) case: Case,
+pub(super) struct PlannedCase {
+    pub(super) check: &'static VolumeCheck,
+    pub(super) case: TestCase,
     pub(super) is_selected: bool,
 }
 
-impl Planned {
-    pub(super) fn has_rule_of(&self, other: &Self) -> bool {
+impl PlannedCase {
+    pub(super) fn has_same_rule(&self, other: &Self) -> bool {
         self.check.rule.id == other.check.rule.id
     }
 }
 
 /// The cases in the order in which they run.
-pub(super) fn plan(options: &Options) -> Vec<Planned> {
+pub(super) fn plan(options: &Options) -> Vec<PlannedCase> {
     let mut plan = Vec::new();
     for check in rules::all() {
         let id = check.rule.id;
@@ -29,8 +29,11 @@ pub(super) fn plan(options: &Options) -> Vec<Planned> {
             let is_allowed = check.rule.applies(options.profile) && !is_in(&options.skip);
             let is_selected = is_allowed && (options.only.is_empty() || is_in(&options.only));
             // If plain use fails, all other findings would be false. And any rule can leak volumes.
-            if is_selected || (id, case) == (BASE, Case::Files) || (id == LEAKS && is_allowed) {
-                plan.push(Planned { check, case, is_selected });
+            if is_selected
+                || (id, case) == (BASIC_RULE, TestCase::Filesystem)
+                || (id == LEAK_RULE && is_allowed)
+            {
+                plan.push(PlannedCase { check, case, is_selected });
             }
         }
     }
@@ -38,13 +41,13 @@ pub(super) fn plan(options: &Options) -> Vec<Planned> {
 }
 
 /// About how many volumes and snapshots the cases create together.
-pub(super) fn estimate(plan: &[Planned], driver: &Driver) -> u32 {
-    let can_run = |Planned { check, case, .. }: &&Planned| {
-        driver.has(CreateDeleteVolume)
-            && *case != Case::Inline
-            && (!case.is_clone() || driver.has(CloneVolume))
-            && (!case.uses_snapshot() || driver.has(CreateDeleteSnapshot))
-            && (!check.test.kills || driver.can_be_killed())
+pub(super) fn estimate_resource_count(plan: &[PlannedCase], driver: &TestedDriver) -> u32 {
+    let can_run = |PlannedCase { check, case, .. }: &&PlannedCase| {
+        driver.declares(CreateDeleteVolume)
+            && *case != TestCase::Inline
+            && (!case.is_clone() || driver.declares(CloneVolume))
+            && (!case.uses_snapshot() || driver.declares(CreateDeleteSnapshot))
+            && (!check.test.kills_driver || driver.can_be_killed())
     };
     plan.iter().filter(can_run).map(|planned| planned.check.test.creates).sum()
 }

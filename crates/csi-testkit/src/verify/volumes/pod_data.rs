@@ -14,22 +14,22 @@ use rustix::fs::{FallocateFlags, XattrFlags, fallocate, lgetxattr, setxattr};
 use super::linux;
 
 /// The folder with our files. A volume may have others, such as `lost+found`.
-const FOLDER: &str = "csi-verify";
-const ATTRIBUTE: &str = "user.csi-verify";
+const DATA_DIRECTORY: &str = "csi-verify";
+const EXTENDED_ATTRIBUTE: &str = "user.csi-verify";
 const MIB: usize = 1 << 20;
 
 /// The files of a volume by their names, or the start of a device.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Data(BTreeMap<String, Facts>);
+pub(super) struct VolumeData(BTreeMap<String, FileProperties>);
 
 /// By the kind of fact, such as `mode`.
-type Facts = BTreeMap<&'static str, String>;
+type FileProperties = BTreeMap<&'static str, String>;
 
 pub(super) const CONTENT: &[&str] = &["content"];
-pub(super) const OWNERS: &[&str] = &["owner", "mode", "link to"];
-pub(super) const EXTRAS: &[&str] = &["time", "hard links", "extended attribute"];
+pub(super) const OWNERSHIP: &[&str] = &["owner", "mode", "link to"];
+pub(super) const EXTRA_METADATA: &[&str] = &["time", "hard links", "extended attribute"];
 
-impl Data {
+impl VolumeData {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -59,58 +59,67 @@ impl Data {
 }
 
 /// Writes random data, over what is there, and syncs it.
-pub(super) fn write(target: &Path, name: &str, files: usize, each: usize) -> io::Result<Data> {
+pub(super) fn write(
+    target: &Path,
+    name: &str,
+    files: usize,
+    each: usize,
+) -> io::Result<VolumeData> {
     if is_device(target) {
-        put(target, MIB)?;
+        write_random_file(target, MIB)?;
         return read(target);
     }
-    let folder = target.join(FOLDER);
+    let folder = target.join(DATA_DIRECTORY);
     // It must not make a target that is gone.
     fs::create_dir(&folder).or_else(|error| if folder.is_dir() { Ok(()) } else { Err(error) })?;
-    (0..files).try_for_each(|number| put(&folder.join(format!("{name}-{number:03}")), each))?;
-    sync(&[&folder, target]);
+    (0..files).try_for_each(|number| {
+        write_random_file(&folder.join(format!("{name}-{number:03}")), each)
+    })?;
+    sync_directories(&[&folder, target]);
     read(target)
 }
 
 /// Writes one more file, which takes up space.
 pub(super) fn add_ballast(target: &Path, bytes: usize) -> io::Result<()> {
-    put(&target.join("csi-verify-ballast"), bytes)?;
-    let _ = linux::sync_file_system(target);
+    write_random_file(&target.join("csi-verify-ballast"), bytes)?;
+    let _ = linux::sync_filesystem(target);
     Ok(())
 }
 
 /// Adds what a database or a checkout has. What the volume refuses is left out.
-pub(super) fn add_attributes(target: &Path) -> io::Result<Data> {
-    let path = |name: &str| target.join(FOLDER).join(name);
+pub(super) fn add_attributes(target: &Path) -> io::Result<VolumeData> {
+    let path = |name: &str| target.join(DATA_DIRECTORY).join(name);
     fs::create_dir(path("private"))?;
-    ["private/key", "shared", "old"].iter().try_for_each(|name| put(&path(name), 16))?;
+    ["private/key", "shared", "old"]
+        .iter()
+        .try_for_each(|name| write_random_file(&path(name), 16))?;
     for (name, mode) in [("private", 0o700), ("private/key", 0o600), ("shared", 0o666)] {
         let _ = fs::set_permissions(path(name), Permissions::from_mode(mode));
         let _ = chown(path(name), Some(999), Some(998));
     }
     let _ = symlink("old", path("link"));
     let _ = fs::hard_link(path("old"), path("hard"));
-    let _ = setxattr(path("shared"), ATTRIBUTE, b"yes", XattrFlags::empty());
+    let _ = setxattr(path("shared"), EXTENDED_ATTRIBUTE, b"yes", XattrFlags::empty());
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     let _ = File::open(path("old")).and_then(|file| file.set_modified(long_ago));
-    let _ = linux::sync_file_system(target);
+    let _ = linux::sync_filesystem(target);
     read(target)
 }
 
-pub(super) fn read(target: &Path) -> io::Result<Data> {
-    let mut data = Data::default();
+pub(super) fn read(target: &Path) -> io::Result<VolumeData> {
+    let mut data = VolumeData::default();
     if is_device(target) {
         let mut start = vec![0; MIB];
         File::open(target)?.read_exact(&mut start)?;
         data.0.insert(String::new(), [("content", hash(&start))].into());
-    } else if fs::read_dir(target)?.flatten().any(|entry| entry.file_name() == FOLDER) {
-        read_folder(&target.join(FOLDER), "", &mut data)?;
+    } else if fs::read_dir(target)?.flatten().any(|entry| entry.file_name() == DATA_DIRECTORY) {
+        read_directory(&target.join(DATA_DIRECTORY), "", &mut data)?;
     }
     Ok(data)
 }
 
 /// What a volume has that was not put there by us or by `mkfs`.
-pub(super) fn foreign_content(target: &Path) -> io::Result<Option<String>> {
+pub(super) fn unrelated_content(target: &Path) -> io::Result<Option<String>> {
     if is_device(target) {
         let mut blkid = Command::new("blkid");
         let found = blkid.args(["--probe", "--output=export"]).arg(target).output();
@@ -121,7 +130,7 @@ pub(super) fn foreign_content(target: &Path) -> io::Result<Option<String>> {
         let name = entry.file_name().display().to_string();
         let is_empty = || fs::read_dir(entry.path()).is_ok_and(|mut it| it.next().is_none());
         if !(name.starts_with('.')
-            || name.starts_with(FOLDER)
+            || name.starts_with(DATA_DIRECTORY)
             || name == "lost+found"
             || is_empty())
         {
@@ -142,7 +151,9 @@ pub(super) fn has_space(target: &Path, bytes: u64) -> io::Result<bool> {
     {
         Err(error) if !is_full(&error) => {
             let mut pieces = (0..bytes).step_by(MIB);
-            pieces.try_for_each(|_| file.write_all(&random(MIB))).and_then(|()| file.sync_all())
+            pieces
+                .try_for_each(|_| file.write_all(&random_bytes(MIB)))
+                .and_then(|()| file.sync_all())
         }
         allocated => allocated,
     };
@@ -152,8 +163,8 @@ pub(super) fn has_space(target: &Path, bytes: u64) -> io::Result<bool> {
     filled.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
 
-pub(super) fn takes_writes(target: &Path) -> io::Result<bool> {
-    match put(&target.join("csi-verify-write"), 16) {
+pub(super) fn accepts_writes(target: &Path) -> io::Result<bool> {
+    match write_random_file(&target.join("csi-verify-write"), 16) {
         Err(error)
             if matches!(
                 error.kind(),
@@ -170,22 +181,22 @@ pub(super) fn is_device(target: &Path) -> bool {
     fs::metadata(target).is_ok_and(|it| it.file_type().is_block_device())
 }
 
-fn read_folder(folder: &Path, prefix: &str, data: &mut Data) -> io::Result<()> {
+fn read_directory(folder: &Path, prefix: &str, data: &mut VolumeData) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let (path, file) = (entry.path(), entry.metadata()?);
         let name = format!("{prefix}{}", entry.file_name().display());
-        let mut facts = Facts::from([("owner", format!("{}:{}", file.uid(), file.gid()))]);
+        let mut facts = FileProperties::from([("owner", format!("{}:{}", file.uid(), file.gid()))]);
         if file.is_symlink() {
             facts.insert("link to", fs::read_link(&path)?.display().to_string());
         } else {
             facts.insert("mode", format!("{:04o}", file.mode() & 0o7777));
         }
         if file.is_dir() {
-            read_folder(&path, &format!("{name}/"), data)?;
+            read_directory(&path, &format!("{name}/"), data)?;
         } else if file.is_file() {
             let mut value = [0; 16];
-            let attribute = lgetxattr(&path, ATTRIBUTE, &mut value).ok();
+            let attribute = lgetxattr(&path, EXTENDED_ATTRIBUTE, &mut value).ok();
             facts.extend(
                 attribute
                     .map(|len| ("extended attribute", value[..len].escape_ascii().to_string())),
@@ -202,17 +213,17 @@ fn read_folder(folder: &Path, prefix: &str, data: &mut Data) -> io::Result<()> {
 }
 
 /// Object stores cannot change a part of a file, and some cannot even replace a file.
-fn put(path: &Path, bytes: usize) -> io::Result<()> {
+fn write_random_file(path: &Path, bytes: usize) -> io::Result<()> {
     let mut file = File::create(path).or_else(|error| match path.is_file() {
         true => fs::remove_file(path).map_err(|_| error).and_then(|()| File::create(path)),
         false => Err(error),
     })?;
-    file.write_all(&random(bytes))?;
+    file.write_all(&random_bytes(bytes))?;
     file.sync_all()
 }
 
 /// Some file systems in the network cannot sync a folder.
-fn sync(folders: &[&Path]) {
+fn sync_directories(folders: &[&Path]) {
     for folder in folders {
         let _ = File::open(folder).and_then(|it| it.sync_all());
     }
@@ -222,7 +233,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-fn random(len: usize) -> Vec<u8> {
+fn random_bytes(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     fastrand::Rng::new().fill(&mut bytes);
     bytes

@@ -6,8 +6,8 @@ use csi_identity::{ControllerCapability as Controller, NodeCapability as Node};
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 
 use super::capability::Capability;
-use super::case_error::Stop;
-use super::evidence::Evidence;
+use super::case_error::CaseError;
+use super::evidence::CaseRecord;
 use crate::verify::Problem;
 
 /// Whether a capability works.
@@ -57,17 +57,17 @@ fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'st
     })
 }
 
-pub(super) fn proofs(declared: &BTreeSet<Capability>, evidence: &[Evidence]) -> Vec<Proof> {
-    let subjects = evidence.iter().flat_map(|case| &case.shown.subjects);
+pub(super) fn proofs(declared: &BTreeSet<Capability>, evidence: &[CaseRecord]) -> Vec<Proof> {
+    let subjects = evidence.iter().flat_map(|case| &case.evidence.subjects);
     let all: BTreeSet<_> = declared.iter().chain(subjects).collect();
     all.into_iter().map(|capability| proof(*capability, evidence)).collect()
 }
 
-fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
+fn proof(capability: Capability, evidence: &[CaseRecord]) -> Proof {
     let effect = proving_rules(capability).map_err(str::to_owned).and_then(|rules| {
         rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, evidence))
     });
-    let cases = evidence.iter().filter(|case| case.shown.subjects.contains(&capability));
+    let cases = evidence.iter().filter(|case| case.evidence.subjects.contains(&capability));
     let failed = cases.clone().filter(|case| case.counts_against(capability));
     let failed = failed.filter_map(|case| match case.fails_run() {
         true => Some(case.rule.id.to_owned()),
@@ -93,18 +93,24 @@ fn proof(capability: Capability, evidence: &[Evidence]) -> Proof {
 }
 
 /// Succeeds if a case of the rule has passed and has seen the effect of the capability.
-fn effect_in_rule(capability: Capability, rule: &str, evidence: &[Evidence]) -> Result<(), String> {
+fn effect_in_rule(
+    capability: Capability,
+    rule: &str,
+    evidence: &[CaseRecord],
+) -> Result<(), String> {
     let mut cases: Vec<_> = evidence.iter().filter(|case| case.rule.id == rule).collect();
     // One rule tests both clones and snapshots.
     cases.retain(|case| case.case.is_clone() == (capability == Controller::CloneVolume.into()));
     // A case that was about the capability has the best reason.
-    cases.sort_by_key(|case| !case.shown.subjects.contains(&capability));
+    cases.sort_by_key(|case| !case.evidence.subjects.contains(&capability));
     let mut first_reason = None;
     for case in cases {
-        let reason = match (&case.result, case.shown.effects.get(&capability)) {
+        let reason = match (&case.result, case.evidence.effects.get(&capability)) {
             (Ok(()), Some(Ok(()))) => return Ok(()),
             (_, Some(Err(reason))) => reason.clone(),
-            (Err(Stop::Failed(_)), _) => format!("{} fails", case.duplicate_of.unwrap_or(rule)),
+            (Err(CaseError::Failed(_)), _) => {
+                format!("{} fails", case.duplicate_of.unwrap_or(rule))
+            }
             (Err(stop), _) => stop.to_string(),
             (Ok(()), None) => continue,
         };

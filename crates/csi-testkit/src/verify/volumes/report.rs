@@ -43,7 +43,7 @@ impl Report {
     /// For scripts: the report of the rules, with `capabilities`, `left` and `stopped`.
     pub fn json(&self) -> Value {
         let capabilities = self.capabilities.iter().map(|proof| {
-            let (result, seen) = outcome(proof);
+            let (result, seen) = result_and_reason(proof);
             let result = result.replace(' ', "_");
             json!({"name": proof.capability, "result": result, "seen": seen, "gaps": proof.gaps})
         });
@@ -56,24 +56,24 @@ impl Report {
 
     /// For CI: a test case for each rule, and the rest of the text as the suite's output.
     pub fn junit(&self) -> String {
-        self.annotated().junit_with(&self.rest())
+        self.annotated().junit_with_appendix(&self.appendix())
     }
 
     /// For tickets: the findings, and the rest of the text.
     pub fn markdown(&self) -> String {
-        self.annotated().markdown_with(&self.rest())
+        self.annotated().markdown_with_appendix(&self.appendix())
     }
 
     /// For GitHub Actions: an annotation for each finding, and one with the rest of the text.
     pub fn github(&self) -> String {
-        self.annotated().github_with(&self.rest())
+        self.annotated().github_with_appendix(&self.appendix())
     }
 
     fn annotated(&self) -> Annotated<'_> {
         self.rules.with(&self.notes)
     }
 
-    fn rest(&self) -> String {
+    fn appendix(&self) -> String {
         let mut text = String::new();
         if !self.left.is_empty() {
             text += "\nLeft in the storage system:\n";
@@ -87,7 +87,7 @@ impl Report {
         let names = self.capabilities.iter().map(|proof| proof.capability.len());
         let width = names.max().unwrap_or_default();
         for proof in &self.capabilities {
-            let (result, seen) = outcome(proof);
+            let (result, seen) = result_and_reason(proof);
             let seen = seen.map(|seen| format!(": {}", printable(seen))).unwrap_or_default();
             text += &format!("  {:width$}  {result}{seen}\n", proof.capability);
             for gap in &proof.gaps {
@@ -100,11 +100,11 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.annotated(), self.rest())
+        write!(f, "{}{}", self.annotated(), self.appendix())
     }
 }
 
-fn outcome(proof: &Proof) -> (&'static str, Option<&str>) {
+fn result_and_reason(proof: &Proof) -> (&'static str, Option<&str>) {
     match &proof.result {
         Ok(()) => ("proved", None),
         Err(Problem::Failed(rules)) => ("failed", Some(rules)),

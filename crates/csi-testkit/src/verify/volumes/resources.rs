@@ -17,128 +17,141 @@ use csi_proto::csi::v1::Volume;
 use parking_lot::Mutex;
 use tonic::Code;
 
-use self::ledger::Object;
-pub(super) use self::ledger::{Ledger, Spec};
+use self::ledger::LedgerEntry;
+pub(super) use self::ledger::{ResourceLedger, VolumeSpec};
 use super::capability::Capability;
-use super::case_error::{Step, Stop, not_tested};
-use super::driver::Driver;
-use super::evidence::Shown;
-use super::host::Machine;
-use super::pod_data::{self, CONTENT, Data};
+use super::case_error::{CaseError, CaseResult, not_tested};
+use super::driver::TestedDriver;
+use super::evidence::CaseEvidence;
+use super::host::HostNode;
+use super::pod_data::{self, CONTENT, VolumeData};
 
 /// A driver on its node, and all that the running case has created there.
 pub(super) struct Testbed {
     // First, so that its container terminates before the mounts are removed.
-    pub(super) driver: Driver,
-    pub(super) machine: Machine,
+    pub(super) driver: TestedDriver,
+    pub(super) host: HostNode,
     /// The part that all our names share, such as `verify-1a2b3c4d`.
     pub(super) tag: String,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) ledger: Arc<ResourceLedger>,
     /// What the running case says about capabilities.
-    pub(super) shown: Mutex<Shown>,
-    objects: Mutex<Vec<Arc<Object>>>,
+    pub(super) evidence: Mutex<CaseEvidence>,
+    entries: Mutex<Vec<Arc<LedgerEntry>>>,
     /// The last error of CreateSnapshot, until one call succeeds.
-    snapshots: Mutex<Option<Step>>,
-    count: AtomicU32,
+    snapshot_result: Mutex<Option<CaseResult>>,
+    counter: AtomicU32,
 }
 
 /// A volume or a snapshot.
 #[derive(Clone)]
-pub(super) struct Resource<'a> {
+pub(super) struct StorageResource<'a> {
     testbed: &'a Testbed,
-    object: Arc<Object>,
+    entry: Arc<LedgerEntry>,
 }
 
 impl Testbed {
-    pub(super) fn new(driver: Driver, machine: Machine, tag: String, ledger: Arc<Ledger>) -> Self {
+    pub(super) fn new(
+        driver: TestedDriver,
+        host: HostNode,
+        tag: String,
+        ledger: Arc<ResourceLedger>,
+    ) -> Self {
         Self {
             driver,
-            machine,
+            host,
             tag,
             ledger,
-            shown: Mutex::default(),
-            objects: Mutex::default(),
-            snapshots: Mutex::default(),
-            count: 0.into(),
+            evidence: Mutex::default(),
+            entries: Mutex::default(),
+            snapshot_result: Mutex::default(),
+            counter: 0.into(),
         }
     }
 
     /// Says that the case is about a capability, and ends the case if the driver lacks it.
-    pub(super) fn needs(&self, capability: impl Into<Capability> + Copy) -> Step {
-        if self.uses(capability) {
+    pub(super) fn require_capability(
+        &self,
+        capability: impl Into<Capability> + Copy,
+    ) -> CaseResult {
+        if self.mark_tested_if_declared(capability) {
             return Ok(());
         }
         not_tested(format!("{} is not declared", capability.into()))
     }
 
     /// Whether the driver declares a capability. If so, the case is about it.
-    pub(super) fn uses(&self, capability: impl Into<Capability> + Copy) -> bool {
-        let is_declared = self.driver.has(capability);
+    pub(super) fn mark_tested_if_declared(&self, capability: impl Into<Capability> + Copy) -> bool {
+        let is_declared = self.driver.declares(capability);
         if is_declared {
-            self.is_about(capability.into());
+            self.mark_tested(capability.into());
         }
         is_declared
     }
 
     /// Says that the case is about the calls that each volume goes through.
-    pub(super) fn uses_lifecycle(&self) {
-        self.uses(CreateDeleteVolume);
-        self.uses(PublishUnpublishVolume);
-        self.uses(StageUnstageVolume);
+    pub(super) fn mark_lifecycle_tested(&self) {
+        self.mark_tested_if_declared(CreateDeleteVolume);
+        self.mark_tested_if_declared(PublishUnpublishVolume);
+        self.mark_tested_if_declared(StageUnstageVolume);
     }
 
     /// Says that the case is about a capability, even one that a driver cannot declare.
-    pub(super) fn is_about(&self, capability: Capability) {
-        self.shown.lock().subjects.insert(capability);
+    pub(super) fn mark_tested(&self, capability: Capability) {
+        self.evidence.lock().subjects.insert(capability);
     }
 
     /// Records that the case has seen something which a driver that only returns OK cannot show.
-    pub(super) fn prove(&self, capability: impl Into<Capability>) {
-        self.shown.lock().effects.insert(capability.into(), Ok(()));
+    pub(super) fn mark_proved(&self, capability: impl Into<Capability>) {
+        self.evidence.lock().effects.insert(capability.into(), Ok(()));
     }
 
     /// Proves a capability if its effect was seen. Otherwise the table shows the reason.
-    pub(super) fn prove_if(&self, was_seen: bool, capability: impl Into<Capability>, reason: &str) {
+    pub(super) fn mark_proved_if(
+        &self,
+        was_seen: bool,
+        capability: impl Into<Capability>,
+        reason: &str,
+    ) {
         let effect = if was_seen { Ok(()) } else { Err(reason.to_owned()) };
-        self.shown.lock().effects.insert(capability.into(), effect);
+        self.evidence.lock().effects.insert(capability.into(), effect);
     }
 
     /// Runs a test that proves a capability or fails it, if the driver declares the capability. A
     /// later failure of the case is not about this capability.
-    pub(super) fn judge(
+    pub(super) fn prove_if_declared(
         &self,
         capability: impl Into<Capability> + Copy,
-        test: impl FnOnce() -> Step,
-    ) -> Step {
-        if self.uses(capability) {
+        test: impl FnOnce() -> CaseResult,
+    ) -> CaseResult {
+        if self.mark_tested_if_declared(capability) {
             test()?;
-            self.shown.lock().subjects.remove(&capability.into());
-            self.prove(capability);
+            self.evidence.lock().subjects.remove(&capability.into());
+            self.mark_proved(capability);
         }
         Ok(())
     }
 
     /// A volume that is not created yet.
-    pub(super) fn volume(&self, spec: Spec) -> Resource<'_> {
+    pub(super) fn new_volume(&self, spec: VolumeSpec) -> StorageResource<'_> {
         self.add(spec, false, None)
     }
 
     /// A new volume that pod 0 has. `is_block` ends the case if the driver has no such volumes.
-    pub(super) fn mounted(&self, is_block: bool) -> Step<Resource<'_>> {
-        if !self.driver.has(CreateDeleteVolume) {
+    pub(super) fn create_mounted_volume(&self, is_block: bool) -> CaseResult<StorageResource<'_>> {
+        if !self.driver.declares(CreateDeleteVolume) {
             return not_tested(
                 "the driver does not declare CREATE_DELETE_VOLUME on this socket; use \
                  --controller-endpoint for a second socket, or --inline for inline volumes",
             );
         }
-        let volume = self.volume(Spec { is_block, ..Spec::default() });
+        let volume = self.new_volume(VolumeSpec { is_block, ..VolumeSpec::default() });
         if is_block {
-            self.is_about(Capability::RawBlock);
-            if let Some(refusal) = volume.refusal()? {
+            self.mark_tested(Capability::RawBlock);
+            if let Some(refusal) = volume.find_refusal()? {
                 return not_tested(format!("the driver has no raw block volumes: {refusal}"));
             }
         }
-        let is_first = self.count.load(Ordering::SeqCst) == 1;
+        let is_first = self.counter.load(Ordering::SeqCst) == 1;
         match volume.ensure_created() {
             Err(error) if is_first && error.is_rejection() => {
                 return not_tested(format!(
@@ -153,15 +166,18 @@ impl Testbed {
     }
 
     /// Like `mounted`, with a few files in the volume.
-    pub(super) fn filled(&self, is_block: bool) -> Step<(Resource<'_>, Data)> {
-        let volume = self.mounted(is_block)?;
+    pub(super) fn create_filled_volume(
+        &self,
+        is_block: bool,
+    ) -> CaseResult<(StorageResource<'_>, VolumeData)> {
+        let volume = self.create_mounted_volume(is_block)?;
         volume.write(0).map(|data| (volume, data))
     }
 
     /// Ends a case if the driver has rejected every snapshot, probably for lack of a class.
-    pub(super) fn needs_snapshot_class(&self) -> Step {
+    pub(super) fn skip_if_snapshot_class_is_missing(&self) -> CaseResult {
         let settings = &self.driver.settings;
-        let Some(Err(error)) = &*self.snapshots.lock() else { return Ok(()) };
+        let Some(Err(error)) = &*self.snapshot_result.lock() else { return Ok(()) };
         let needs_settings = settings.secrets("CreateVolume") != settings.secrets("CreateSnapshot")
             || matches!(
                 error.code(),
@@ -180,124 +196,137 @@ impl Testbed {
 
     /// The names are those of Kubernetes. A driver may take an ID that begins with `csi-` for an
     /// inline volume, and delete it with its pod.
-    fn add(&self, spec: Spec, is_snapshot: bool, source: Option<Arc<Object>>) -> Resource<'_> {
+    fn add(
+        &self,
+        spec: VolumeSpec,
+        is_snapshot: bool,
+        source: Option<Arc<LedgerEntry>>,
+    ) -> StorageResource<'_> {
         let prefix = match is_snapshot {
             true => "snapshot",
             false if spec.is_inline => "csi",
             false => "pvc",
         };
         let name =
-            format!("{prefix}-{}-{}", self.tag, self.count.fetch_add(1, Ordering::SeqCst) + 1);
-        let object =
-            self.ledger.add(Object { name, spec, is_snapshot, source, state: Mutex::default() });
-        self.objects.lock().push(Arc::clone(&object));
-        Resource { testbed: self, object }
+            format!("{prefix}-{}-{}", self.tag, self.counter.fetch_add(1, Ordering::SeqCst) + 1);
+        let entry = self.ledger.add(LedgerEntry {
+            name,
+            spec,
+            is_snapshot,
+            source,
+            state: Mutex::default(),
+        });
+        self.entries.lock().push(Arc::clone(&entry));
+        StorageResource { testbed: self, entry }
     }
 
     /// Does what a pod would. A frozen or dead filesystem never responds, so it has a time limit.
-    pub(super) fn as_pod<T: Send + 'static>(
+    pub(super) fn access_as_pod<T: Send + 'static>(
         &self,
         path: &Path,
         access: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-    ) -> Step<T> {
-        self.driver.go_on()?;
+    ) -> CaseResult<T> {
+        self.driver.fail_if_stopped()?;
         let path = path.to_owned();
         let limit = self.driver.options.timeout;
         match run_with_timeout("pod", limit, move || access(&path)) {
             Ok(accessed) => Ok(accessed?),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                Err(Stop::failed(format!("a pod's access to its volume hangs for {limit:?}")))
+                Err(CaseError::failed(format!("a pod's access to its volume hangs for {limit:?}")))
             }
             Err(error) => not_tested(format!("cannot act as a pod: {error}")),
         }
     }
 }
 
-impl<'a> Resource<'a> {
+impl<'a> StorageResource<'a> {
     /// A snapshot of this volume that is not taken yet.
-    pub(super) fn snapshot(&self) -> Resource<'a> {
-        self.testbed.add(self.object.spec.clone(), true, Some(Arc::clone(&self.object)))
+    pub(super) fn new_snapshot(&self) -> StorageResource<'a> {
+        self.testbed.add(self.entry.spec.clone(), true, Some(Arc::clone(&self.entry)))
     }
 
     /// A clone of this volume or a restore of this snapshot, not created yet, so many times its size.
-    pub(super) fn copy(&self, times: u64) -> Resource<'a> {
-        let spec = Spec { size: Some(self.size() * times), ..self.object.spec.clone() };
-        self.testbed.add(spec, false, Some(Arc::clone(&self.object)))
+    pub(super) fn new_copy(&self, times: u64) -> StorageResource<'a> {
+        let spec = VolumeSpec { size: Some(self.size() * times), ..self.entry.spec.clone() };
+        self.testbed.add(spec, false, Some(Arc::clone(&self.entry)))
     }
 
     pub(super) fn id(&self) -> String {
-        let state = self.object.state.lock();
-        match self.object.is_snapshot {
-            _ if self.object.spec.is_inline => self.object.name.clone(),
+        let state = self.entry.state.lock();
+        match self.entry.is_snapshot {
+            _ if self.entry.spec.is_inline => self.entry.name.clone(),
             true => state.snapshot.snapshot_id.clone(),
             false => state.volume.volume_id.clone(),
         }
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.object.name
+        &self.entry.name
     }
 
     /// Whether the backend may give its ID to somebody else after a deletion, as it may with the
     /// number of a LUN. It does not with our names or with long random numbers.
-    pub(super) fn can_be_reused(&self) -> bool {
+    pub(super) fn id_can_be_reused(&self) -> bool {
         !self.id().split(|c: char| !c.is_ascii_hexdigit()).any(|digits| digits.len() >= 8)
     }
 
     /// From now on, the report lists all deleted volumes, or all deleted snapshots, as left.
     pub(super) fn distrust_deletions(&self) {
-        self.testbed.ledger.distrust_deletions(self.object.is_snapshot);
+        self.testbed.ledger.distrust_deletions(self.entry.is_snapshot);
     }
 
     /// All IDs that the driver has returned for this name.
     pub(super) fn ids(&self) -> Vec<String> {
-        self.object.state.lock().ids.iter().cloned().collect()
+        self.entry.state.lock().ids.iter().cloned().collect()
     }
 
     /// The last response to CreateVolume.
-    pub(super) fn volume(&self) -> Volume {
-        self.object.state.lock().volume.clone()
+    pub(super) fn csi_volume(&self) -> Volume {
+        self.entry.state.lock().volume.clone()
     }
 
     /// The size that it has got, or else the one that it asks for.
     pub(super) fn size(&self) -> u64 {
-        let wanted = self.object.spec.size.unwrap_or(self.testbed.driver.options.size);
-        match self.source().filter(|_| self.object.is_snapshot) {
+        let wanted = self.entry.spec.size.unwrap_or(self.testbed.driver.options.size);
+        match self.source().filter(|_| self.entry.is_snapshot) {
             Some(volume) => volume.size(),
-            None => wanted.max(self.volume().capacity_bytes.max(0).cast_unsigned()),
+            None => wanted.max(self.csi_volume().capacity_bytes.max(0).cast_unsigned()),
         }
     }
 
     /// Writes a few files, or overwrites them.
-    pub(super) fn write(&self, pod: u8) -> Step<Data> {
+    pub(super) fn write(&self, pod: u8) -> CaseResult<VolumeData> {
         // Within one second, rsync would skip a file that keeps its size.
-        let each = (64 << 10) + self.testbed.count.fetch_add(1, Ordering::SeqCst) as usize;
-        self.testbed.as_pod(&self.target(pod), move |path| pod_data::write(path, "file", 4, each))
+        let each = (64 << 10) + self.testbed.counter.fetch_add(1, Ordering::SeqCst) as usize;
+        self.testbed.access_as_pod(&self.target_path(pod), move |path| {
+            pod_data::write(path, "file", 4, each)
+        })
     }
 
     /// Writes a few new files, which even an object store allows.
-    pub(super) fn add_files(&self, pod: u8) -> Step<Data> {
-        let name = format!("new-{}", self.testbed.count.fetch_add(1, Ordering::SeqCst));
-        self.testbed
-            .as_pod(&self.target(pod), move |path| pod_data::write(path, &name, 2, 64 << 10))
+    pub(super) fn add_files(&self, pod: u8) -> CaseResult<VolumeData> {
+        let name = format!("new-{}", self.testbed.counter.fetch_add(1, Ordering::SeqCst));
+        self.testbed.access_as_pod(&self.target_path(pod), move |path| {
+            pod_data::write(path, &name, 2, 64 << 10)
+        })
     }
 
     /// Fails with a loss of data unless a pod finds this content.
-    pub(super) fn expect_data(&self, pod: u8, data: &Data, situation: &str) -> Step {
-        let found = self.read(pod).map_err(|stop| stop.when(situation))?;
+    pub(super) fn expect_data(&self, pod: u8, data: &VolumeData, situation: &str) -> CaseResult {
+        let found = self.read(pod).map_err(|stop| stop.in_situation(situation))?;
         let difference = data.difference(&found, CONTENT);
-        difference.map_or(Ok(()), |text| Err(Stop::lost_data(text).when(situation)))
+        difference.map_or(Ok(()), |text| Err(CaseError::lost_data(text).in_situation(situation)))
     }
 
-    pub(super) fn read(&self, pod: u8) -> Step<Data> {
-        self.testbed.as_pod(&self.target(pod), pod_data::read)
+    pub(super) fn read(&self, pod: u8) -> CaseResult<VolumeData> {
+        self.testbed.access_as_pod(&self.target_path(pod), pod_data::read)
     }
 
     /// Creates the volume and gives it to pod 0 without retries, to see whether the driver says that
     /// it has no such volumes. Other errors will show again in a retry.
-    pub(super) fn refusal(&self) -> Step<Option<String>> {
+    pub(super) fn find_refusal(&self) -> CaseResult<Option<String>> {
         let created = self.create();
-        let is_clear = |error: &Stop| match error.code() {
+        let is_clear = |error: &CaseError| match error.code() {
             Some(Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition) => true,
             Some(Code::ResourceExhausted) => false,
             _ => created.is_err() && error.is_final(),
@@ -306,14 +335,14 @@ impl<'a> Resource<'a> {
         match steps.and_then(|()| self.publish(0, false)) {
             // Without the name, a report can group equal reasons.
             Err(error) if is_clear(&error) => {
-                Ok(Some(error.to_string().replace(&self.object.name, "NAME")))
+                Ok(Some(error.to_string().replace(&self.entry.name, "NAME")))
             }
-            Ok(()) | Err(Stop::Call { .. }) => Ok(None),
+            Ok(()) | Err(CaseError::CallFailed { .. }) => Ok(None),
             Err(other) => Err(other),
         }
     }
 
-    fn source(&self) -> Option<Resource<'a>> {
-        self.object.source.clone().map(|object| Resource { testbed: self.testbed, object })
+    fn source(&self) -> Option<StorageResource<'a>> {
+        self.entry.source.clone().map(|entry| StorageResource { testbed: self.testbed, entry })
     }
 }

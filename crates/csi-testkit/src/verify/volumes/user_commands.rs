@@ -15,12 +15,12 @@ use crate::DriverLog;
 /// Returns the output of a command that lists volumes.
 pub(super) fn list(command: &str, limit: Duration) -> io::Result<String> {
     // grep exits with 1 if there is no volume.
-    output_of(command, limit, Some(1))
+    run_shell(command, limit, Some(1))
 }
 
 /// Returns the standard output of a shell command, or fails with its standard error. The exit code
 /// `if_empty` is a success if the command prints nothing at all.
-fn output_of(command: &str, limit: Duration, if_empty: Option<i32>) -> io::Result<String> {
+fn run_shell(command: &str, limit: Duration, empty_exit_code: Option<i32>) -> io::Result<String> {
     // With pipes, we would wait for a daemon that the command has started.
     let stdout = DriverLog::temporary()?;
     let stderr = DriverLog::temporary()?;
@@ -35,16 +35,16 @@ fn output_of(command: &str, limit: Duration, if_empty: Option<i32>) -> io::Resul
     let start = Instant::now();
     while start.elapsed() < limit {
         match shell.try_wait()? {
-            Some(status) if status.success() => return Ok(stdout.since(0, u64::MAX)),
+            Some(status) if status.success() => return Ok(stdout.read_since(0, u64::MAX)),
             Some(status)
-                if if_empty.is_some()
-                    && status.code() == if_empty
-                    && stdout.end() + stderr.end() == 0 =>
+                if empty_exit_code.is_some()
+                    && status.code() == empty_exit_code
+                    && stdout.end_position() + stderr.end_position() == 0 =>
             {
                 return Ok(String::new());
             }
             Some(status) => {
-                return Err(io::Error::other(format!("{status}: {}", stderr.since(0, 4096))));
+                return Err(io::Error::other(format!("{status}: {}", stderr.read_since(0, 4096))));
             }
             None => sleep(Duration::from_millis(2)),
         }
@@ -57,7 +57,7 @@ fn output_of(command: &str, limit: Duration, if_empty: Option<i32>) -> io::Resul
 /// Runs a command that restarts the driver, and waits until the old process has closed its socket.
 pub(super) fn restart(command: &str, driver: &Endpoint, limit: Duration) -> io::Result<()> {
     let witness = UnixStream::connect(driver.path());
-    output_of(command, limit, None)?;
+    run_shell(command, limit, None)?;
     let Ok(mut witness) = witness else { return Ok(()) };
     // A server closes an idle connection by itself after some time, so this wait has to be short.
     witness.set_read_timeout(Some(Duration::from_secs(3)))?;

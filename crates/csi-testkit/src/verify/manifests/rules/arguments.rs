@@ -1,8 +1,8 @@
 //! Whether each sidecar accepts its command line, and works in a current cluster.
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::flags::{HIDDEN, Setting};
 use csi_manifests::image::parse_version;
@@ -14,7 +14,7 @@ use csi_manifests::sidecars::{Flag, Translation};
 use csi_manifests::workload::Container;
 
 /// Flags that upstream removed before the oldest known versions.
-const REMOVED: [&str; 5] = [
+const REMOVED_FLAGS: [&str; 5] = [
     "connection-timeout",
     "csiTimeout",
     "enable-leader-election",
@@ -22,7 +22,7 @@ const REMOVED: [&str; 5] = [
     "provisioner",
 ];
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-320",
@@ -34,7 +34,7 @@ pub(super) static RULES: &[Check] = checks![
         test: |all, findings| {
             for workload in &all.workloads {
                 for (container, sidecar) in workload.sidecars() {
-                    let case = Case::of_container(workload, container);
+                    let case = FindingCase::for_container(workload, container);
                     match (sidecar.origin, &sidecar.jobs[..]) {
                         (Origin::BuiltIn, _) | (_, []) => {}
                         _ if sidecar.flags.is_hidden() => findings.not_tested(format!(
@@ -46,13 +46,15 @@ pub(super) static RULES: &[Check] = checks![
                             text(&container.spec["image"])
                         )),
                         (Origin::Agent | Origin::StandIn, _) => {
-                            report_ours(&case, container, sidecar, all.parser, findings);
+                            check_csi_identity_arguments(
+                                &case, container, sidecar, all.parser, findings,
+                            );
                         }
                         (_, &[job, ..]) => {
-                            report_upstream(&case, container, sidecar, job, findings);
+                            check_upstream_arguments(&case, container, sidecar, job, findings);
                         }
                     }
-                    report_variables(&case, container, sidecar, findings);
+                    check_required_variables(&case, container, sidecar, findings);
                 }
             }
         },
@@ -75,7 +77,8 @@ pub(super) static RULES: &[Check] = checks![
                             sidecar.origin == Origin::Other
                                 && !sidecar.flags.is_hidden()
                                 && !container.image.has_vendor_name(),
-                            Case::of_container(workload, container).at(&container.spec["image"]),
+                            FindingCase::for_container(workload, container)
+                                .located_at(&container.spec["image"]),
                             &format!("the {} {} uses {api}", job.name(), container.image.tag),
                         );
                     }
@@ -91,12 +94,12 @@ fn is_misspelling(word: &str, of: &str) -> bool {
         && strsim::osa_distance(&word.to_lowercase(), &of.to_lowercase()) <= (of.len() / 6).min(2)
 }
 
-fn report_ours(
-    case: &Case,
+fn check_csi_identity_arguments(
+    case: &FindingCase,
     container: &Container<'_>,
     sidecar: &Sidecar,
     parser: Option<Parser>,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
     let is_agent = sidecar.origin == Origin::Agent;
     let is_known = container.image.is_ours()
@@ -131,16 +134,16 @@ fn report_ours(
         }
     });
     let named = reason.split([' ', '\'', ':', '=', '[']).find(|word| word.starts_with('-'));
-    let case = case.clone().at_key(container.argument(named.unwrap_or_default()));
+    let case = case.clone().located_at_key(container.argument(named.unwrap_or_default()));
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
 }
 
-fn report_upstream(
-    case: &Case,
+fn check_upstream_arguments(
+    case: &FindingCase,
     container: &Container<'_>,
     sidecar: &Sidecar,
     job: Job,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
     findings.pass();
     let has_version = sidecar.origin != Origin::Unversioned && !container.image.has_vendor_name();
@@ -164,7 +167,7 @@ fn report_upstream(
         let argument = container.argument(name);
         // What follows the name may be a password.
         let word = go::leading_name(name);
-        let is_removed = has_version && REMOVED.contains(&word);
+        let is_removed = has_version && REMOVED_FLAGS.contains(&word);
         let has_one_dash = name.len() > 1 && text(argument).starts_with(&format!("-{name}"));
         let is_typo =
             || name.starts_with('-') || Flag::of(job).any(|known| is_misspelling(name, known.name));
@@ -200,7 +203,10 @@ fn report_upstream(
             }
             _ => continue,
         };
-        findings.fail(case.clone().part(word).at_key(argument), format!("{release} {problem}"));
+        findings.fail(
+            case.clone().with_suffix(word).located_at_key(argument),
+            format!("{release} {problem}"),
+        );
     }
     let has_gates = job.is_controller()
         && Flag::of(job).any(|flag| flag.name == "feature-gates" && exists(flag));
@@ -225,16 +231,16 @@ fn report_upstream(
             _ if is_wrong("gate", value) => "needs =true or =false after",
             _ => continue,
         };
-        let case = case.clone().part(name).at(container.argument("feature-gates"));
+        let case = case.clone().with_suffix(name).located_at(container.argument("feature-gates"));
         findings.fail(case, format!("{release} {problem} the feature gate {name}"));
     }
 }
 
-fn report_variables(
-    case: &Case,
+fn check_required_variables(
+    case: &FindingCase,
     container: &Container<'_>,
     sidecar: &Sidecar,
-    findings: &mut Findings,
+    findings: &mut RuleFindings,
 ) {
     let is_since = |job, first| {
         sidecar.does(job)
@@ -258,9 +264,9 @@ fn report_variables(
         {
             let entry =
                 format!("- name: {variable}\n  valueFrom: {{fieldRef: {{fieldPath: {field}}}}}");
-            let case = case.clone().part(variable).at(container.argument(flag));
+            let case = case.clone().with_suffix(variable).located_at(container.argument(flag));
             findings.fail(
-                case.fix("Add this entry to env:", entry),
+                case.with_fix("Add this entry to env:", entry),
                 format!("--{flag} needs the variable {variable}"),
             );
         }

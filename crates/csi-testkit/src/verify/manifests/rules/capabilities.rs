@@ -2,9 +2,9 @@
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::{Driver, Installation};
 use csi_manifests::objects::name;
@@ -14,7 +14,7 @@ const NEEDS_DRIVER: &str =
     "needs --endpoint or --command, to compare the manifests with the driver";
 const NEEDS_CONTROLLER: &str = "needs --controller-endpoint, to know the Controller's capabilities";
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-350",
@@ -31,7 +31,7 @@ pub(super) static RULES: &[Check] = checks![
             let names: Vec<_> = all.objects.of_kind("CSIDriver").map(name).collect();
             if let Some(first) = all.objects.of_kind("CSIDriver").next() {
                 let seen = format!("GetPluginInfo returns the name {running}, not {}", name(first));
-                findings.fail_if(!names.contains(&running), Case::of(first), &seen);
+                findings.fail_if(!names.contains(&running), FindingCase::for_object(first), &seen);
             }
         },
     },
@@ -43,11 +43,11 @@ pub(super) static RULES: &[Check] = checks![
         reason: "ControllerPublishVolume is never called, so the node does not find the volume.",
         fix: "Set attachRequired: true and add the attacher, or do not declare the capability.",
         test: |all, findings| {
-            let Some(driver) = running(all, findings) else { return };
+            let Some(driver) = running_driver(all, findings) else { return };
             match driver.declared.controller(Rpc::PublishUnpublishVolume) {
                 Some(attaches) => findings.fail_if(
                     attaches && *driver.spec("attachRequired") == false,
-                    Case::of_driver(driver).at(driver.spec("attachRequired")),
+                    FindingCase::for_driver(driver).located_at(driver.spec("attachRequired")),
                     "the driver declares PUBLISH_UNPUBLISH_VOLUME, but attachRequired is false",
                 ),
                 None => findings.not_tested(NEEDS_CONTROLLER),
@@ -62,7 +62,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "The sidecar exits when it starts, so the pod never becomes ready.",
         fix: "Remove the sidecar, or implement and declare the capability.",
         test: |all, findings| {
-            let Some(driver) = running(all, findings) else { return };
+            let Some(driver) = running_driver(all, findings) else { return };
             let modifies = driver.declared.controller(Rpc::ModifyVolume) == Some(true);
             for (job, capability, is_declared) in [
                 (
@@ -79,13 +79,13 @@ pub(super) static RULES: &[Check] = checks![
                 for (workload, container, sidecar) in driver.doing(job) {
                     match (is_declared, sidecar.origin) {
                         (Some(false), Origin::Upstream(_)) => findings.fail(
-                            Case::of_container(workload, container),
+                            FindingCase::for_container(workload, container),
                             format!("the driver does not declare {capability}"),
                         ),
                         (Some(false), Origin::Unversioned | Origin::Other) => {
                             findings.not_tested(format!(
                                 "the version of {} is not known",
-                                Case::of_container(workload, container)
+                                FindingCase::for_container(workload, container)
                             ));
                         }
                         (Some(_), _) => findings.pass(),
@@ -103,8 +103,8 @@ pub(super) static RULES: &[Check] = checks![
         reason: "Users cannot use the capability in Kubernetes.",
         fix: "Add the sidecar or the flag. If the capability is left out on purpose, accept the finding.",
         test: |all, findings| {
-            if let Some(driver) = running(all, findings) {
-                report_unused(driver, findings);
+            if let Some(driver) = running_driver(all, findings) {
+                check_declared_capabilities_are_deployed(driver, findings);
             }
         },
     },
@@ -118,11 +118,11 @@ pub(super) static RULES: &[Check] = checks![
         fix: "Set --feature-gates=Topology=true or false in the provisioner. The default is true \
             since v5.0.",
         test: |all, findings| {
-            let Some(driver) = running(all, findings) else { return };
+            let Some(driver) = running_driver(all, findings) else { return };
             for (workload, container, sidecar) in driver.doing(Job::Provisioner) {
                 let asks_nodes = sidecar.flags.switch("immediate-topology", true) == Some(true)
                     || driver.waits_for_consumer();
-                let case = Case::of_container(workload, container);
+                let case = FindingCase::for_container(workload, container);
                 match (driver.declared.topology(), driver.declared.node_has_topology(), sidecar.uses_topology()) {
                     (Some(true), Some(true), Some(false)) => findings.fail(case, "the driver reports a topology, but the feature gate Topology is off"),
                     (Some(true), Some(false), Some(true)) if asks_nodes => findings.fail(case, "the feature gate Topology is on, but NodeGetInfo returns no topology"),
@@ -135,7 +135,10 @@ pub(super) static RULES: &[Check] = checks![
 ];
 
 /// Returns the running driver, or notes why it cannot be compared.
-fn running<'a>(all: &'a Installation<'a>, findings: &mut Findings) -> Option<Driver<'a>> {
+fn running_driver<'a>(
+    all: &'a Installation<'a>,
+    findings: &mut RuleFindings,
+) -> Option<Driver<'a>> {
     let driver = all.drivers().find(|driver| driver.declared.name().is_some());
     match all.running.name() {
         _ if driver.is_some() => {}
@@ -145,7 +148,7 @@ fn running<'a>(all: &'a Installation<'a>, findings: &mut Findings) -> Option<Dri
     driver
 }
 
-fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
+fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut RuleFindings) {
     let declares = |rpc| driver.declared.controller(rpc);
     // CSI-ID-342, CSI-ID-343 and CSI-ID-333 report what the manifests offer and cannot do.
     let offers_expansion =
@@ -169,7 +172,7 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
             (None, _) => findings.not_tested(NEEDS_CONTROLLER),
             (Some(true), Err(reason)) => findings.not_tested(reason),
             (Some(true), Ok(false)) if !is_offered => findings.fail(
-                Case::of_driver(driver).part(job.name()),
+                FindingCase::for_driver(driver).with_suffix(job.name()),
                 format!("the driver declares {capability}, but no container runs a {}", job.name()),
             ),
             (Some(_), _) => findings.pass(),
@@ -182,6 +185,6 @@ fn report_unused(driver: Driver<'_>, findings: &mut Findings) {
         && provisioners.all(|(_, _, sidecar)| sidecar.publishes_capacity() == Some(false))
     {
         let seen = "the driver declares GET_CAPACITY, but the provisioner lacks --enable-capacity";
-        findings.fail(Case::of_driver(driver).part("capacity"), seen);
+        findings.fail(FindingCase::for_driver(driver).with_suffix("capacity"), seen);
     }
 }

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::{Driver, Installation};
 use csi_manifests::objects::{label, text};
@@ -12,18 +12,18 @@ use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 use csi_manifests::sidecar::{Job, Origin};
 
 /// A kind of class, and the parameters that its sidecar knows.
-struct Kind {
+struct ClassKind {
     name: &'static str,
     job: Job,
     reserved: Reserved,
 }
 
-const KINDS: [Kind; 2] = [
-    Kind { name: "StorageClass", job: Job::Provisioner, reserved: FOR_VOLUMES },
-    Kind { name: "VolumeSnapshotClass", job: Job::Snapshotter, reserved: FOR_SNAPSHOTS },
+const CLASS_KINDS: [ClassKind; 2] = [
+    ClassKind { name: "StorageClass", job: Job::Provisioner, reserved: FOR_VOLUMES },
+    ClassKind { name: "VolumeSnapshotClass", job: Job::Snapshotter, reserved: FOR_SNAPSHOTS },
 ];
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-340",
@@ -32,7 +32,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "the source code of external-provisioner and csi-snapshotter",
         reason: "The sidecar refuses every PVC or VolumeSnapshot of the class.",
         fix: "Correct the name of the parameter, remove the parameter, or upgrade the sidecar.",
-        test: |all, findings| for_each_class(all, findings, report_parameters),
+        test: |all, findings| for_each_class(all, findings, check_reserved_parameters),
     },
     Rule {
         id: "CSI-ID-341",
@@ -41,7 +41,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "the source code of external-provisioner and csi-snapshotter",
         reason: "The sidecar refuses the PVCs or VolumeSnapshots of the class.",
         fix: "Set both parameters to a value that is not empty, or remove both.",
-        test: |all, findings| for_each_class(all, findings, report_secrets),
+        test: |all, findings| for_each_class(all, findings, check_secret_parameters),
     },
     Rule {
         id: "CSI-ID-342",
@@ -57,7 +57,8 @@ pub(super) static RULES: &[Check] = checks![
                     .classes("StorageClass")
                     .filter(|class| class["allowVolumeExpansion"] == true)
                 {
-                    let case = Case::of(class).at(&class["allowVolumeExpansion"]);
+                    let case =
+                        FindingCase::for_object(class).located_at(&class["allowVolumeExpansion"]);
                     match (driver.has(Job::Resizer), driver.declared.expansion()) {
                         (_, Some(false)) => {
                             findings.fail(case, "the driver does not declare EXPAND_VOLUME");
@@ -79,7 +80,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "The PVCs of the class stay Pending, or its VolumeSnapshots never become ready.",
         fix: "Add csi-provisioner or csi-snapshotter next to the driver, or remove the class. The \
             snapshot-controller does not call the driver. If you create all PVs by hand, accept the finding.",
-        test: |all, findings| for_each_class(all, findings, report_missing_sidecar),
+        test: |all, findings| for_each_class(all, findings, check_class_has_sidecar),
     },
     Rule {
         id: "CSI-ID-344",
@@ -106,7 +107,7 @@ pub(super) static RULES: &[Check] = checks![
                     );
                     findings.fail_if(
                         class[field] != driver.name,
-                        Case::of(class).at(&class[field]),
+                        FindingCase::for_object(class).located_at(&class[field]),
                         &seen,
                     );
                 }
@@ -117,11 +118,11 @@ pub(super) static RULES: &[Check] = checks![
 
 fn for_each_class(
     all: &Installation<'_>,
-    findings: &mut Findings,
-    report: fn(Driver<'_>, &Kind, &Value, &mut Findings),
+    findings: &mut RuleFindings,
+    report: fn(Driver<'_>, &ClassKind, &Value, &mut RuleFindings),
 ) {
     if all.drivers().next().is_none() {
-        for class in KINDS.iter().flat_map(|kind| all.objects.of_kind(kind.name)) {
+        for class in CLASS_KINDS.iter().flat_map(|kind| all.objects.of_kind(kind.name)) {
             findings.not_tested(format!(
                 "without a CSIDriver, the manifests do not show whether {} is for this driver",
                 label(class)
@@ -129,7 +130,7 @@ fn for_each_class(
         }
     }
     for driver in all.drivers() {
-        for kind in &KINDS {
+        for kind in &CLASS_KINDS {
             for class in driver.classes(kind.name) {
                 report(driver, kind, class, findings);
             }
@@ -137,31 +138,41 @@ fn for_each_class(
     }
 }
 
-fn report_missing_sidecar(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
+fn check_class_has_sidecar(
+    driver: Driver<'_>,
+    kind: &ClassKind,
+    class: &Value,
+    findings: &mut RuleFindings,
+) {
     match driver.has(kind.job) {
         Ok(has_sidecar) => {
             let message = format!("no container runs a {}", kind.job.name());
-            findings.fail_if(!has_sidecar, Case::of(class), &message);
+            findings.fail_if(!has_sidecar, FindingCase::for_object(class), &message);
         }
         Err(reason) => findings.not_tested(reason),
     }
 }
 
-fn keys(class: &Value) -> impl Iterator<Item = &str> {
+fn parameter_keys(class: &Value) -> impl Iterator<Item = &str> {
     // The API server removes null from a custom resource, but reads it as "" in a StorageClass.
     let keeps_null = class["kind"] == "StorageClass";
     let parameters = class["parameters"].as_object().into_iter().flatten();
     parameters.filter(move |(_, value)| keeps_null || !value.is_null()).map(|(key, _)| key.as_str())
 }
 
-fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
+fn check_reserved_parameters(
+    driver: Driver<'_>,
+    kind: &ClassKind,
+    class: &Value,
+    findings: &mut RuleFindings,
+) {
     let reader = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar);
     let origin = reader.filter(|it| !it.has_unknown_version()).map(|sidecar| sidecar.origin);
     findings.pass();
-    for parameter in keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
-        let case = Case::of(class)
-            .part(parameter)
-            .at_key(&class["parameters"][format!("{RESERVED}{parameter}")]);
+    for parameter in parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
+        let case = FindingCase::for_object(class)
+            .with_suffix(parameter)
+            .located_at_key(&class["parameters"][format!("{RESERVED}{parameter}")]);
         let sidecar = kind.job.name();
         match (kind.reserved.known_since(parameter), origin) {
             (Some(since), Some(Origin::Upstream(version))) if version < since => findings.fail(
@@ -184,17 +195,22 @@ fn report_parameters(driver: Driver<'_>, kind: &Kind, class: &Value, findings: &
     let is_fs_type = |key: &&str| {
         key.eq_ignore_ascii_case("fstype") || key.strip_prefix(RESERVED) == Some("fstype")
     };
-    if kind.job == Job::Provisioner && keys(class).filter(is_fs_type).count() > 1 {
+    if kind.job == Job::Provisioner && parameter_keys(class).filter(is_fs_type).count() > 1 {
         findings.fail(
-            Case::of(class).part("fstype").at(&class["parameters"]),
+            FindingCase::for_object(class).with_suffix("fstype").located_at(&class["parameters"]),
             "two parameters set the filesystem type",
         );
     }
 }
 
-fn report_secrets(_: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Findings) {
+fn check_secret_parameters(
+    _: Driver<'_>,
+    kind: &ClassKind,
+    class: &Value,
+    findings: &mut RuleFindings,
+) {
     // CSI-ID-340 reports a misspelled half of a pair.
-    let mut reserved = keys(class).filter_map(|key| key.strip_prefix(RESERVED));
+    let mut reserved = parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED));
     if reserved.any(|parameter| kind.reserved.known_since(parameter).is_none()) {
         return findings.not_tested(format!("{} has an unknown parameter", label(class)));
     }
@@ -205,13 +221,15 @@ fn report_secrets(_: Driver<'_>, kind: &Kind, class: &Value, findings: &mut Find
     for (purpose, _) in kind.reserved.secrets.iter().filter(|(purpose, _)| is_always_read(purpose))
     {
         let pair = ["name", "namespace"].map(|part| format!("{RESERVED}{purpose}secret-{part}"));
-        if keys(class).any(|key| pair.iter().any(|half| half == key)) {
+        if parameter_keys(class).any(|key| pair.iter().any(|half| half == key)) {
             let is_empty = |key: &&String| {
                 class["parameters"][key].is_null() || class["parameters"][key] == ""
             };
             match pair.iter().find(is_empty) {
                 Some(key) => findings.fail(
-                    Case::of(class).part(format!("{purpose}secret")).at(&class["parameters"]),
+                    FindingCase::for_object(class)
+                        .with_suffix(format!("{purpose}secret"))
+                        .located_at(&class["parameters"]),
                     format!("{key} is missing or empty"),
                 ),
                 None => findings.pass(),

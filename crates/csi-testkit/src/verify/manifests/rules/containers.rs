@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::flags::Setting;
 use csi_manifests::installation::Installation;
@@ -14,7 +14,7 @@ use csi_manifests::objects::{entries, text};
 use csi_manifests::sidecar::{Job, Origin, Sidecar};
 use csi_manifests::workload::{Container, Workload};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-321",
@@ -36,7 +36,7 @@ pub(super) static RULES: &[Check] = checks![
                         sidecar.is_per_node(),
                     ) {
                         (Some(false), Some(false)) if has_replicas => findings.fail(
-                            Case::of_container(workload, container).fix(
+                            FindingCase::for_container(workload, container).with_fix(
                                 "Run one replica, or add this argument:",
                                 "- --leader-election",
                             ),
@@ -45,7 +45,9 @@ pub(super) static RULES: &[Check] = checks![
                                 container.name
                             ),
                         ),
-                        (None, _) if has_replicas => findings.not_tested(hidden(workload)),
+                        (None, _) if has_replicas => {
+                            findings.not_tested(hidden_flags_reason(workload))
+                        }
                         _ => findings.pass(),
                     }
                 }
@@ -61,7 +63,7 @@ pub(super) static RULES: &[Check] = checks![
         fix: "Give each sidecar its own port in --http-endpoint or --health-port.",
         test: |all, findings| {
             for workload in &all.workloads {
-                let listeners = listeners(workload);
+                let listeners = http_listeners(workload);
                 for (index, one) in listeners.iter().enumerate() {
                     let rival = listeners[..index].iter().find(|other| other.overlaps(one));
                     match rival {
@@ -91,9 +93,9 @@ pub(super) static RULES: &[Check] = checks![
             let by_port = listeners_by_port(all);
             for workload in &all.workloads {
                 for container in &workload.containers {
-                    report_probe(workload, container, findings);
+                    check_probe_reaches_sidecar(workload, container, findings);
                 }
-                if let Some((case, seen)) = probe_for_other_pod(workload, &by_port) {
+                if let Some((case, seen)) = find_probe_with_port_of_other_pod(workload, &by_port) {
                     findings.fail(case, seen);
                 }
             }
@@ -112,11 +114,11 @@ pub(super) static RULES: &[Check] = checks![
             for workload in all
                 .workloads
                 .iter()
-                .filter(|workload| probe_for_other_pod(workload, &by_port).is_none())
+                .filter(|workload| find_probe_with_port_of_other_pod(workload, &by_port).is_none())
             {
-                match useless_probe(workload) {
+                match find_useless_probe(workload) {
                     Some((case, seen)) => findings.fail(case, seen),
-                    None if listeners(workload).is_empty() => {}
+                    None if http_listeners(workload).is_empty() => {}
                     None => findings.pass(),
                 }
             }
@@ -134,9 +136,9 @@ pub(super) static RULES: &[Check] = checks![
             for workload in
                 all.workloads.iter().filter(|workload| workload.pod["hostNetwork"] == true)
             {
-                for one in listeners(workload) {
+                for one in http_listeners(workload) {
                     let mut rivals = by_port[&one.port].iter().filter(|rival| rival.overlaps(&one));
-                    match rivals.find(|rival| runs_next_to(rival.workload, workload)) {
+                    match rivals.find(|rival| shares_nodes_with(rival.workload, workload)) {
                         Some(rival) => findings.fail(
                             one.case(),
                             format!(
@@ -147,7 +149,7 @@ pub(super) static RULES: &[Check] = checks![
                         None => findings.pass(),
                     }
                 }
-                report_own_rival(workload, findings);
+                check_replicas_share_no_host_port(workload, findings);
             }
         },
     },
@@ -156,7 +158,7 @@ pub(super) static RULES: &[Check] = checks![
 const LOCALHOST: [&str; 4] = ["localhost", "127.0.0.1", "[::1]", "::1"];
 
 /// The HTTP server of a sidecar.
-struct Listener<'a> {
+struct HttpListener<'a> {
     workload: &'a Workload<'a>,
     container: &'a Container<'a>,
     sidecar: &'a Sidecar,
@@ -165,10 +167,13 @@ struct Listener<'a> {
     port: u16,
 }
 
-impl Listener<'_> {
-    fn case(&self) -> Case {
-        let case = Case::of(self.workload.object).part(self.port).at(self.container.spec);
-        case.at(self.container.argument("health-port")).at(self.container.argument("http-endpoint"))
+impl HttpListener<'_> {
+    fn case(&self) -> FindingCase {
+        let case = FindingCase::for_object(self.workload.object)
+            .with_suffix(self.port)
+            .located_at(self.container.spec);
+        case.located_at(self.container.argument("health-port"))
+            .located_at(self.container.argument("http-endpoint"))
     }
 
     fn overlaps(&self, other: &Self) -> bool {
@@ -178,7 +183,7 @@ impl Listener<'_> {
 }
 
 /// Whether a DaemonSet selects the nodes of a controller pod. Taints are not considered.
-fn runs_next_to(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
+fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
     let mut selector = daemon_set.pod["nodeSelector"].as_object().into_iter().flatten();
     other.object["kind"] != "DaemonSet"
         && daemon_set.object["kind"] == "DaemonSet"
@@ -189,7 +194,7 @@ fn runs_next_to(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
 }
 
 /// The scheduler keeps two pods apart only if they declare a port, or have an anti-affinity.
-fn report_own_rival(workload: &Workload<'_>, findings: &mut Findings) {
+fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let strategy = &workload.object["spec"]["strategy"];
     let surge = &strategy["rollingUpdate"]["maxSurge"];
     let overlaps = workload.has_replicas()
@@ -199,7 +204,7 @@ fn report_own_rival(workload: &Workload<'_>, findings: &mut Findings) {
             .containers
             .iter()
             .any(|container| !entries(&container.spec["ports"]).is_empty());
-    if let Some(one) = listeners(workload).first()
+    if let Some(one) = http_listeners(workload).first()
         && workload.object["kind"] == "Deployment"
         && overlaps
         && !is_apart
@@ -208,8 +213,8 @@ fn report_own_rival(workload: &Workload<'_>, findings: &mut Findings) {
             "Run one replica with the strategy Recreate, or declare the port for the scheduler:";
         findings.fail(
             one.case()
-                .part("update")
-                .fix(advice, format!("ports:\n  - containerPort: {}", one.port)),
+                .with_suffix("update")
+                .with_fix(advice, format!("ports:\n  - containerPort: {}", one.port)),
             format!(
                 "two pods of {} can need port {} of one host, as during an update",
                 workload.label, one.port
@@ -218,20 +223,20 @@ fn report_own_rival(workload: &Workload<'_>, findings: &mut Findings) {
     }
 }
 
-fn listeners_by_port<'a>(all: &'a Installation<'a>) -> HashMap<u16, Vec<Listener<'a>>> {
+fn listeners_by_port<'a>(all: &'a Installation<'a>) -> HashMap<u16, Vec<HttpListener<'a>>> {
     let mut by_port = HashMap::<_, Vec<_>>::new();
-    for listener in all.workloads.iter().flat_map(listeners) {
+    for listener in all.workloads.iter().flat_map(http_listeners) {
         by_port.entry(listener.port).or_default().push(listener);
     }
     by_port
 }
 
-fn hidden(workload: &Workload<'_>) -> String {
+fn hidden_flags_reason(workload: &Workload<'_>) -> String {
     format!("the manifests do not show all flags of {}", workload.label)
 }
 
 /// Returns `HOST:PORT`, or only the port.
-fn address(sidecar: &Sidecar) -> Setting<'_> {
+fn listen_address(sidecar: &Sidecar) -> Setting<'_> {
     let flag = |name| sidecar.flags.get(name);
     let address = flag("http-endpoint").or(flag("health-port"));
     match sidecar.origin {
@@ -242,19 +247,19 @@ fn address(sidecar: &Sidecar) -> Setting<'_> {
     }
 }
 
-fn listeners<'a>(workload: &'a Workload<'a>) -> Vec<Listener<'a>> {
+fn http_listeners<'a>(workload: &'a Workload<'a>) -> Vec<HttpListener<'a>> {
     let listener = |(container, sidecar)| {
-        let address = address(sidecar).given()?;
+        let address = listen_address(sidecar).given()?;
         let (host, port) = address.rsplit_once(':').unwrap_or(("", address));
         let host = if ["0.0.0.0", "[::]"].contains(&host) { "" } else { host };
         let port = port.parse().ok().filter(|port| *port != 0)?;
-        Some(Listener { workload, container, sidecar, host, port })
+        Some(HttpListener { workload, container, sidecar, host, port })
     };
     workload.sidecars().filter_map(listener).collect()
 }
 
 /// Returns the port of an HTTP probe. The kubelet looks for a name only in the probe's container.
-fn port(container: &Container<'_>, request: &Value) -> Option<u16> {
+fn probe_port(container: &Container<'_>, request: &Value) -> Option<u16> {
     let mut ports = entries(&container.spec["ports"]).iter();
     let number = match &request["port"] {
         Value::String(name) => &ports.find(|port| port["name"] == *name)?["containerPort"],
@@ -263,14 +268,19 @@ fn port(container: &Container<'_>, request: &Value) -> Option<u16> {
     number.as_u64()?.try_into().ok()
 }
 
-fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &mut Findings) {
-    let request = probe(container);
-    let Some(port) = port(container, request) else { return };
-    let listeners = listeners(workload);
+fn check_probe_reaches_sidecar(
+    workload: &Workload<'_>,
+    container: &Container<'_>,
+    findings: &mut RuleFindings,
+) {
+    let request = liveness_http_get(container);
+    let Some(port) = probe_port(container, request) else { return };
+    let listeners = http_listeners(workload);
     let on_port: Vec<_> = listeners.iter().filter(|listener| listener.port == port).collect();
     if !on_port.is_empty() {
-        return match unanswered(workload, request, port, &on_port) {
-            Some(seen) => findings.fail(Case::of_container(workload, container).at(request), seen),
+        return match why_probe_fails(workload, request, port, &on_port) {
+            Some(seen) => findings
+                .fail(FindingCase::for_container(workload, container).located_at(request), seen),
             None => findings.pass(),
         };
     }
@@ -279,32 +289,33 @@ fn report_probe(workload: &Workload<'_>, container: &Container<'_>, findings: &m
         sidecar.origin != Origin::BuiltIn
             || ["/livez", "/healthz"].contains(&text(&request["path"]))
     });
-    let is_hidden = workload.sidecars().any(|(_, sidecar)| address(sidecar) == Setting::Hidden);
+    let is_hidden =
+        workload.sidecars().any(|(_, sidecar)| listen_address(sidecar) == Setting::Hidden);
     let is_mentioned = workload.containers.iter().any(|other| other.mentions(&port.to_string()));
     let is_declared = workload.drivers().filter(|driver| driver.sidecar.is_none()).any(|driver| {
         entries(&driver.spec["ports"]).iter().any(|declared| declared["containerPort"] == port)
     });
     if is_sidecar && is_hidden {
-        findings.not_tested(hidden(workload));
+        findings.not_tested(hidden_flags_reason(workload));
     } else if is_sidecar && !is_mentioned && !is_declared {
         findings.fail(
-            Case::of_container(workload, container).at(&request["port"]),
+            FindingCase::for_container(workload, container).located_at(&request["port"]),
             format!("the probe uses port {port}, on which no container listens"),
         );
     }
 }
 
 /// Returns why a probe fails although sidecars listen on its port.
-fn unanswered(
+fn why_probe_fails(
     workload: &Workload<'_>,
     request: &Value,
     port: u16,
-    listeners: &[&Listener<'_>],
+    listeners: &[&HttpListener<'_>],
 ) -> Option<String> {
     let host = text(&request["host"]);
     let mut ports = workload.containers.iter().flat_map(|it| entries(&it.spec["ports"]));
     let is_on_host = workload.pod["hostNetwork"] == true || ports.any(|it| it["hostPort"] == port);
-    let has_no_election = |listener: &&Listener<'_>| {
+    let has_no_election = |listener: &&HttpListener<'_>| {
         matches!(listener.sidecar.origin, Origin::Upstream(_))
             && listener.sidecar.elects_leader() == Some(false)
     };
@@ -322,12 +333,13 @@ fn unanswered(
     }
 }
 
-fn useless_probe(workload: &Workload<'_>) -> Option<(Case, String)> {
-    let listeners = listeners(workload);
+fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> {
+    let listeners = http_listeners(workload);
     for container in &workload.containers {
-        let request = probe(container);
-        let case = |field| Case::of_container(workload, container).at(&request[field]);
-        let Some(port) = port(container, request) else {
+        let request = liveness_http_get(container);
+        let case =
+            |field| FindingCase::for_container(workload, container).located_at(&request[field]);
+        let Some(port) = probe_port(container, request) else {
             let Some(name) = request["port"].as_str() else { continue };
             let seen =
                 format!("the probe never runs, because the container has no port named {name}");
@@ -340,18 +352,18 @@ fn useless_probe(workload: &Workload<'_>) -> Option<(Case, String)> {
             return Some((case("path"), seen.into()));
         }
     }
-    let Listener { container, port, .. } = unused_sidecar(workload)?;
-    let case = Case::of_container(workload, container);
-    Some(match stray_probe(workload) {
+    let HttpListener { container, port, .. } = find_unused_liveness_sidecar(workload)?;
+    let case = FindingCase::for_container(workload, container);
+    Some(match find_probe_with_unknown_port(workload) {
         Some((driver, other)) => (
-            case.at(&probe(driver)["port"]),
+            case.located_at(&liveness_http_get(driver)["port"]),
             format!(
                 "the probe of {} uses port {other}, but {} listens on port {port}",
                 driver.name, container.name
             ),
         ),
         None => (
-            case.fix(
+            case.with_fix(
                 "Add this to the driver's container:",
                 format!("livenessProbe:\n  httpGet: {{path: /healthz, port: {port}}}"),
             ),
@@ -361,47 +373,51 @@ fn useless_probe(workload: &Workload<'_>) -> Option<(Case, String)> {
 }
 
 /// Finds a probe that has the port of another pod's livenessprobe, in place of its own pod's port.
-fn probe_for_other_pod(
+fn find_probe_with_port_of_other_pod(
     workload: &Workload<'_>,
-    by_port: &HashMap<u16, Vec<Listener<'_>>>,
-) -> Option<(Case, String)> {
-    let own = unused_sidecar(workload)?.port;
-    let (driver, port) = stray_probe(workload)?;
+    by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
+) -> Option<(FindingCase, String)> {
+    let own = find_unused_liveness_sidecar(workload)?.port;
+    let (driver, port) = find_probe_with_unknown_port(workload)?;
     let has_driver =
         |other: &Workload<'_>| other.drivers().any(|sibling| sibling.image == driver.image);
     let other = by_port
         .get(&port)?
         .iter()
         .find(|other| other.sidecar.does(Job::LivenessProbe) && has_driver(other.workload))?;
-    let case = Case::of_container(workload, driver).at(&probe(driver)["port"]);
+    let case =
+        FindingCase::for_container(workload, driver).located_at(&liveness_http_get(driver)["port"]);
     Some((
-        case.fix("Use the port of this pod's livenessprobe:", format!("port: {own}")),
+        case.with_fix("Use the port of this pod's livenessprobe:", format!("port: {own}")),
         format!("the probe uses port {port}, which belongs to {}", other.workload.label),
     ))
 }
 
-fn probe<'a>(container: &Container<'a>) -> &'a Value {
+fn liveness_http_get<'a>(container: &Container<'a>) -> &'a Value {
     &container.spec["livenessProbe"]["httpGet"]
 }
 
 /// Finds a livenessprobe sidecar that no probe calls.
-fn unused_sidecar<'a>(workload: &'a Workload<'a>) -> Option<Listener<'a>> {
-    listeners(workload).into_iter().find(|listener| {
+fn find_unused_liveness_sidecar<'a>(workload: &'a Workload<'a>) -> Option<HttpListener<'a>> {
+    http_listeners(workload).into_iter().find(|listener| {
         listener.sidecar.jobs == [Job::LivenessProbe]
             && listener.sidecar.origin != Origin::Agent
             && workload
                 .containers
                 .iter()
-                .all(|other| port(other, probe(other)) != Some(listener.port))
+                .all(|other| probe_port(other, liveness_http_get(other)) != Some(listener.port))
     })
 }
 
 /// Finds a driver whose probe has a port that no argument or variable in the pod has.
-fn stray_probe<'a>(workload: &'a Workload<'a>) -> Option<(&'a Container<'a>, u16)> {
-    let mut probes =
-        workload.drivers().filter_map(|driver| Some((driver, port(driver, probe(driver))?)));
+fn find_probe_with_unknown_port<'a>(
+    workload: &'a Workload<'a>,
+) -> Option<(&'a Container<'a>, u16)> {
+    let mut probes = workload
+        .drivers()
+        .filter_map(|driver| Some((driver, probe_port(driver, liveness_http_get(driver))?)));
     probes.find(|(_, port)| {
         !workload.mentioned().contains(&port.to_string())
-            && listeners(workload).iter().all(|own| own.port != *port)
+            && http_listeners(workload).iter().all(|own| own.port != *port)
     })
 }

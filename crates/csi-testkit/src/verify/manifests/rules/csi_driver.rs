@@ -3,9 +3,9 @@
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::Case;
+use crate::verify::manifests::findings::FindingCase;
 use crate::verify::rules::checks;
 use csi_manifests::flags::Setting;
 use csi_manifests::installation::{Driver, Installation};
@@ -13,10 +13,10 @@ use csi_manifests::objects::{entries, label, name, text};
 use csi_manifests::paths::{Place, mounts};
 use csi_manifests::sidecar::{Job, Origin};
 
-const DEFAULT_POLICY: &str = "ReadWriteOnceWithFSType";
+const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
 const SHARED_FILESYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "smb", "lustre", "glusterfs"];
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-331",
@@ -38,7 +38,7 @@ pub(super) static RULES: &[Check] = checks![
                     }
                     Ok(has) => findings.fail_if(
                         !has,
-                        Case::of_driver(driver).at(driver.spec("attachRequired")),
+                        FindingCase::for_driver(driver).located_at(driver.spec("attachRequired")),
                         "attachRequired is true, but no container runs an attacher",
                     ),
                     Err(reason) => findings.not_tested(reason),
@@ -64,7 +64,7 @@ pub(super) static RULES: &[Check] = checks![
                 all.workloads.iter().filter(|workload| workload.doing(Job::Provisioner).count() > 0)
             {
                 findings.fail(
-                    Case::of(workload.object),
+                    FindingCase::for_object(workload.object),
                     "the manifests have neither a CSIDriver nor an attacher",
                 );
             }
@@ -83,7 +83,7 @@ pub(super) static RULES: &[Check] = checks![
             for driver in all.drivers().filter(|driver| *driver.spec("storageCapacity") == true) {
                 let has_objects = all.objects.has("CSIStorageCapacity");
                 let seen = match (
-                    publishes_capacity(driver),
+                    any_provisioner_publishes_capacity(driver),
                     driver.declared.controller(Rpc::GetCapacity),
                 ) {
                     (Some(false), _) => {
@@ -105,7 +105,10 @@ pub(super) static RULES: &[Check] = checks![
                     }
                 };
                 if driver.waits_for_consumer() && !has_objects {
-                    findings.fail(Case::of_driver(driver).at(driver.spec("storageCapacity")), seen);
+                    findings.fail(
+                        FindingCase::for_driver(driver).located_at(driver.spec("storageCapacity")),
+                        seen,
+                    );
                 } else {
                     findings.not_tested(format!(
                         "{seen}, which matters only for a StorageClass with WaitForFirstConsumer"
@@ -133,7 +136,7 @@ pub(super) static RULES: &[Check] = checks![
                         || *driver.spec("storageCapacity") == false;
                     findings.fail_if(
                         is_off,
-                        Case::of_driver(driver).at(driver.spec("storageCapacity")),
+                        FindingCase::for_driver(driver).located_at(driver.spec("storageCapacity")),
                         seen,
                     );
                 }
@@ -151,10 +154,13 @@ pub(super) static RULES: &[Check] = checks![
             the default, give the provisioner --default-fstype=ext4.",
         test: |all, findings| {
             for driver in all.drivers().filter(|driver| driver.object.is_some()) {
-                match ignored_fs_group(all, driver) {
+                match why_fs_group_is_ignored(all, driver) {
                     Some(seen) => {
-                        findings
-                            .fail(Case::of_driver(driver).at(driver.spec("fsGroupPolicy")), seen);
+                        findings.fail(
+                            FindingCase::for_driver(driver)
+                                .located_at(driver.spec("fsGroupPolicy")),
+                            seen,
+                        );
                     }
                     None => findings.pass(),
                 }
@@ -164,16 +170,16 @@ pub(super) static RULES: &[Check] = checks![
 ];
 
 /// Returns `None` if the manifests have no provisioner, or hide its flags.
-fn publishes_capacity(driver: Driver<'_>) -> Option<bool> {
+fn any_provisioner_publishes_capacity(driver: Driver<'_>) -> Option<bool> {
     let answers =
         driver.doing(Job::Provisioner).map(|(_, _, sidecar)| sidecar.publishes_capacity());
     answers.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
-fn ignored_fs_group(all: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
+fn why_fs_group_is_ignored(all: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
     let applies_it_itself = driver.declared.node(NodeRpc::VolumeMountGroup) == Some(true);
     let policy = driver.spec("fsGroupPolicy");
-    let is_default = policy.is_null() || policy == DEFAULT_POLICY;
+    let is_default = policy.is_null() || policy == DEFAULT_FS_GROUP_POLICY;
     if applies_it_itself || driver.has_only_inline_volumes() || !is_default {
         return None;
     }

@@ -4,16 +4,16 @@ use std::path::Path;
 
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
 use csi_manifests::paths::{Place, kubelet_directory, mounts};
 use csi_manifests::sidecar::Job;
 use csi_manifests::workload::{Container, Workload};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-315",
@@ -24,22 +24,27 @@ pub(super) static RULES: &[Check] = checks![
             node's disk in place of their volume, and lose what they write there.",
         fix: "Set mountPropagation: Bidirectional on the driver's volumeMount.",
         test: |all, findings| {
-            for_each_node_pod(all, findings, |workload, kubelet, findings| {
-                match propagation(workload, &kubelet.join("pods")) {
-                    Propagation::Private(driver) => findings.fail(
-                        with_fix(workload, driver, &kubelet.join("pods")),
+            for_each_node_pod(
+                all,
+                findings,
+                |workload, kubelet, findings| match mount_propagation(
+                    workload,
+                    &kubelet.join("pods"),
+                ) {
+                    MountPropagation::Private(driver) => findings.fail(
+                        case_with_propagation_fix(workload, driver, &kubelet.join("pods")),
                         format!(
                             "{} is mounted without propagation",
                             kubelet.join("pods").display()
                         ),
                     ),
-                    Propagation::Both => findings.pass(),
+                    MountPropagation::Bidirectional => findings.pass(),
                     _ => findings.not_tested(format!(
                         "the driver of {} may leave mounting to another process",
                         workload.label
                     )),
-                }
-            });
+                },
+            );
         },
     },
     Rule {
@@ -56,14 +61,14 @@ pub(super) static RULES: &[Check] = checks![
                 let stages = all.driver_of(workload).declared.node(NodeRpc::StageUnstageVolume);
                 let pods = kubelet.join("pods");
                 let staging = kubelet.join("plugins/kubernetes.io/csi");
-                match (propagation(workload, &pods), propagation(workload, &staging)) {
-                    (Propagation::Doubtful(driver), _) => findings.fail(
-                        with_fix(workload, driver, &pods),
+                match (mount_propagation(workload, &pods), mount_propagation(workload, &staging)) {
+                    (MountPropagation::MaybeIntended(driver), _) => findings.fail(
+                        case_with_propagation_fix(workload, driver, &pods),
                         format!("{} is not mounted with Bidirectional", pods.display()),
                     ),
-                    (Propagation::Both, Propagation::Both) => findings.pass(),
-                    (Propagation::Both, _) => match stages {
-                        Some(stages) => findings.fail_if(stages, Case::of(workload.object), &format!(
+                    (MountPropagation::Bidirectional, MountPropagation::Bidirectional) => findings.pass(),
+                    (MountPropagation::Bidirectional, _) => match stages {
+                        Some(stages) => findings.fail_if(stages, FindingCase::for_object(workload.object), &format!(
                             "the driver declares STAGE_UNSTAGE_VOLUME, but {} is not mounted with Bidirectional",
                             staging.display()
                         )),
@@ -85,7 +90,7 @@ pub(super) static RULES: &[Check] = checks![
         test: |all, findings| {
             for workload in &all.workloads {
                 for container in &workload.containers {
-                    report_nested(workload, container, findings);
+                    check_no_nested_bidirectional_mounts(workload, container, findings);
                 }
             }
         },
@@ -93,28 +98,36 @@ pub(super) static RULES: &[Check] = checks![
 ];
 
 /// How a directory of the host is mounted in the driver.
-enum Propagation<'a> {
-    Both,
+enum MountPropagation<'a> {
+    Bidirectional,
     /// Not Bidirectional, but perhaps on purpose: the driver may mount in the namespace of the host.
-    Doubtful(&'a Container<'a>),
+    MaybeIntended(&'a Container<'a>),
     Private(&'a Container<'a>),
     /// The driver does not mount the directory, or cannot make mounts there.
     Unknown,
 }
 
-fn with_fix<'a>(workload: &Workload<'a>, driver: &Container<'a>, directory: &Path) -> Case {
+fn case_with_propagation_fix<'a>(
+    workload: &Workload<'a>,
+    driver: &Container<'a>,
+    directory: &Path,
+) -> FindingCase {
     let directory = Place::Host(directory.to_owned());
     let mut mounts = mounts(workload, driver);
     mounts.retain(|mount| {
         mount.source.contains(&directory) && mount.source != Place::Host("/".into())
     });
-    let case = mounts.iter().fold(Case::of_container(workload, driver), |case, mount| {
-        case.at(&mount.spec["mountPath"])
+    let case = mounts.iter().fold(FindingCase::for_container(workload, driver), |case, mount| {
+        case.located_at(&mount.spec["mountPath"])
     });
-    case.fix("Set this field in the volumeMount:", "mountPropagation: Bidirectional")
+    case.with_fix("Set this field in the volumeMount:", "mountPropagation: Bidirectional")
 }
 
-fn report_nested<'a>(workload: &Workload<'a>, container: &Container<'a>, findings: &mut Findings) {
+fn check_no_nested_bidirectional_mounts<'a>(
+    workload: &Workload<'a>,
+    container: &Container<'a>,
+    findings: &mut RuleFindings,
+) {
     let mut mounts = mounts(workload, container);
     mounts.retain(|mount| mount.is_bidirectional());
     for inner in &mounts {
@@ -123,7 +136,8 @@ fn report_nested<'a>(workload: &Workload<'a>, container: &Container<'a>, finding
             inner.path.starts_with(&outer.path) && outer.source.contains(&inner.source)
         }) {
             Some(outer) => findings.fail(
-                Case::of_container(workload, container).at(&inner.spec["mountPath"]),
+                FindingCase::for_container(workload, container)
+                    .located_at(&inner.spec["mountPath"]),
                 format!(
                     "the Bidirectional mount {} is inside {}",
                     inner.path.display(),
@@ -137,8 +151,8 @@ fn report_nested<'a>(workload: &Workload<'a>, container: &Container<'a>, finding
 
 fn for_each_node_pod(
     all: &Installation<'_>,
-    findings: &mut Findings,
-    check: impl Fn(&Workload<'_>, &Path, &mut Findings),
+    findings: &mut RuleFindings,
+    check: impl Fn(&Workload<'_>, &Path, &mut RuleFindings),
 ) {
     for workload in
         all.workloads.iter().filter(|workload| workload.doing(Job::Registrar).count() > 0)
@@ -152,9 +166,9 @@ fn for_each_node_pod(
     }
 }
 
-fn propagation<'a>(workload: &'a Workload<'a>, directory: &Path) -> Propagation<'a> {
+fn mount_propagation<'a>(workload: &'a Workload<'a>, directory: &Path) -> MountPropagation<'a> {
     let directory = Place::Host(directory.to_owned());
-    let mut found = Propagation::Unknown;
+    let mut found = MountPropagation::Unknown;
     let mut reaches_host = workload.pod["hostPID"] == true;
     for driver in workload.drivers() {
         for mount in mounts(workload, driver) {
@@ -164,18 +178,20 @@ fn propagation<'a>(workload: &'a Workload<'a>, directory: &Path) -> Propagation<
                 continue;
             }
             if mount.is_bidirectional() {
-                return Propagation::Both;
+                return MountPropagation::Bidirectional;
             }
             if is_privileged(driver) && mount.spec["readOnly"] != true && !is_host_path("/") {
                 found = match mount.spec["mountPropagation"] == "HostToContainer" {
-                    true => Propagation::Doubtful(driver),
-                    false => Propagation::Private(driver),
+                    true => MountPropagation::MaybeIntended(driver),
+                    false => MountPropagation::Private(driver),
                 };
             }
         }
     }
     match found {
-        Propagation::Private(driver) if reaches_host => Propagation::Doubtful(driver),
+        MountPropagation::Private(driver) if reaches_host => {
+            MountPropagation::MaybeIntended(driver)
+        }
         found => found,
     }
 }

@@ -2,16 +2,16 @@
 
 use serde_json::Value;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::{Advice, Must};
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, label, text};
 use csi_manifests::workload::Workload;
 
 /// The kinds that the rules read, by their current `apiVersion`.
-const KINDS: [(&str, &[&str]); 5] = [
+const KINDS_BY_API_VERSION: [(&str, &[&str]); 5] = [
     ("v1", &["ServiceAccount", "ConfigMap", "Secret"]),
     ("apps/v1", &["DaemonSet", "Deployment", "StatefulSet"]),
     ("rbac.authorization.k8s.io/v1", &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"]),
@@ -20,7 +20,7 @@ const KINDS: [(&str, &[&str]); 5] = [
 ];
 
 /// Fields that templates insert, by the parent that they belong to.
-const PARENTS: [(&str, &[&str]); 7] = [
+const FIELDS_BY_PARENT: [(&str, &[&str]); 7] = [
     (
         "the pod's spec",
         &[
@@ -45,7 +45,7 @@ const PARENTS: [(&str, &[&str]); 7] = [
     ("hostPath", &["path", "type"]),
 ];
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-360",
@@ -55,10 +55,11 @@ pub(super) static RULES: &[Check] = checks![
         reason: "The tool that applies the manifests rejects them, or silently leaves that part out.",
         fix: "Put --- between objects and a dash before each entry of a list, and check the indentation.",
         test: |all, findings| {
-            report_losses(all, findings, false);
-            all.own_workloads().for_each(|workload| report_misplaced(workload, findings));
+            report_ignored_yaml(all, findings, false);
+            all.own_workloads()
+                .for_each(|workload| check_fields_are_in_their_parent(workload, findings));
             for object in all.objects.of_kind("Secret").chain(all.objects.of_kind("ConfigMap")) {
-                report_stray_keys(object, findings);
+                check_keys_are_indented(object, findings);
             }
         },
     },
@@ -69,7 +70,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "YAML, mappings",
         reason: "Only one definition has an effect and is checked. Some tools reject the manifests.",
         fix: "Merge the definitions. Check alternative files in separate runs.",
-        test: |all, findings| report_losses(all, findings, true),
+        test: |all, findings| report_ignored_yaml(all, findings, true),
     },
     Rule {
         id: "CSI-ID-362",
@@ -80,20 +81,23 @@ pub(super) static RULES: &[Check] = checks![
         fix: "Correct the apiVersion.",
         test: |all, findings| {
             for object in all.objects.all {
-                report_api_version(object, findings);
+                check_api_version(object, findings);
             }
         },
     },
 ];
 
-fn report_losses(all: &Installation<'_>, findings: &mut Findings, wants_overrides: bool) {
+fn report_ignored_yaml(all: &Installation<'_>, findings: &mut RuleFindings, wants_overrides: bool) {
     findings.pass();
     for loss in all.losses.iter().filter(|loss| loss.is_override == wants_overrides) {
-        findings.fail(Case::named(loss.case.clone(), Some(loss.location.clone())), &loss.message);
+        findings.fail(
+            FindingCase::named(loss.case.clone(), Some(loss.location.clone())),
+            &loss.message,
+        );
     }
 }
 
-fn report_misplaced(workload: &Workload<'_>, findings: &mut Findings) {
+fn check_fields_are_in_their_parent(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let pod = workload.pod;
     let mut maps = vec![("the pod's spec", pod), ("", &pod["securityContext"])];
     if workload.object["kind"] != "Pod" {
@@ -109,17 +113,19 @@ fn report_misplaced(workload: &Workload<'_>, findings: &mut Findings) {
         );
     }
     for (place, map) in maps {
-        for (parent, fields) in PARENTS.iter().filter(|(parent, _)| *parent != place) {
+        for (parent, fields) in FIELDS_BY_PARENT.iter().filter(|(parent, _)| *parent != place) {
             for field in fields.iter().filter(|field| !map[field].is_null()) {
                 let owner = map["name"].as_str().unwrap_or(&workload.label);
-                let case = Case::of(workload.object).part(field).at_key(&map[field]);
+                let case = FindingCase::for_object(workload.object)
+                    .with_suffix(field)
+                    .located_at_key(&map[field]);
                 findings.fail(case, format!("the field {field} of {owner} belongs in {parent}"));
             }
         }
     }
 }
 
-fn report_stray_keys(object: &Value, findings: &mut Findings) {
+fn check_keys_are_indented(object: &Value, findings: &mut RuleFindings) {
     let known =
         ["apiVersion", "kind", "metadata", "type", "immutable", "data", "stringData", "binaryData"];
     let has_others =
@@ -127,14 +133,20 @@ fn report_stray_keys(object: &Value, findings: &mut Findings) {
     for field in ["data", "stringData"] {
         if let Some(value @ Value::Null) = object.get(field).filter(|_| has_others) {
             let message = format!("the keys of {} are not indented below {field}", label(object));
-            findings.fail(Case::of(object).part(field).at(value), message);
+            findings.fail(
+                FindingCase::for_object(object).with_suffix(field).located_at(value),
+                message,
+            );
         }
     }
 }
 
-fn report_api_version(object: &Value, findings: &mut Findings) {
+fn check_api_version(object: &Value, findings: &mut RuleFindings) {
     let kind = text(&object["kind"]);
-    let Some((current, _)) = KINDS.iter().find(|(_, kinds)| kinds.contains(&kind)) else { return };
+    let Some((current, _)) = KINDS_BY_API_VERSION.iter().find(|(_, kinds)| kinds.contains(&kind))
+    else {
+        return;
+    };
     let own_group = current.strip_suffix("/v1").unwrap_or_default();
     let given = text(&object["apiVersion"]);
     let (group, version) = given.rsplit_once('/').unwrap_or(("", given));
@@ -142,10 +154,11 @@ fn report_api_version(object: &Value, findings: &mut Findings) {
     let is_custom = group.contains('.') && group != own_group && !group.ends_with("storage.k8s.io");
     let is_earlier = [own_group, "extensions"].contains(&group)
         && ["v1alpha1", "v1beta1", "v1beta2"].contains(&version);
-    let case = Case::of(object).part("apiVersion").at(&object["apiVersion"]);
+    let case =
+        FindingCase::for_object(object).with_suffix("apiVersion").located_at(&object["apiVersion"]);
     findings.fail_if(
         given != *current && !is_custom && !is_earlier,
-        case.fix("Use this version:", format!("apiVersion: {current}")),
+        case.with_fix("Use this version:", format!("apiVersion: {current}")),
         &format!("expected the apiVersion {current} for {}, got {given:?}", label(object)),
     );
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
 use csi_manifests::needs::{self, Harm, LEASES, Need, When};
@@ -15,7 +15,7 @@ use csi_manifests::rbac::{Account, Scope, Verdict, is_built_in, role_allows, spl
 use csi_manifests::sidecar::Job;
 use csi_manifests::workload::Workload;
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-300",
@@ -28,12 +28,12 @@ pub(super) static RULES: &[Check] = checks![
         test: |all, findings| {
             for workload in &all.workloads {
                 if workload.sidecars().any(|(_, sidecar)| sidecar.is_controller()) {
-                    match account(all, workload) {
+                    match resolve_service_account(all, workload) {
                         Ok(_) => findings.pass(),
-                        Err(NoAccount::Wrong(seen)) => {
-                            findings.fail(Case::of_account(workload), seen);
+                        Err(AccountError::Misconfigured(seen)) => {
+                            findings.fail(FindingCase::for_service_account(workload), seen);
                         }
-                        Err(NoAccount::Unknown(reason)) => findings.not_tested(reason),
+                        Err(AccountError::Unknown(reason)) => findings.not_tested(reason),
                     }
                 }
             }
@@ -47,7 +47,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "The sidecar logs \"forbidden\", and its volumes or snapshots are stuck.",
         fix: "Add the verbs to a role that is bound to the service account. Only a \
             ClusterRoleBinding grants a permission in all namespaces.",
-        test: |all, findings| report(all, findings, Level::Breaks),
+        test: |all, findings| report_missing_permissions(all, findings, GapSeverity::Breaks),
     },
     Rule {
         id: "CSI-ID-302",
@@ -58,40 +58,40 @@ pub(super) static RULES: &[Check] = checks![
             finding depends on a capability that the driver does declare, that feature fails.",
         fix: "Add the verbs to a role that is bound to the service account, or turn the feature \
             off. Add --endpoint or --command to compare with the driver's capabilities.",
-        test: |all, findings| report(all, findings, Level::Advice),
+        test: |all, findings| report_missing_permissions(all, findings, GapSeverity::Advice),
     },
 ];
 
-enum NoAccount {
-    Wrong(String),
+enum AccountError {
+    Misconfigured(String),
     Unknown(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Level {
+enum GapSeverity {
     Advice,
     Breaks,
 }
 
 /// A verb that a container lacks, or may lack.
-struct Gap<'a> {
+struct PermissionGap<'a> {
     container: &'a str,
     verb: &'static str,
     scope: Scope,
     when: When,
-    level: Level,
+    level: GapSeverity,
     /// Why the manifests cannot show whether the verb is granted.
     doubt: Option<String>,
 }
 
 /// Finds the permissions of a pod, if they can be judged one by one.
-fn account<'a>(
+fn resolve_service_account<'a>(
     all: &'a Installation<'a>,
     workload: &Workload<'_>,
-) -> Result<Account<'a>, NoAccount> {
+) -> Result<Account<'a>, AccountError> {
     let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
     if controllers.any(|(container, sidecar)| container.has_kubeconfig(sidecar)) {
-        return Err(NoAccount::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
+        return Err(AccountError::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
     }
     let account_name = workload.service_account();
     let account = Account::new(&all.objects, account_name, workload.namespace);
@@ -99,12 +99,12 @@ fn account<'a>(
     else {
         return match account.is_bound_in_cluster {
             true => Ok(account),
-            false => Err(unbound(workload)),
+            false => Err(roles_not_in_manifests(workload)),
         };
     };
     if workload.lacks_token(&all.objects) && !controller.flags.is_hidden() {
         let seen = "automountServiceAccountToken is false, so the controllers cannot log in";
-        return Err(NoAccount::Wrong(seen.to_owned()));
+        return Err(AccountError::Misconfigured(seen.to_owned()));
     }
     if account.is_bound_in_cluster {
         return Ok(account);
@@ -127,38 +127,42 @@ fn account<'a>(
         });
     match role {
         _ if account.may(verb, resource, &Scope::Cluster) == Verdict::Allowed => Ok(account),
-        Some(role) if has_bindings => Err(NoAccount::Wrong(format!(
+        Some(role) if has_bindings => Err(AccountError::Misconfigured(format!(
             "no ClusterRoleBinding binds a role such as {} to the service account {account_name}{}",
             label(role),
             workload.namespace.map(|place| format!(" in {place}")).unwrap_or_default(),
         ))),
-        _ => Err(unbound(workload)),
+        _ => Err(roles_not_in_manifests(workload)),
     }
 }
 
-fn unbound(workload: &Workload<'_>) -> NoAccount {
-    NoAccount::Unknown(format!("the manifests do not contain the roles of {}", workload.label))
+fn roles_not_in_manifests(workload: &Workload<'_>) -> AccountError {
+    AccountError::Unknown(format!("the manifests do not contain the roles of {}", workload.label))
 }
 
 /// Reports each resource once for a pod, however many verbs and containers it concerns.
-fn report(all: &Installation<'_>, findings: &mut Findings, level: Level) {
+fn report_missing_permissions(
+    all: &Installation<'_>,
+    findings: &mut RuleFindings,
+    level: GapSeverity,
+) {
     for workload in &all.workloads {
-        for (resource, gaps) in gaps(all, workload, findings) {
+        for (resource, gaps) in gaps_by_resource(all, workload, findings) {
             let (sure, open): (Vec<_>, Vec<_>) = gaps
                 .iter()
                 .partition(|gap| gap.doubt.is_none() && !matches!(gap.when, When::Unknown(_)));
-            let worst = |gaps: &[&Gap<'_>]| gaps.iter().map(|gap| gap.level).max();
+            let worst = |gaps: &[&PermissionGap<'_>]| gaps.iter().map(|gap| gap.level).max();
             if worst(&sure) == Some(level) {
                 let seen = format!(
                     "the service account {} lacks {}",
                     workload.service_account(),
-                    describe(resource, &sure)
+                    describe_gaps(resource, &sure)
                 );
                 findings.fail(case_with_fix(all, workload, resource, &sure), seen);
             } else if worst(&open) == Some(level) && worst(&sure) < Some(level) {
                 let doubt = open.iter().find_map(|gap| gap.doubt.clone());
                 findings.not_tested(doubt.unwrap_or_else(|| {
-                    format!("{} lacks {}", workload.label, describe(resource, &open))
+                    format!("{} lacks {}", workload.label, describe_gaps(resource, &open))
                 }));
             }
         }
@@ -170,10 +174,10 @@ fn case_with_fix(
     all: &Installation<'_>,
     workload: &Workload<'_>,
     resource: &str,
-    gaps: &[&Gap<'_>],
-) -> Case {
+    gaps: &[&PermissionGap<'_>],
+) -> FindingCase {
     let (group, resource) = split_resource(resource);
-    let verbs = list(gaps.iter().map(|gap| gap.verb.to_owned()));
+    let verbs = join_unique(gaps.iter().map(|gap| gap.verb.to_owned()));
     let mut rule =
         format!("- apiGroups: [{group:?}]\n  resources: [{resource}]\n  verbs: [{verbs}]");
     let names = gaps.iter().map(|gap| match &gap.scope {
@@ -181,7 +185,7 @@ fn case_with_fix(
         _ => None,
     });
     if let Some(names) = names.collect::<Option<Vec<_>>>() {
-        rule += &format!("\n  resourceNames: [{}]", list(names.into_iter()));
+        rule += &format!("\n  resourceNames: [{}]", join_unique(names.into_iter()));
     }
     let scopes = gaps.iter().map(|gap| match &gap.scope {
         Scope::Object(place, _) => Scope::Namespace(place.clone()),
@@ -191,10 +195,12 @@ fn case_with_fix(
     let account = workload.service_account();
     let role = Account::new(&all.objects, account, workload.namespace)
         .role_for(gaps[0].container, &scope.unwrap_or(Scope::Cluster));
-    let case = Case::of_account(workload).part(resource);
+    let case = FindingCase::for_service_account(workload).with_suffix(resource);
     match role {
-        Some(role) => case.in_object(role).fix(format!("Add this rule to {}:", label(role)), rule),
-        None => case.fix(
+        Some(role) => {
+            case.located_in(role).with_fix(format!("Add this rule to {}:", label(role)), rule)
+        }
+        None => case.with_fix(
             format!("Bind a ClusterRole with this rule to the service account {account}:"),
             rule,
         ),
@@ -202,19 +208,19 @@ fn case_with_fix(
 }
 
 /// Returns what a pod lacks, by resource.
-fn gaps<'a>(
+fn gaps_by_resource<'a>(
     all: &Installation<'a>,
     workload: &Workload<'a>,
-    findings: &mut Findings,
-) -> BTreeMap<&'static str, Vec<Gap<'a>>> {
+    findings: &mut RuleFindings,
+) -> BTreeMap<&'static str, Vec<PermissionGap<'a>>> {
     let mut gaps = BTreeMap::<_, Vec<_>>::new();
-    let account = account(all, workload);
+    let account = resolve_service_account(all, workload);
     for (container, sidecar) in workload.sidecars() {
         let needs = needs::of(all.driver_of(workload), workload, container, sidecar);
         match (&account, needs) {
             (_, Some(needs)) if needs.is_empty() => {}
-            (Err(NoAccount::Unknown(reason)), _) => findings.not_tested(reason),
-            (Err(NoAccount::Wrong(_)), _) => {
+            (Err(AccountError::Unknown(reason)), _) => findings.not_tested(reason),
+            (Err(AccountError::Misconfigured(_)), _) => {
                 findings.not_tested(format!("{} fails CSI-ID-300", workload.label));
             }
             (Ok(_), None) => findings.not_tested(format!(
@@ -233,7 +239,7 @@ fn gaps<'a>(
                     let lacking = need
                         .verbs
                         .iter()
-                        .filter_map(|verb| gap(all, account, container.name, &need, verb));
+                        .filter_map(|verb| find_gap(all, account, container.name, &need, verb));
                     gaps.entry(need.resource).or_default().extend(lacking);
                 }
             }
@@ -242,13 +248,13 @@ fn gaps<'a>(
     gaps
 }
 
-fn gap<'a>(
+fn find_gap<'a>(
     all: &Installation<'_>,
     account: &Account<'_>,
     container: &'a str,
     need: &Need,
     verb: &'static str,
-) -> Option<Gap<'a>> {
+) -> Option<PermissionGap<'a>> {
     let may = |verb| account.may(verb, need.resource, &need.scope);
     let has_lease = || all.objects.has("Lease");
     let doubt = match may(verb) {
@@ -266,16 +272,26 @@ fn gap<'a>(
             verb == "list" && !(streams && may("watch") != Verdict::Denied)
         }
     };
-    let level =
-        if fails && !matches!(need.when, When::Likely(_)) { Level::Breaks } else { Level::Advice };
-    Some(Gap { container, verb, scope: need.scope.clone(), when: need.when, level, doubt })
+    let level = if fails && !matches!(need.when, When::Likely(_)) {
+        GapSeverity::Breaks
+    } else {
+        GapSeverity::Advice
+    };
+    Some(PermissionGap {
+        container,
+        verb,
+        scope: need.scope.clone(),
+        when: need.when,
+        level,
+        doubt,
+    })
 }
 
 /// Such as "list, watch on pods (for csi-resizer)".
-fn describe(resource: &str, gaps: &[&Gap<'_>]) -> String {
-    let verbs = list(gaps.iter().map(|gap| gap.verb.to_owned()));
-    let containers = list(gaps.iter().map(|gap| gap.container.to_owned()));
-    let places = list(gaps.iter().filter_map(|gap| match &gap.scope {
+fn describe_gaps(resource: &str, gaps: &[&PermissionGap<'_>]) -> String {
+    let verbs = join_unique(gaps.iter().map(|gap| gap.verb.to_owned()));
+    let containers = join_unique(gaps.iter().map(|gap| gap.container.to_owned()));
+    let places = join_unique(gaps.iter().filter_map(|gap| match &gap.scope {
         Scope::Object(Some(place), Some(name)) => Some(format!("{place}/{name}")),
         Scope::Namespace(place) | Scope::Object(place, _) => place.clone(),
         Scope::Cluster => None,
@@ -289,7 +305,7 @@ fn describe(resource: &str, gaps: &[&Gap<'_>]) -> String {
 }
 
 /// Joins words without repeating one.
-fn list(words: impl Iterator<Item = String>) -> String {
+fn join_unique(words: impl Iterator<Item = String>) -> String {
     let mut unique = Vec::new();
     for word in words {
         if !unique.contains(&word) {

@@ -5,9 +5,9 @@ use std::ptr;
 
 use serde_json::Value;
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::flags::Setting;
 use csi_manifests::index::may_be_equal;
@@ -16,7 +16,7 @@ use csi_manifests::objects::{entries, is_exported, label, name, namespace, text}
 use csi_manifests::rbac::{Account, is_built_in};
 use csi_manifests::workload::Workload;
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-303",
@@ -26,7 +26,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "A pod does not start without its service account or ConfigMap, and a binding with a \
             wrong name grants nothing.",
         fix: "Use the same name and namespace in the object and in each reference to it.",
-        test: |all, findings| report(all, findings, true),
+        test: |all, findings| report_broken_references(all, findings, true),
     },
     Rule {
         id: "CSI-ID-304",
@@ -36,12 +36,12 @@ pub(super) static RULES: &[Check] = checks![
         reason: "Unless something else provides the missing part, the pod does not start, or lacks \
             permissions or settings.",
         fix: "Add what is missing, or correct the name. If you create it elsewhere, accept the finding.",
-        test: |all, findings| report(all, findings, false),
+        test: |all, findings| report_broken_references(all, findings, false),
     },
 ];
 
 /// A name in one object that stands for another object.
-struct Reference<'a> {
+struct ObjectReference<'a> {
     from: &'a Value,
     kind: &'a str,
     name: &'a Value,
@@ -52,7 +52,7 @@ struct Reference<'a> {
 }
 
 /// What the input shows about a reference that leads to no object.
-enum Absence<'a> {
+enum MissingTarget<'a> {
     /// The input is an export of a cluster, so the object does not exist.
     NotInCluster,
     /// The input has this unused object, which does the job of the missing object.
@@ -62,14 +62,14 @@ enum Absence<'a> {
 }
 
 /// Reports the references that surely break something, or else all others.
-fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
+fn report_broken_references(all: &Installation<'_>, findings: &mut RuleFindings, wants_sure: bool) {
     findings.pass();
     let mut references = Vec::new();
     for object in all.objects.all {
-        collect(object, "spec", &object["spec"], &mut references);
-        collect(object, "roleRef", &object["roleRef"], &mut references);
+        collect_references(object, "spec", &object["spec"], &mut references);
+        collect_references(object, "roleRef", &object["roleRef"], &mut references);
     }
-    let targets = |to: &Reference<'_>| {
+    let targets = |to: &ObjectReference<'_>| {
         Vec::from_iter(all.objects.named(to.kind, text(to.name), to.namespace))
     };
     let used: HashSet<_> = references.iter().flat_map(targets).map(ptr::from_ref).collect();
@@ -80,27 +80,27 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
     let mut unused: Vec<_> = unused
         .filter(|object| !used.contains(&ptr::from_ref(*object)) && !is_exported(object))
         .collect();
-    let referrers = objects_of_drivers(all);
+    let referrers = driver_object_addresses(all);
     let mut explained = HashSet::new();
     for reference in &references {
-        let Reference { from, kind, .. } = *reference;
+        let ObjectReference { from, kind, .. } = *reference;
         if reference.is_optional || !referrers.contains(&ptr::from_ref(from)) {
             continue;
         }
         let wanted = text(reference.name);
-        let case = Case::of(from).part(wanted).at(reference.name);
+        let case = FindingCase::for_object(from).with_suffix(wanted).located_at(reference.name);
         if let Some(target) = targets(reference).first() {
             if !wants_sure {
-                report_missing_key(case, target, reference.key, findings);
+                check_key_exists(case, target, reference.key, findings);
             }
             continue;
         }
         let mut message =
             format!("{} refers to the {kind} {wanted}, which is not in the manifests", label(from));
-        let is_sure = match absence(all, reference, &unused) {
+        let is_sure = match explain_missing_target(all, reference, &unused) {
             // CSI-ID-301 reports the effect of a missing role.
-            Absence::NotInCluster => !kind.ends_with("Role"),
-            Absence::Replaced(object) => {
+            MissingTarget::NotInCluster => !kind.ends_with("Role"),
+            MissingTarget::Replaced(object) => {
                 explained.insert(ptr::from_ref(object));
                 let place = namespace(object).map(|place| format!(" in {place}"));
                 message += &format!(", while nothing uses {}", label(object));
@@ -108,8 +108,8 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
                 // Classes and drivers use Secrets too, so a Secret may only seem unused.
                 kind != "Secret"
             }
-            Absence::Unproven if is_expected_in_input(all, kind, &unused) => false,
-            Absence::Unproven => continue,
+            MissingTarget::Unproven if is_expected_in_input(all, kind, &unused) => false,
+            MissingTarget::Unproven => continue,
         };
         if is_sure == wants_sure {
             findings.fail(case, message);
@@ -117,14 +117,14 @@ fn report(all: &Installation<'_>, findings: &mut Findings, wants_sure: bool) {
     }
     if !wants_sure {
         unused.retain(|object| !explained.contains(&ptr::from_ref(*object)));
-        report_unbound(all, &unused, findings);
-        report_subjects(all, findings);
-        all.workloads.iter().for_each(|workload| report_variables(workload, findings));
+        report_unbound_roles(all, &unused, findings);
+        check_binding_subjects(all, findings);
+        all.workloads.iter().for_each(|workload| check_variables_are_defined(workload, findings));
     }
 }
 
 /// Returns the addresses of the workloads and bindings, without the other software in a cluster's export.
-fn objects_of_drivers(all: &Installation<'_>) -> HashSet<*const Value> {
+fn driver_object_addresses(all: &Installation<'_>) -> HashSet<*const Value> {
     let workloads = all.own_workloads().map(|workload| workload.object);
     let rendered = all.objects.bindings().filter(|binding| !is_exported(binding));
     let exported = all.workloads.iter().flat_map(|workload| {
@@ -133,25 +133,25 @@ fn objects_of_drivers(all: &Installation<'_>) -> HashSet<*const Value> {
     workloads.chain(rendered).chain(exported).map(ptr::from_ref).collect()
 }
 
-fn report_missing_key(case: Case, target: &Value, key: &Value, findings: &mut Findings) {
+fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &mut RuleFindings) {
     let maps = ["data", "stringData", "binaryData"].map(|field| &target[field]);
     let lacks_key = key.is_string() && maps.iter().all(|map| map.get(text(key)).is_none());
     if lacks_key && maps.iter().any(|map| map.is_object()) {
         let message = format!("{} has no key {}", label(target), text(key));
-        findings.fail(case.part(text(key)).at(key), message);
+        findings.fail(case.with_suffix(text(key)).located_at(key), message);
     }
 }
 
-fn absence<'a>(
+fn explain_missing_target<'a>(
     all: &Installation<'_>,
-    missing: &Reference<'_>,
+    missing: &ObjectReference<'_>,
     unused: &[&'a Value],
-) -> Absence<'a> {
+) -> MissingTarget<'a> {
     if is_exported(missing.from) && all.objects.has_exported(missing.kind) {
-        return Absence::NotInCluster;
+        return MissingTarget::NotInCluster;
     }
-    let replacement = unused.iter().find(|object| does_job_of(all, missing, object));
-    replacement.map_or(Absence::Unproven, |object| Absence::Replaced(object))
+    let replacement = unused.iter().find(|object| is_meant_to_replace(all, missing, object));
+    replacement.map_or(MissingTarget::Unproven, |object| MissingTarget::Replaced(object))
 }
 
 /// Whether a missing object of this kind is suspicious. Users often create ConfigMaps and Secrets themselves.
@@ -163,7 +163,12 @@ fn is_expected_in_input(all: &Installation<'_>, kind: &str, unused: &[&Value]) -
 }
 
 /// Finds the references at any depth, so that Jobs and custom resources count as users too.
-fn collect<'a>(from: &'a Value, field: &str, value: &'a Value, found: &mut Vec<Reference<'a>>) {
+fn collect_references<'a>(
+    from: &'a Value,
+    field: &str,
+    value: &'a Value,
+    found: &mut Vec<ObjectReference<'a>>,
+) {
     let (kind, name, is_built_in) = match field {
         "serviceAccountName" | "serviceAccount" => ("ServiceAccount", value, value == "default"),
         "roleRef" => (text(&value["kind"]), &value["name"], is_built_in(text(&value["name"]))),
@@ -176,20 +181,33 @@ fn collect<'a>(from: &'a Value, field: &str, value: &'a Value, found: &mut Vec<R
             };
             let fields =
                 value.as_object().into_iter().flatten().filter(|(key, _)| !is_replaced(key));
-            fields.for_each(|(key, child)| collect(from, key, child, found));
-            return entries(value).iter().for_each(|child| collect(from, "", child, found));
+            fields.for_each(|(key, child)| collect_references(from, key, child, found));
+            return entries(value)
+                .iter()
+                .for_each(|child| collect_references(from, "", child, found));
         }
     };
     if !text(name).is_empty() {
         let namespace = namespace(from).filter(|_| kind != "ClusterRole");
         let is_optional = is_built_in || value["optional"] == true;
-        found.push(Reference { from, kind, name, namespace, key: &value["key"], is_optional });
+        found.push(ObjectReference {
+            from,
+            kind,
+            name,
+            namespace,
+            key: &value["key"],
+            is_optional,
+        });
     }
 }
 
 /// Whether an unused object has the name of the missing object, but another namespace or kind of role, or is
 /// a service account that was created for no pod, while the pod's own account has no permissions.
-fn does_job_of(all: &Installation<'_>, missing: &Reference<'_>, unused: &Value) -> bool {
+fn is_meant_to_replace(
+    all: &Installation<'_>,
+    missing: &ObjectReference<'_>,
+    unused: &Value,
+) -> bool {
     let wanted = text(missing.name);
     let is_same_kind = unused["kind"] == missing.kind;
     if name(unused) == wanted {
@@ -206,7 +224,7 @@ fn does_job_of(all: &Installation<'_>, missing: &Reference<'_>, unused: &Value) 
 }
 
 /// Charts also offer ClusterRoles to their users, so these count only if a pod of the driver has none.
-fn report_unbound(all: &Installation<'_>, unused: &[&Value], findings: &mut Findings) {
+fn report_unbound_roles(all: &Installation<'_>, unused: &[&Value], findings: &mut RuleFindings) {
     let lacks_role = all.workloads.iter().any(|workload| {
         let account = workload.service_account();
         account != "default"
@@ -221,13 +239,16 @@ fn report_unbound(all: &Installation<'_>, unused: &[&Value], findings: &mut Find
         unused.iter().filter(|role| all.objects.has("ClusterRoleBinding") && !is_offered(role))
     {
         if role["kind"] == "Role" || (role["kind"] == "ClusterRole" && lacks_role) {
-            findings.fail(Case::of(role), format!("no binding refers to {}", label(role)));
+            findings.fail(
+                FindingCase::for_object(role),
+                format!("no binding refers to {}", label(role)),
+            );
         }
     }
 }
 
 /// Reports a binding that misses the pods only by their name, or only by their namespace.
-fn report_subjects(all: &Installation<'_>, findings: &mut Findings) {
+fn check_binding_subjects(all: &Installation<'_>, findings: &mut RuleFindings) {
     let mut homes = HashMap::<_, Vec<_>>::new();
     for workload in all.own_workloads() {
         homes.entry(workload.service_account()).or_default().push(workload.namespace);
@@ -250,13 +271,16 @@ fn report_subjects(all: &Installation<'_>, findings: &mut Findings) {
                 "{} binds the ServiceAccount {account}{place}, which is not in the manifests",
                 label(binding)
             );
-            findings.fail(Case::of(binding).part(account).at(subject), message);
+            findings.fail(
+                FindingCase::for_object(binding).with_suffix(account).located_at(subject),
+                message,
+            );
         }
     }
 }
 
 /// The kubelet passes `$(NAME)` on as it is, if the container does not define the variable.
-fn report_variables(workload: &Workload<'_>, findings: &mut Findings) {
+fn check_variables_are_defined(workload: &Workload<'_>, findings: &mut RuleFindings) {
     for container in &workload.containers {
         // CSI-ID-310 reports the address of the socket.
         let flags = entries(&container.spec["args"])
@@ -277,7 +301,9 @@ fn report_variables(workload: &Workload<'_>, findings: &mut Findings) {
                         container.name
                     );
                     findings.fail(
-                        Case::of_container(workload, container).part(variable).at_key(flag),
+                        FindingCase::for_container(workload, container)
+                            .with_suffix(variable)
+                            .located_at_key(flag),
                         message,
                     );
                 }

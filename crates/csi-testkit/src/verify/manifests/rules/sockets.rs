@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use super::{BREAKS, Check};
+use super::{BREAKS, ManifestCheck};
 use crate::verify::Problem;
-use crate::verify::manifests::findings::{Case, Findings};
+use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::flags::{HIDDEN, Setting};
 use csi_manifests::installation::Installation;
@@ -15,7 +15,7 @@ use csi_manifests::paths::{
 use csi_manifests::sidecar::{Job, Origin, Sidecar};
 use csi_manifests::workload::{Container, Workload};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-310",
@@ -27,7 +27,7 @@ pub(super) static RULES: &[Check] = checks![
             and --csi-address lead to the same file in that volume.",
         test: |all, findings| {
             for workload in &all.workloads {
-                report_sockets(all, workload, findings);
+                check_sidecars_reach_driver(all, workload, findings);
             }
         },
     },
@@ -41,15 +41,19 @@ pub(super) static RULES: &[Check] = checks![
             hostPath plus the socket's file name.",
         test: |all, findings| {
             for (workload, container, sidecar) in registrars(all) {
-                match registered_path(all, workload, container, sidecar) {
+                match registration_paths(all, workload, container, sidecar) {
                     // CSI-ID-313 reports a difference in the kubelet's directory.
                     Ok((given, real)) => findings.fail_if(
-                        below_kubelet(&given) != below_kubelet(&real),
-                        with_path(Case::of_container(workload, container), container, &real),
-                        &wrong_path(&given, &real),
+                        relative_to_kubelet_dir(&given) != relative_to_kubelet_dir(&real),
+                        with_registration_path_fix(
+                            FindingCase::for_container(workload, container),
+                            container,
+                            &real,
+                        ),
+                        &wrong_path_message(&given, &real),
                     ),
                     Err(Problem::Failed(seen)) => {
-                        findings.fail(Case::of_container(workload, container), seen);
+                        findings.fail(FindingCase::for_container(workload, container), seen);
                     }
                     Err(Problem::NotTested(reason)) => findings.not_tested(reason),
                 }
@@ -70,11 +74,11 @@ pub(super) static RULES: &[Check] = checks![
                 let place = registration_directory(workload, container, sidecar);
                 let seen = format!("the directory for the registration socket is {place}");
                 match &place {
-                    Place::Unknown => findings.not_tested(hidden(workload)),
+                    Place::Unknown => findings.not_tested(hidden_paths_reason(workload)),
                     Place::Host(path) if path.iter().any(|part| part == "plugins_registry") => {
                         findings.pass();
                     }
-                    _ => findings.fail(Case::of_container(workload, container), seen),
+                    _ => findings.fail(FindingCase::for_container(workload, container), seen),
                 }
             }
         },
@@ -90,18 +94,20 @@ pub(super) static RULES: &[Check] = checks![
             the same path as on the host.",
         test: |all, findings| {
             for (workload, container, sidecar) in registrars(all) {
-                if let Ok((given, real)) = registered_path(all, workload, container, sidecar) {
-                    let case = Case::of_container(workload, container).part("registration");
-                    let case = case.formerly(&workload.label);
+                if let Ok((given, real)) = registration_paths(all, workload, container, sidecar) {
+                    let case =
+                        FindingCase::for_container(workload, container).with_suffix("registration");
+                    let case = case.with_former_name(&workload.label);
                     findings.fail_if(
-                        given != real && below_kubelet(&given) == below_kubelet(&real),
-                        with_path(case, container, &real),
-                        &wrong_path(&given, &real),
+                        given != real
+                            && relative_to_kubelet_dir(&given) == relative_to_kubelet_dir(&real),
+                        with_registration_path_fix(case, container, &real),
+                        &wrong_path_message(&given, &real),
                     );
                 }
                 match kubelet_directory(workload) {
-                    Some(kubelet) => report_kubelet_mounts(workload, &kubelet, findings),
-                    None => findings.not_tested(hidden(workload)),
+                    Some(kubelet) => check_kubelet_dir_is_mounted(workload, &kubelet, findings),
+                    None => findings.not_tested(hidden_paths_reason(workload)),
                 }
             }
         },
@@ -119,7 +125,7 @@ fn registrars<'a>(
 }
 
 /// Reports the node pods that nothing registers, and notes each driver whose node pod is not in the input.
-fn report_missing_registrars(all: &Installation<'_>, findings: &mut Findings) {
+fn report_missing_registrars(all: &Installation<'_>, findings: &mut RuleFindings) {
     let mut names: Vec<_> = all.drivers().map(|driver| Some(driver.name)).collect();
     if names.is_empty() {
         names.push(None);
@@ -168,7 +174,7 @@ fn is_node_plugin(workload: &Workload<'_>) -> bool {
     workload.object["kind"] == "DaemonSet" && has_socket_directory && is_of_csi
 }
 
-fn report_unregistered(workload: &Workload<'_>, findings: &mut Findings) {
+fn report_unregistered(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let may_register = workload.drivers().any(|driver| {
         let has_registry = mounts(workload, driver).iter().any(|mount| match &mount.source {
             Place::Host(path) => path.to_string_lossy().contains("plugins_registry"),
@@ -180,13 +186,13 @@ fn report_unregistered(workload: &Workload<'_>, findings: &mut Findings) {
         let label = &workload.label;
         return findings.not_tested(format!("the driver in {label} may register itself"));
     }
-    let case = Case::of(workload.object).part("registrar");
+    let case = FindingCase::for_object(workload.object).with_suffix("registrar");
     let advice =
         "Add node-driver-registrar to the pod. If the driver registers itself, accept the finding.";
-    findings.fail(case.advise(advice), "no container of the node pod runs a registrar");
+    findings.fail(case.with_advice(advice), "no container of the node pod runs a registrar");
 }
 
-fn hidden(workload: &Workload<'_>) -> String {
+fn hidden_paths_reason(workload: &Workload<'_>) -> String {
     match workload.is_for_windows() {
         true => "paths on Windows are not checked".to_owned(),
         false => format!("the manifests do not show all paths of {}", workload.label),
@@ -194,16 +200,21 @@ fn hidden(workload: &Workload<'_>) -> String {
 }
 
 /// If all sidecars miss the socket, the mistake is probably in the driver, and is reported once.
-fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mut Findings) {
+fn check_sidecars_reach_driver(
+    all: &Installation<'_>,
+    workload: &Workload<'_>,
+    findings: &mut RuleFindings,
+) {
     let mut failed = Vec::new();
     let clients: Vec<_> =
         workload.sidecars().filter(|(_, sidecar)| sidecar.origin != Origin::BuiltIn).collect();
     for (container, sidecar) in &clients {
-        match reaches_driver(all, workload, container, sidecar) {
+        match expect_sidecar_reaches_driver(all, workload, container, sidecar) {
             Ok(()) => findings.pass(),
             Err(Problem::Failed(seen)) => {
                 failed.push((
-                    Case::of_container(workload, container).at(container.argument("csi-address")),
+                    FindingCase::for_container(workload, container)
+                        .located_at(container.argument("csi-address")),
                     seen,
                 ));
             }
@@ -212,12 +223,15 @@ fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mu
     }
     let places: Vec<_> = clients
         .iter()
-        .map(|(container, sidecar)| socket(workload, container, sidecar).map(|(_, place)| place))
+        .map(|(container, sidecar)| {
+            sidecar_socket(workload, container, sidecar).map(|(_, place)| place)
+        })
         .collect();
     let agree = places.iter().all(|place| *place == places[0]);
     if agree && failed.len() == clients.len() && failed.len() > 1 {
         failed.truncate(1);
-        failed[0].0 = Case::of(workload.object).at(clients[0].0.argument("csi-address"));
+        failed[0].0 = FindingCase::for_object(workload.object)
+            .located_at(clients[0].0.argument("csi-address"));
     }
     for (case, seen) in failed {
         findings.fail(case, seen);
@@ -225,13 +239,13 @@ fn report_sockets(all: &Installation<'_>, workload: &Workload<'_>, findings: &mu
 }
 
 /// Returns the path of the driver's socket in the container, and where that is stored.
-fn socket<'a>(
+fn sidecar_socket<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
     sidecar: &Sidecar,
 ) -> Result<(PathBuf, Place), Problem> {
     let address = container.socket(sidecar).filter(|_| !workload.is_for_windows());
-    let unknown = || Problem::NotTested(hidden(workload));
+    let unknown = || Problem::NotTested(hidden_paths_reason(workload));
     let address = address.ok_or_else(unknown)?;
     if address.contains("$(") {
         return Err(Problem::Failed(format!(
@@ -245,13 +259,13 @@ fn socket<'a>(
     }
 }
 
-fn reaches_driver<'a>(
+fn expect_sidecar_reaches_driver<'a>(
     all: &Installation<'a>,
     workload: &Workload<'a>,
     container: &Container<'a>,
     sidecar: &Sidecar,
 ) -> Result<(), Problem> {
-    let (path, place) = socket(workload, container, sidecar)?;
+    let (path, place) = sidecar_socket(workload, container, sidecar)?;
     let seen = format!("the sidecar's socket {} is {place}", path.display());
     if place == Place::Container {
         return Err(Problem::Failed(seen));
@@ -269,15 +283,19 @@ fn reaches_driver<'a>(
         mounts(workload, driver).iter().any(|mount| mount.source.contains(&place))
     };
     let with_access: Vec<_> = workload.drivers().filter(has_access).collect();
-    let stated: Vec<_> =
-        workload.drivers().filter_map(|driver| Some((driver, endpoint(driver)?))).collect();
+    let stated: Vec<_> = workload
+        .drivers()
+        .filter_map(|driver| Some((driver, configured_endpoint(driver)?)))
+        .collect();
     // Any other container with access to the volume could listen there by default.
     // A driver may also get the file name of a second socket apart from its directory.
     let has_file_name = |driver: &Container<'_>| {
         driver.tokens().any(|token| path.file_name().is_some_and(|name| name == token))
     };
     let is_complete = with_access.iter().all(|driver| {
-        endpoint(driver).is_some() && !has_file_name(driver) && !serves_several(workload, driver)
+        configured_endpoint(driver).is_some()
+            && !has_file_name(driver)
+            && !serves_several_sockets(workload, driver)
     });
     match stated.first() {
         Some((driver, own)) if is_complete => Err(Problem::Failed(format!(
@@ -300,23 +318,27 @@ fn reaches_driver<'a>(
 fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = Place> {
     workload.drivers().flat_map(move |driver| {
         let paths = driver.tokens().filter(|token| token.contains('/')).map(clean);
-        endpoint(driver).into_iter().chain(paths).map(move |path| locate(workload, driver, &path))
+        configured_endpoint(driver)
+            .into_iter()
+            .chain(paths)
+            .map(move |path| locate(workload, driver, &path))
     })
 }
 
 /// One endpoint cannot describe sockets in several of the driver's volumes, so it is only a pattern.
-fn serves_several<'a>(workload: &Workload<'a>, driver: &Container<'a>) -> bool {
-    let sockets =
-        workload.sidecars().filter_map(|(client, sidecar)| socket(workload, client, sidecar).ok());
+fn serves_several_sockets<'a>(workload: &Workload<'a>, driver: &Container<'a>) -> bool {
+    let sockets = workload
+        .sidecars()
+        .filter_map(|(client, sidecar)| sidecar_socket(workload, client, sidecar).ok());
     let (files, places): (HashSet<_>, HashSet<_>) =
         sockets.map(|(path, place)| (path.file_name().map(PathBuf::from), place)).unzip();
-    let is_used =
-        endpoint(driver).is_some_and(|own| places.contains(&locate(workload, driver, &own)));
+    let is_used = configured_endpoint(driver)
+        .is_some_and(|own| places.contains(&locate(workload, driver, &own)));
     places.len() > files.len() && !is_used
 }
 
 /// Returns the socket that a driver is told to listen on, if it uses one of the usual names.
-fn endpoint(driver: &Container<'_>) -> Option<PathBuf> {
+fn configured_endpoint(driver: &Container<'_>) -> Option<PathBuf> {
     let address = match &driver.sidecar {
         Some(sidecar) if sidecar.origin == Origin::BuiltIn => driver.socket(sidecar)?,
         Some(_) => return None,
@@ -336,18 +358,21 @@ fn endpoint(driver: &Container<'_>) -> Option<PathBuf> {
 }
 
 /// Returns the path that the kubelet is given, and the real path of the socket on the host.
-fn registered_path<'a>(
+fn registration_paths<'a>(
     all: &Installation<'a>,
     workload: &Workload<'a>,
     container: &Container<'a>,
     sidecar: &Sidecar,
 ) -> Result<(PathBuf, PathBuf), Problem> {
     if sidecar.origin != Origin::BuiltIn
-        && matches!(reaches_driver(all, workload, container, sidecar), Err(Problem::Failed(_)))
+        && matches!(
+            expect_sidecar_reaches_driver(all, workload, container, sidecar),
+            Err(Problem::Failed(_))
+        )
     {
         return Err(Problem::NotTested(format!("{} fails CSI-ID-310", workload.label)));
     }
-    let (path, place) = socket(workload, container, sidecar)?;
+    let (path, place) = sidecar_socket(workload, container, sidecar)?;
     let given = match sidecar.flags.get("kubelet-registration-path") {
         Setting::Given(given) => clean(given.strip_prefix("unix:").unwrap_or(given)),
         Setting::Absent if matches!(sidecar.origin, Origin::Agent | Origin::BuiltIn) => {
@@ -356,7 +381,7 @@ fn registered_path<'a>(
         Setting::Absent => {
             return Err(Problem::Failed("--kubelet-registration-path is missing".into()));
         }
-        Setting::Hidden => return Err(Problem::NotTested(hidden(workload))),
+        Setting::Hidden => return Err(Problem::NotTested(hidden_paths_reason(workload))),
     };
     match place {
         Place::Host(real) => Ok((given, real)),
@@ -367,15 +392,19 @@ fn registered_path<'a>(
     }
 }
 
-fn with_path(case: Case, registrar: &Container<'_>, real: &Path) -> Case {
-    let case = case.at(registrar.argument("kubelet-registration-path"));
-    case.fix(
+fn with_registration_path_fix(
+    case: FindingCase,
+    registrar: &Container<'_>,
+    real: &Path,
+) -> FindingCase {
+    let case = case.located_at(registrar.argument("kubelet-registration-path"));
+    case.with_fix(
         "Correct the hostPath, or use this argument:",
         format!("- --kubelet-registration-path={}", real.display()),
     )
 }
 
-fn wrong_path(given: &Path, real: &Path) -> String {
+fn wrong_path_message(given: &Path, real: &Path) -> String {
     format!(
         "the kubelet is given {}, but the socket is {} on the host",
         given.display(),
@@ -384,14 +413,18 @@ fn wrong_path(given: &Path, real: &Path) -> String {
 }
 
 /// Returns the part of a path from a directory such as `plugins` on.
-fn below_kubelet(path: &Path) -> PathBuf {
+fn relative_to_kubelet_dir(path: &Path) -> PathBuf {
     let below: PathBuf =
         path.iter().skip_while(|part| !part.to_string_lossy().ends_with("plugins")).collect();
     if below.as_os_str().is_empty() { path.to_owned() } else { below }
 }
 
 /// The kubelet sends paths of the host, so a driver needs its directories at the same paths.
-fn report_kubelet_mounts(workload: &Workload<'_>, kubelet: &Path, findings: &mut Findings) {
+fn check_kubelet_dir_is_mounted(
+    workload: &Workload<'_>,
+    kubelet: &Path,
+    findings: &mut RuleFindings,
+) {
     findings.pass();
     for directory in ["pods", "plugins/kubernetes.io/csi"].map(|name| kubelet.join(name)) {
         let on_host = Place::Host(directory.clone());
@@ -419,8 +452,8 @@ fn report_kubelet_mounts(workload: &Workload<'_>, kubelet: &Path, findings: &mut
                 driver.name,
                 locate(workload, driver, &directory)
             );
-            let case = Case::of_container(workload, driver).part("mount");
-            return findings.fail(case.at(&mount.spec["mountPath"]), message);
+            let case = FindingCase::for_container(workload, driver).with_suffix("mount");
+            return findings.fail(case.located_at(&mount.spec["mountPath"]), message);
         }
     }
 }

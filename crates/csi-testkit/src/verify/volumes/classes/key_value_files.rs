@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use csi_manifests::objects::invalid;
 
-pub(super) type Map = HashMap<String, String>;
+pub(super) type StringMap = HashMap<String, String>;
 
 /// Each RPC with secrets, and the word by which a class refers to its Secret. csi-sanity's file has
 /// the key `RPCSecret`.
-pub(super) const RPCS: [(&str, &str); 12] = [
+pub(super) const RPCS_WITH_SECRETS: [(&str, &str); 12] = [
     ("CreateVolume", "provisioner"),
     ("DeleteVolume", "provisioner"),
     ("ControllerPublishVolume", "controller-publish"),
@@ -27,16 +27,17 @@ pub(super) const RPCS: [(&str, &str); 12] = [
 ];
 
 /// csi-sanity's file also has secrets for these RPCs, which no rule calls.
-const OTHER_RPCS: [&str; 2] = ["ControllerValidateVolumeCapabilities", "ControllerModifyVolume"];
+const UNUSED_RPCS_WITH_SECRETS: [&str; 2] =
+    ["ControllerValidateVolumeCapabilities", "ControllerModifyVolume"];
 
-pub(super) enum Plain {
-    Values(Map),
-    ByRpc(BTreeMap<String, Map>),
+pub(super) enum KeyValueFile {
+    Values(StringMap),
+    ByRpc(BTreeMap<String, StringMap>),
 }
 
 /// Reads lines of `KEY=VALUE`. Returns `None` if the first line is not one.
-pub(super) fn read_assignments(text: &str) -> io::Result<Option<Map>> {
-    let mut values = Map::new();
+pub(super) fn read_assignments(text: &str) -> io::Result<Option<StringMap>> {
+    let mut values = StringMap::new();
     for (line, number) in text.lines().map(str::trim_start).zip(1..) {
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -63,7 +64,7 @@ pub(super) fn read_assignments(text: &str) -> io::Result<Option<Map>> {
 }
 
 /// Reads a file with a single map that is not a Kubernetes object. Returns `None` for other files.
-pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Plain>> {
+pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<KeyValueFile>> {
     let [Value::Object(map)] = documents else { return Ok(None) };
     // Some drivers have a parameter such as `kind: Managed`.
     let has_kind = |kind: &str| map.get("kind").is_some_and(|found| found == kind);
@@ -75,8 +76,10 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Pla
     {
         return Ok(None);
     }
-    let is_rpc =
-        |name: &str| RPCS.iter().any(|(rpc, _)| *rpc == name) || OTHER_RPCS.contains(&name);
+    let is_rpc = |name: &str| {
+        RPCS_WITH_SECRETS.iter().any(|(rpc, _)| *rpc == name)
+            || UNUSED_RPCS_WITH_SECRETS.contains(&name)
+    };
     let is_for_rpc = |key: &String| key.strip_suffix("Secret").is_some_and(is_rpc);
     // Parsing it again as text keeps `0640` and `1.10` as they are written, as csi-sanity does.
     let unreadable = |_| invalid("expected one document, each key once, and text as each value");
@@ -87,7 +90,9 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Pla
                 "expected a Kubernetes object, or plain keys and values, got a nested value for {key:?}"
             )));
         }
-        return Ok(Some(Plain::Values(texts(serde_saphyr::from_str(text).map_err(unreadable)?))));
+        return Ok(Some(KeyValueFile::Values(with_empty_defaults(
+            serde_saphyr::from_str(text).map_err(unreadable)?,
+        ))));
     }
     if let Some(key) = map.keys().find(|key| !is_for_rpc(key)) {
         return Err(invalid(format!(
@@ -95,12 +100,12 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Pla
         )));
     }
     let by_key: BTreeMap<String, Option<_>> = serde_saphyr::from_str(text).map_err(unreadable)?;
-    let by_rpc = by_key.into_iter().map(|(key, values)| {
-        (key.trim_end_matches("Secret").to_owned(), texts(values.unwrap_or_default()))
+    let secrets_by_rpc = by_key.into_iter().map(|(key, values)| {
+        (key.trim_end_matches("Secret").to_owned(), with_empty_defaults(values.unwrap_or_default()))
     });
-    Ok(Some(Plain::ByRpc(by_rpc.collect())))
+    Ok(Some(KeyValueFile::ByRpc(secrets_by_rpc.collect())))
 }
 
-fn texts(values: HashMap<String, Option<String>>) -> Map {
+fn with_empty_defaults(values: HashMap<String, Option<String>>) -> StringMap {
     values.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect()
 }

@@ -25,8 +25,8 @@ pub(super) fn hide<'a>(
             .filter(|line| is_credential(line.split(['=', ':']).next().unwrap_or_default()));
         let parts =
             value.lines().chain([&**value]).chain(settings.filter_map(setting)).map(str::trim);
-        anywhere.extend(parts.filter(|part| !is_common(part)).flat_map(spellings));
-        if is_credential(key) && is_common(value.trim()) && !value.trim().is_empty() {
+        anywhere.extend(parts.filter(|part| !may_appear_by_chance(part)).flat_map(encodings));
+        if is_credential(key) && may_appear_by_chance(value.trim()) && !value.trim().is_empty() {
             as_word.push(value.trim());
         }
     }
@@ -42,7 +42,7 @@ pub(super) fn is_credential(key: &str) -> bool {
 }
 
 /// Whether a value is likely to appear in a message by chance.
-fn is_common(value: &str) -> bool {
+fn may_appear_by_chance(value: &str) -> bool {
     value.chars().count() < 4 || ["true", "false"].contains(&value)
 }
 
@@ -62,7 +62,7 @@ fn hide_word(text: &str, word: &str) -> String {
     hidden + &text[copied..]
 }
 
-fn spellings(secret: &str) -> [String; 6] {
+fn encodings(secret: &str) -> [String; 6] {
     let json = Value::from(secret).to_string();
     let json = json[1..json.len() - 1].to_owned();
     let of_go = json.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e");

@@ -5,13 +5,13 @@ use std::io;
 
 use serde_json::Value;
 
-use super::key_value_files::{Map, RPCS};
-use super::{Classes, Secret, field, strings};
+use super::key_value_files::{RPCS_WITH_SECRETS, StringMap};
+use super::{Classes, Secret, string_map, text_at};
 use csi_manifests::objects::invalid;
 use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 
 /// The fields of both kinds of classes.
-const FIELDS: [&str; 12] = [
+const CLASS_FIELDS: [&str; 12] = [
     "apiVersion",
     "kind",
     "metadata",
@@ -28,9 +28,9 @@ const FIELDS: [&str; 12] = [
 
 /// What the driver gets in its requests.
 #[derive(Default)]
-pub(in super::super) struct Settings {
-    pub(in super::super) parameters: Map,
-    pub(in super::super) snapshot_parameters: Map,
+pub(in super::super) struct RequestSettings {
+    pub(in super::super) parameters: StringMap,
+    pub(in super::super) snapshot_parameters: StringMap,
     pub(in super::super) has_snapshot_class: bool,
     pub(in super::super) fs_type: String,
     pub(in super::super) mount_options: Vec<String>,
@@ -39,41 +39,43 @@ pub(in super::super) struct Settings {
     /// Tells the user which objects are used, and which are not.
     pub(in super::super) remarks: Vec<String>,
     /// By RPC.
-    secrets: BTreeMap<&'static str, Map>,
+    secrets: BTreeMap<&'static str, StringMap>,
 }
 
 /// How a class refers to a Secret. Both parts may have placeholders such as `${pvc.name}`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Reference<'a> {
+struct SecretReference<'a> {
     name: &'a str,
     namespace: &'a str,
 }
 
-impl Settings {
-    pub(in super::super) fn secrets(&self, rpc: &str) -> Map {
+impl RequestSettings {
+    pub(in super::super) fn secrets(&self, rpc: &str) -> StringMap {
         self.secrets.get(rpc).cloned().unwrap_or_default()
     }
 }
 
 impl Classes {
-    pub(in super::super) fn for_driver(&self, driver: &str) -> io::Result<Settings> {
-        let mut settings = Settings::default();
-        let storage = self.class("StorageClass", driver, &mut settings.remarks)?;
-        let snapshot = self.class("VolumeSnapshotClass", driver, &mut settings.remarks)?;
+    pub(in super::super) fn for_driver(&self, driver: &str) -> io::Result<RequestSettings> {
+        let mut settings = RequestSettings::default();
+        let storage = self.select_class("StorageClass", driver, &mut settings.remarks)?;
+        let snapshot = self.select_class("VolumeSnapshotClass", driver, &mut settings.remarks)?;
         let is_used =
             |name: &&String| storage.iter().chain(&snapshot).any(|class| name_of(class) == *name);
-        if let Some(name) = self.chosen.iter().find(|name| !is_used(name)) {
+        if let Some(name) = self.chosen_names.iter().find(|name| !is_used(name)) {
             return Err(invalid(format!(
                 "the files have no class {name:?} for the driver {driver:?}"
             )));
         }
-        let for_volumes = parameters(storage, &self.parameters, &FOR_VOLUMES)?;
-        let for_snapshots = parameters(snapshot, &self.snapshot_parameters, &FOR_SNAPSHOTS)?;
+        let for_volumes = class_parameters(storage, &self.parameters, &FOR_VOLUMES)?;
+        let for_snapshots = class_parameters(snapshot, &self.snapshot_parameters, &FOR_SNAPSHOTS)?;
 
-        let references = RPCS.map(|(rpc, purpose)| {
+        let references = RPCS_WITH_SECRETS.map(|(rpc, purpose)| {
             let is_for_snapshots = purpose.starts_with("snapshotter");
-            let found =
-                reference(if is_for_snapshots { &for_snapshots } else { &for_volumes }, purpose);
+            let found = secret_reference(
+                if is_for_snapshots { &for_snapshots } else { &for_volumes },
+                purpose,
+            );
             (rpc, found)
         });
         self.assign_secrets(&references, &mut settings)?;
@@ -85,33 +87,35 @@ impl Classes {
         settings.has_snapshot_class = snapshot.is_some() || self.snapshot_parameters.is_some();
         settings.mount_options = mount_options(storage)?;
         settings.has_pod_info = self.objects.iter().any(|object| {
-            field(object, "/kind") == "CSIDriver"
+            text_at(object, "/kind") == "CSIDriver"
                 && name_of(object) == driver
                 && object["spec"]["podInfoOnMount"] == true
         });
-        settings.parameters = for_driver(for_volumes, storage.is_some(), &mut settings.remarks);
+        settings.parameters =
+            parameters_for_driver(for_volumes, storage.is_some(), &mut settings.remarks);
         settings.snapshot_parameters =
-            for_driver(for_snapshots, snapshot.is_some(), &mut settings.remarks);
+            parameters_for_driver(for_snapshots, snapshot.is_some(), &mut settings.remarks);
         Ok(settings)
     }
 
-    fn class(
+    fn select_class(
         &self,
         kind: &str,
         driver: &str,
         remarks: &mut Vec<String>,
     ) -> io::Result<Option<&Value>> {
-        let of_kind = self.objects.iter().filter(|object| field(object, "/kind") == kind);
+        let of_kind = self.objects.iter().filter(|object| text_at(object, "/kind") == kind);
         let (mut ours, others): (Vec<_>, Vec<_>) =
             of_kind.partition(|class| driver_of(class) == driver);
-        let is_chosen = |class: &&Value| self.chosen.iter().any(|name| name == name_of(class));
+        let is_chosen =
+            |class: &&Value| self.chosen_names.iter().any(|name| name == name_of(class));
         if ours.iter().any(is_chosen) {
             ours.retain(is_chosen);
         }
         // A cluster may have snapshots only for its other drivers. Otherwise the name is misspelt.
         let is_explained = |class: &&&Value| {
             let mut siblings =
-                self.objects.iter().filter(|other| field(other, "/kind") == "StorageClass");
+                self.objects.iter().filter(|other| text_at(other, "/kind") == "StorageClass");
             kind != "StorageClass" && siblings.any(|other| driver_of(other) == driver_of(class))
         };
         match (&ours[..], others.iter().find(|class| !is_explained(class))) {
@@ -136,11 +140,12 @@ impl Classes {
     /// If the classes refer to no Secret at all, each RPC gets all that the user has given as secrets.
     fn assign_secrets(
         &self,
-        references: &[(&'static str, Option<Reference>)],
-        settings: &mut Settings,
+        references: &[(&'static str, Option<SecretReference>)],
+        settings: &mut RequestSettings,
     ) -> io::Result<()> {
         let all: BTreeSet<_> = references.iter().filter_map(|(_, reference)| *reference).collect();
-        for Reference { name, .. } in all.iter().filter(|reference| reference.namespace.is_empty())
+        for SecretReference { name, .. } in
+            all.iter().filter(|reference| reference.namespace.is_empty())
         {
             let remark = format!(
                 "warning: the sidecars reject a class without the namespace of the Secret {name:?}"
@@ -149,20 +154,20 @@ impl Classes {
         }
         let mut used = Vec::new();
         for &(rpc, reference) in references {
-            let secrets = match (self.by_rpc.get(rpc), reference) {
+            let secrets = match (self.secrets_by_rpc.get(rpc), reference) {
                 (Some(values), _) => {
                     settings.secrets.insert(rpc, values.clone());
                     continue;
                 }
-                (None, None) if all.is_empty() => self.explicit().collect(),
+                (None, None) if all.is_empty() => self.explicit_secrets().collect(),
                 (None, None) => continue,
-                (None, Some(reference)) => match self.find(reference, &all) {
+                (None, Some(reference)) => match self.find_secrets(reference, &all) {
                     // csi-sanity's file says which RPCs get no secrets.
-                    Err(_) if !self.by_rpc.is_empty() => continue,
+                    Err(_) if !self.secrets_by_rpc.is_empty() => continue,
                     found => found?,
                 },
             };
-            settings.secrets.insert(rpc, merged(&secrets)?);
+            settings.secrets.insert(rpc, merge_secrets(&secrets)?);
             used.extend(secrets);
         }
         let (used, unused): (Vec<_>, Vec<_>) =
@@ -183,12 +188,16 @@ impl Classes {
         Ok(())
     }
 
-    fn explicit(&self) -> impl Iterator<Item = &Secret> {
+    fn explicit_secrets(&self) -> impl Iterator<Item = &Secret> {
         self.secrets.iter().filter(|secret| secret.is_explicit)
     }
 
     /// Several results are parts of one secret: files of plain keys and values, or equal objects.
-    fn find(&self, wanted: Reference, all: &BTreeSet<Reference>) -> io::Result<Vec<&Secret>> {
+    fn find_secrets(
+        &self,
+        wanted: SecretReference,
+        all: &BTreeSet<SecretReference>,
+    ) -> io::Result<Vec<&Secret>> {
         let name = wanted.name;
         let mut candidates: Vec<_> =
             self.secrets.iter().filter(|secret| secret.name == name).collect();
@@ -216,7 +225,9 @@ impl Classes {
                 .iter()
                 .filter(|secret| all.iter().all(|other| other.name != secret.name));
             candidates = spare
-                .filter(|secret| secret.is_explicit || (secret.fits(name) && !is_elsewhere(secret)))
+                .filter(|secret| {
+                    secret.is_explicit || (secret.matches_template(name) && !is_elsewhere(secret))
+                })
                 .collect();
         }
         if candidates.iter().any(|secret| secret.is_explicit) {
@@ -244,16 +255,20 @@ impl Secret {
     }
 
     /// Whether a name with placeholders can stand for this Secret.
-    fn fits(&self, template: &str) -> bool {
+    fn matches_template(&self, template: &str) -> bool {
         let Some((prefix, rest)) = template.split_once("${") else { return false };
         let suffix = rest.rsplit('}').next().unwrap_or_default();
         !self.has_other_purpose && self.name.starts_with(prefix) && self.name.ends_with(suffix)
     }
 }
 
-fn parameters(class: Option<&Value>, plain: &Option<Map>, reserved: &Reserved) -> io::Result<Map> {
+fn class_parameters(
+    class: Option<&Value>,
+    plain: &Option<StringMap>,
+    reserved: &Reserved,
+) -> io::Result<StringMap> {
     let Some(class) = class else { return Ok(plain.clone().unwrap_or_default()) };
-    let kind = field(class, "/kind");
+    let kind = text_at(class, "/kind");
     let rejected = |reason: String| invalid(format!("the {kind} {:?}: {reason}", name_of(class)));
     if plain.is_some() {
         return Err(invalid(format!(
@@ -261,10 +276,10 @@ fn parameters(class: Option<&Value>, plain: &Option<Map>, reserved: &Reserved) -
         )));
     }
     let mut fields = class.as_object().into_iter().flat_map(|object| object.keys());
-    if let Some(unknown) = fields.find(|name| !FIELDS.contains(&name.as_str())) {
+    if let Some(unknown) = fields.find(|name| !CLASS_FIELDS.contains(&name.as_str())) {
         return Err(rejected(format!("unknown field {unknown:?}")));
     }
-    let parameters = strings(&class["parameters"]).map_err(rejected)?;
+    let parameters = string_map(&class["parameters"]).map_err(rejected)?;
     match parameters.keys().find(|key| !reserved.accepts(key)) {
         Some(key) => Err(rejected(format!(
             "unknown parameter {key:?}, for which the sidecars reject the class"
@@ -274,7 +289,11 @@ fn parameters(class: Option<&Value>, plain: &Option<Map>, reserved: &Reserved) -
 }
 
 /// The sidecars keep their own parameters from the driver. csi-sanity sends a plain file as it is.
-fn for_driver(mut parameters: Map, is_class: bool, remarks: &mut Vec<String>) -> Map {
+fn parameters_for_driver(
+    mut parameters: StringMap,
+    is_class: bool,
+    remarks: &mut Vec<String>,
+) -> StringMap {
     if is_class {
         parameters.retain(|key, _| !key.starts_with(RESERVED));
     } else if !parameters.is_empty() {
@@ -292,7 +311,7 @@ fn mount_options(class: Option<&Value>) -> io::Result<Vec<String>> {
 }
 
 /// The Secret for one purpose, under its current or its deprecated keys, or else the Secret for all.
-fn reference<'a>(parameters: &'a Map, purpose: &str) -> Option<Reference<'a>> {
+fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<SecretReference<'a>> {
     let capitalized = |word: &str| word[..1].to_uppercase() + &word[1..];
     let old = format!("csi{}Secret", purpose.split('-').map(capitalized).collect::<String>());
     let keys = [
@@ -305,12 +324,12 @@ fn reference<'a>(parameters: &'a Map, purpose: &str) -> Option<Reference<'a>> {
     ];
     keys.iter().find_map(|[name, namespace]| {
         let namespace = parameters.get(namespace).map_or("", String::as_str);
-        Some(Reference { name: parameters.get(name)?, namespace })
+        Some(SecretReference { name: parameters.get(name)?, namespace })
     })
 }
 
-fn merged(secrets: &[&Secret]) -> io::Result<Map> {
-    let mut all = Map::new();
+fn merge_secrets(secrets: &[&Secret]) -> io::Result<StringMap> {
+    let mut all = StringMap::new();
     for secret in secrets {
         let values = secret.values.as_ref();
         for (key, value) in
@@ -327,9 +346,12 @@ fn merged(secrets: &[&Secret]) -> io::Result<Map> {
 }
 
 fn name_of(object: &Value) -> &str {
-    field(object, "/metadata/name")
+    text_at(object, "/metadata/name")
 }
 
 fn driver_of(class: &Value) -> &str {
-    field(class, if field(class, "/kind") == "StorageClass" { "/provisioner" } else { "/driver" })
+    text_at(
+        class,
+        if text_at(class, "/kind") == "StorageClass" { "/provisioner" } else { "/driver" },
+    )
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 
-const SAVED: &str = r#"
+const DRIVER_OBJECTS: &str = r#"
 kind: CSIDriver
 metadata: {name: disk.acme.io}
 spec: {podInfoOnMount: true}
@@ -30,7 +30,7 @@ stringData: {key: two}
 "#;
 
 /// What else a chart or a cluster has.
-const OTHERS: &str = r#"
+const UNRELATED_OBJECTS: &str = r#"
 kind: Deployment
 metadata: {labels: {app: a, app: b}}
 ---
@@ -42,19 +42,19 @@ metadata: {labels: {app: a, app: b}}
 ---
 "#;
 
-fn class(name: &str, parameters: &str) -> String {
+fn storage_class_yaml(name: &str, parameters: &str) -> String {
     let parameters = parameters.replace('~', "csi.storage.k8s.io/");
     format!(
         "kind: StorageClass\nmetadata: {{name: {name}}}\nprovisioner: disk.acme.io\nparameters: {{{parameters}}}\n---\n"
     )
 }
 
-fn secret(name: &str, value: &str) -> String {
+fn secret_yaml(name: &str, value: &str) -> String {
     format!("kind: Secret\nmetadata: {{name: {name}}}\nstringData: {{key: {value}}}\n---\n")
 }
 
 /// As with `--class` and `--secrets`. An empty text stands for a missing flag.
-fn read(class: &str, secrets: &str) -> Result<Settings, String> {
+fn read_settings(class: &str, secrets: &str) -> Result<RequestSettings, String> {
     let mut classes = Classes::default();
     let mut read = || {
         if !class.is_empty() {
@@ -68,52 +68,63 @@ fn read(class: &str, secrets: &str) -> Result<Settings, String> {
     read().map_err(|error| error.to_string())
 }
 
-fn map<const N: usize>(entries: [(&str, &str); N]) -> Map {
+fn string_map<const N: usize>(entries: [(&str, &str); N]) -> StringMap {
     entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
 }
 
 #[test]
-fn a_class_gives_its_settings() {
-    let with_crlf = format!("\u{feff}{}", SAVED.replace('\n', "\r\n"));
-    for text in [SAVED.to_owned(), with_crlf, SAVED.repeat(2), format!("{OTHERS}{SAVED}")] {
-        let settings = read(&text, "").unwrap();
-        assert_eq!(settings.parameters, map([("thin", "true")]));
+fn a_storage_class_provides_parameters_filesystem_type_and_mount_options() {
+    let with_crlf = format!("\u{feff}{}", DRIVER_OBJECTS.replace('\n', "\r\n"));
+    for text in [
+        DRIVER_OBJECTS.to_owned(),
+        with_crlf,
+        DRIVER_OBJECTS.repeat(2),
+        format!("{UNRELATED_OBJECTS}{DRIVER_OBJECTS}"),
+    ] {
+        let settings = read_settings(&text, "").unwrap();
+        assert_eq!(settings.parameters, string_map([("thin", "true")]));
         assert_eq!((&*settings.fs_type, settings.has_pod_info), ("xfs", true));
         assert_eq!(settings.mount_options, ["noatime"]);
     }
 }
 
 #[test]
-fn each_rpc_gets_its_secret() {
-    let by_pvc =
-        class("a", "~provisioner-secret-name: admin, ~node-stage-secret-name: '${pvc.name}'");
-    let for_all = class("a", "~secret-name: admin");
-    let in_prod = class("a", "~secret-name: admin, ~secret-namespace: prod");
+fn each_rpc_gets_the_secret_that_the_files_assign_to_it() {
+    let by_pvc = storage_class_yaml(
+        "a",
+        "~provisioner-secret-name: admin, ~node-stage-secret-name: '${pvc.name}'",
+    );
+    let for_all = storage_class_yaml("a", "~secret-name: admin");
+    let in_prod = storage_class_yaml("a", "~secret-name: admin, ~secret-namespace: prod");
     let sanity = "CreateVolumeSecret:\n  key: 007\nNodeStageVolumeSecret: {key: two}\nListSnapshotsSecret:\n";
     for (class, secrets, expected) in [
-        (SAVED.to_owned(), "", ["one", "two", ""]),
+        (DRIVER_OBJECTS.to_owned(), "", ["one", "two", ""]),
         (String::new(), "key: one", ["one"; 3]),
         (String::new(), "# a comment\r\nexport key=a: b=c\r\n", ["a: b=c"; 3]),
         (String::new(), sanity, ["007", "two", ""]),
         (for_all.clone(), sanity, ["007", "two", ""]),
         (for_all.clone(), "key: one", ["one"; 3]),
-        (for_all + OTHERS, &secret("renamed", "one"), ["one"; 3]),
-        (class("a", "") + &secret("webhook", "k3y"), "", [""; 3]),
-        (class("a", "csiNodeStageSecretName: user") + &secret("user", "two"), "", ["", "two", ""]),
+        (for_all + UNRELATED_OBJECTS, &secret_yaml("renamed", "one"), ["one"; 3]),
+        (storage_class_yaml("a", "") + &secret_yaml("webhook", "k3y"), "", [""; 3]),
         (
-            by_pvc + OTHERS + &secret("admin", "one") + &secret("data", "two"),
+            storage_class_yaml("a", "csiNodeStageSecretName: user") + &secret_yaml("user", "two"),
+            "",
+            ["", "two", ""],
+        ),
+        (
+            by_pvc + UNRELATED_OBJECTS + &secret_yaml("admin", "one") + &secret_yaml("data", "two"),
             "",
             ["one", "two", ""],
         ),
         (
             in_prod
-                + &secret("admin, namespace: dev", "no")
-                + &secret("admin, namespace: prod", "one"),
+                + &secret_yaml("admin, namespace: dev", "no")
+                + &secret_yaml("admin, namespace: prod", "one"),
             "",
             ["one"; 3],
         ),
     ] {
-        let settings = read(&class, secrets).unwrap();
+        let settings = read_settings(&class, secrets).unwrap();
         let rpcs = ["CreateVolume", "NodeStageVolume", "NodePublishVolume"];
         let keys = rpcs.map(|rpc| settings.secrets(rpc).remove("key").unwrap_or_default());
         assert_eq!(keys, expected, "{class}\n{secrets}");
@@ -121,9 +132,9 @@ fn each_rpc_gets_its_secret() {
 }
 
 #[test]
-fn a_plain_file_after_class_has_parameters_as_they_are_written() {
+fn a_plain_parameters_file_keeps_its_values_exactly_as_written() {
     let text = "---\nkind: Managed\nmode: 0640\nversion: 1.10\nthin: yes\nempty:\ncsi.storage.k8s.io/pvc/name: a\n";
-    let settings = read(text, "").unwrap();
+    let settings = read_settings(text, "").unwrap();
     let expected = [
         ("kind", "Managed"),
         ("mode", "0640"),
@@ -132,29 +143,34 @@ fn a_plain_file_after_class_has_parameters_as_they_are_written() {
         ("empty", ""),
         ("csi.storage.k8s.io/pvc/name", "a"),
     ];
-    assert_eq!(settings.parameters, map(expected));
+    assert_eq!(settings.parameters, string_map(expected));
     assert!(settings.secrets("CreateVolume").is_empty());
 }
 
 #[test]
-fn one_of_several_classes_can_be_chosen() {
+fn choosing_a_class_by_name_selects_it_and_an_unknown_name_fails() {
     let mut classes = Classes::default();
-    classes.read(&(class("a", "tier: a") + &class("b", "tier: b"))).unwrap();
+    classes
+        .read(&(storage_class_yaml("a", "tier: a") + &storage_class_yaml("b", "tier: b")))
+        .unwrap();
     classes.choose("b");
-    assert_eq!(classes.for_driver("disk.acme.io").unwrap().parameters, map([("tier", "b")]));
+    assert_eq!(classes.for_driver("disk.acme.io").unwrap().parameters, string_map([("tier", "b")]));
     classes.choose("c");
     let error = classes.for_driver("disk.acme.io").err().unwrap();
     assert_eq!(error.to_string(), r#"the files have no class "c" for the driver "disk.acme.io""#);
 }
 
 #[test]
-fn the_user_is_told_which_secrets_are_not_sent() {
-    let remarks = read(&(class("a", "") + &secret("webhook", "k3y")), "").unwrap().remarks;
+fn a_secret_that_no_class_refers_to_is_reported_as_not_sent() {
+    let remarks =
+        read_settings(&(storage_class_yaml("a", "") + &secret_yaml("webhook", "k3y")), "")
+            .unwrap()
+            .remarks;
     assert_eq!(remarks[1], "not sending these secrets, because no class refers to them: webhook");
 }
 
 #[test]
-fn secrets_are_hidden_in_each_spelling_and_settings_are_not() {
+fn secrets_are_hidden_in_each_encoding_but_ordinary_settings_stay_visible() {
     let mut classes = Classes::default();
     classes.read(r#"{password: "a&b/c", key: "first\nsecond\n", lun: "0", pin: "12"}"#).unwrap();
     let hidden =
@@ -167,49 +183,66 @@ fn secrets_are_hidden_in_each_spelling_and_settings_are_not() {
 }
 
 #[test]
-fn rejected() {
-    let two_names = class("a", "~provisioner-secret-name: admin, ~node-stage-secret-name: user");
-    let by_pvc = class("a", "~secret-name: '${pvc.name}'");
+fn invalid_or_ambiguous_files_are_rejected_with_the_reason() {
+    let two_names =
+        storage_class_yaml("a", "~provisioner-secret-name: admin, ~node-stage-secret-name: user");
+    let by_pvc = storage_class_yaml("a", "~secret-name: '${pvc.name}'");
     for (class, secrets, expected) in [
-        (SAVED.replace("disk.acme.io", "other"), "", r#"the StorageClass is for "other", but"#),
         (
-            format!("{SAVED}{{kind: VolumeSnapshotClass, driver: disk}}"),
+            DRIVER_OBJECTS.replace("disk.acme.io", "other"),
+            "",
+            r#"the StorageClass is for "other", but"#,
+        ),
+        (
+            format!("{DRIVER_OBJECTS}{{kind: VolumeSnapshotClass, driver: disk}}"),
             "",
             r#"is for "disk", but"#,
         ),
-        (SAVED.replace("{name: user}", "{name: other}"), "", r#"needs the Secret "user""#),
-        (two_names.clone(), &secret("admin", "one"), r#"needs the Secret "user""#),
+        (DRIVER_OBJECTS.replace("{name: user}", "{name: other}"), "", r#"needs the Secret "user""#),
+        (two_names.clone(), &secret_yaml("admin", "one"), r#"needs the Secret "user""#),
         (two_names, "key: one", r#"need the Secrets ["admin", "user"]"#),
         (
-            by_pvc + &secret("a", "one") + &secret("b", "two"),
+            by_pvc + &secret_yaml("a", "one") + &secret_yaml("b", "two"),
             "",
             "got a and b; give only the right one",
         ),
         (
             String::new(),
-            &(secret("a", "one") + &secret("b", "two")),
+            &(secret_yaml("a", "one") + &secret_yaml("b", "two")),
             r#"different values for "key""#,
         ),
-        (SAVED.replace(r#""true""#, "true"), "", r#"invalid value of "thin": expected text"#),
-        (SAVED.replace("b25l", "one!"), "", r#"invalid data "key""#),
-        (SAVED.replace("[noatime]", "noatime"), "", "invalid mountOptions"),
         (
-            SAVED.replace("/fstype", "/fsType"),
+            DRIVER_OBJECTS.replace(r#""true""#, "true"),
+            "",
+            r#"invalid value of "thin": expected text"#,
+        ),
+        (DRIVER_OBJECTS.replace("b25l", "one!"), "", r#"invalid data "key""#),
+        (DRIVER_OBJECTS.replace("[noatime]", "noatime"), "", "invalid mountOptions"),
+        (
+            DRIVER_OBJECTS.replace("/fstype", "/fsType"),
             "",
             r#"unknown parameter "csi.storage.k8s.io/fsType""#,
         ),
-        (class("a", "") + &class("b", ""), "", r#"got ["a", "b"]; select one with --class-name"#),
-        ("pool: tank".into(), &class("a", ""), "a file of plain parameters, got both"),
-        (SAVED.replace("mountOptions", "mountoptions"), "", r#"unknown field "mountoptions""#),
         (
-            class("a", "~secret-name: a, ~secret-namespace: test")
-                + &secret("a, namespace: prod", "one"),
+            storage_class_yaml("a", "") + &storage_class_yaml("b", ""),
+            "",
+            r#"got ["a", "b"]; select one with --class-name"#,
+        ),
+        ("pool: tank".into(), &storage_class_yaml("a", ""), "a file of plain parameters, got both"),
+        (
+            DRIVER_OBJECTS.replace("mountOptions", "mountoptions"),
+            "",
+            r#"unknown field "mountoptions""#,
+        ),
+        (
+            storage_class_yaml("a", "~secret-name: a, ~secret-namespace: test")
+                + &secret_yaml("a, namespace: prod", "one"),
             "",
             r#"needs the Secret "a""#,
         ),
         ("apiVersion: v1\nkind: Pod".into(), "", r#"or a Secret, got the kind "Pod""#),
         ("image: {tag: v1}".into(), "", r#"got a nested value for "image""#),
-        (format!("{SAVED}pool: tank"), "", "got a document without `kind`"),
+        (format!("{DRIVER_OBJECTS}pool: tank"), "", "got a document without `kind`"),
         (String::new(), "a: b\npassword: 'one", "invalid YAML in line 2"),
         (String::new(), "a: b\na: c", "each key once"),
         (String::new(), "a=b\npassword='one'", "line 2: the quotes may or may not"),
@@ -217,7 +250,8 @@ fn rejected() {
         (String::new(), "a=b\na=c", "line 2: the key has a value already"),
         (String::new(), "CreateVolumeSecret: {}\nStageSecret: {}", r#"got "StageSecret""#),
     ] {
-        let error = read(&class, secrets).err().unwrap_or_else(|| panic!("{class}\n{secrets}"));
+        let error =
+            read_settings(&class, secrets).err().unwrap_or_else(|| panic!("{class}\n{secrets}"));
         assert!(error.contains(expected) && !error.contains("'one"), "{error}");
     }
 }
@@ -226,19 +260,19 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 128, ..Default::default() })]
 
     #[test]
-    fn a_secret_arrives_as_it_was_saved_in_each_format(value in "[^\"'\\pC]\\PC{0,40}") {
+    fn any_secret_value_is_read_unchanged_from_each_file_format(value in "[^\"'\\pC]\\PC{0,40}") {
         for text in [
             json!({"kind": "Secret", "data": {"key": BASE64_STANDARD.encode(&value)}}).to_string(),
             json!({"key": value}).to_string(),
             json!({"CreateVolumeSecret": {"key": value}}).to_string(),
             format!("key={value}\n"),
         ] {
-            prop_assert_eq!(&read("", &text).unwrap().secrets("CreateVolume")["key"], &value);
+            prop_assert_eq!(&read_settings("", &text).unwrap().secrets("CreateVolume")["key"], &value);
         }
     }
 
     #[test]
-    fn no_secret_stays_in_a_message(value in "[!-)+-~]{1,12}", before in "[ =:]", after in "[ ,]") {
+    fn any_password_is_removed_from_a_message(value in "[!-)+-~]{1,12}", before in "[ =:]", after in "[ ,]") {
         let mut classes = Classes::default();
         classes.read(&json!({"password": value}).to_string()).unwrap();
         let hidden = classes.hide_secrets(&format!("\u{e4}{before}{value}{after}\u{e4}"));

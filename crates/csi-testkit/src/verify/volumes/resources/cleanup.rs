@@ -2,17 +2,17 @@
 
 use std::mem::take;
 
-use super::{Resource, Testbed};
-use crate::verify::volumes::case_error::{Step, Stop, ensure};
+use super::{StorageResource, Testbed};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure};
 
 impl Testbed {
     /// Returns the first step that has failed. It also runs after the user has stopped the run.
-    pub(in super::super) fn clean_up(&self) -> Step {
-        let objects = take(&mut *self.objects.lock()).into_iter();
+    pub(in super::super) fn clean_up(&self) -> CaseResult {
+        let entries = take(&mut *self.entries.lock()).into_iter();
         // A restore or clone comes after its source, and has to be deleted before it.
         let mut resources: Vec<_> =
-            objects.rev().map(|object| Resource { testbed: self, object }).collect();
-        self.driver.cleaning(|| {
+            entries.rev().map(|entry| StorageResource { testbed: self, entry }).collect();
+        self.driver.during_cleanup(|| {
             let mut result = self.expect_running();
             result = result.and(self.driver.start());
             for resource in &resources {
@@ -20,18 +20,22 @@ impl Testbed {
             }
             result = result.and(self.expect_no_mounts());
             if result.is_err() {
-                self.machine.unmount_all();
+                self.host.unmount_all();
                 resources.iter().for_each(|resource| drop(resource.unmount()));
-                self.machine.detach_devices();
+                self.host.detach_devices();
             }
-            resources.retain(|resource| !resource.object.state.lock().is_foreign);
-            let mut deleted: Vec<_> = resources.iter().map(Resource::remove).collect();
-            self.machine.wait_for_detach();
-            let devices = self.machine.detach_devices();
+            resources.retain(|resource| !resource.entry.state.lock().has_unrelated_content);
+            let mut deleted: Vec<_> =
+                resources.iter().map(StorageResource::delete_even_without_id).collect();
+            self.host.wait_for_detach();
+            let devices = self.host.detach_devices();
             // A device may have been in the way, or a clone that the driver deletes last.
             for (resource, deleted) in resources.iter().zip(&mut deleted) {
                 let is_deleted = resource.ids().iter().all(|id| resource.delete_id(id).is_ok());
-                if is_deleted && !resource.object.state.lock().is_uncertain && devices.is_empty() {
+                if is_deleted
+                    && !resource.entry.state.lock().may_exist_without_id
+                    && devices.is_empty()
+                {
                     *deleted = Ok(());
                 }
             }
@@ -41,25 +45,25 @@ impl Testbed {
         })
     }
 
-    fn expect_running(&self) -> Step {
+    fn expect_running(&self) -> CaseResult {
         // After a stop, the driver may be between two containers.
         ensure!(self.driver.is_running() || self.driver.was_killed(), "the driver has exited");
         Ok(())
     }
 
-    fn expect_no_mounts(&self) -> Step {
-        let mounts = self.machine.mounts(&self.machine.root);
+    fn expect_no_mounts(&self) -> CaseResult {
+        let mounts = self.host.mounts(&self.host.root);
         let Some(first) = mounts.first() else { return Ok(()) };
-        let path = first.strip_prefix(&self.machine.root).unwrap_or(first).display();
-        Err(Stop::failed(format!("a mount is left at {path}")))
+        let path = first.strip_prefix(&self.host.root).unwrap_or(first).display();
+        Err(CaseError::failed(format!("a mount is left at {path}")))
     }
 }
 
-impl Resource<'_> {
-    fn remove(&self) -> Step {
+impl StorageResource<'_> {
+    fn delete_even_without_id(&self) -> CaseResult {
         // Only a retry returns the ID.
-        if self.object.state.lock().is_uncertain {
-            self.provide()?;
+        if self.entry.state.lock().may_exist_without_id {
+            self.create_with_retries()?;
         }
         self.delete()
     }

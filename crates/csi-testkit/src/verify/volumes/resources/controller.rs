@@ -11,14 +11,14 @@ use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSour
 use csi_proto::csi::v1::*;
 use tonic::Code;
 
-use super::{Resource, Testbed};
+use super::{StorageResource, Testbed};
 use crate::verify::volumes::capability::Capability;
-use crate::verify::volumes::case_error::{Step, Stop, ensure};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure};
 use crate::verify::volumes::driver::FIRST_BACKOFF;
 
 impl Testbed {
     /// Deletes a volume or snapshot. Call this only for an ID that is surely ours.
-    pub(in super::super) fn delete(&self, is_snapshot: bool, id: &str) -> Step {
+    pub(in super::super) fn delete(&self, is_snapshot: bool, id: &str) -> CaseResult {
         let driver = &self.driver;
         if is_snapshot {
             let secrets = driver.secrets("DeleteSnapshot");
@@ -36,83 +36,86 @@ impl Testbed {
     }
 }
 
-impl Resource<'_> {
+impl StorageResource<'_> {
     /// Like `provide`, unless an earlier call has succeeded.
-    pub(in super::super) fn ensure_created(&self) -> Step {
-        let state = self.object.state.lock();
+    pub(in super::super) fn ensure_created(&self) -> CaseResult {
+        let state = self.entry.state.lock();
         let exists = !state.ids.is_empty() && state.failed_at.is_none();
         drop(state);
-        if exists { Ok(()) } else { self.provide() }
+        if exists { Ok(()) } else { self.create_with_retries() }
     }
 
     /// Creates the volume or takes the snapshot, with retries.
-    pub(in super::super) fn provide(&self) -> Step {
-        let failed_at = self.object.state.lock().failed_at;
+    pub(in super::super) fn create_with_retries(&self) -> CaseResult {
+        let failed_at = self.entry.state.lock().failed_at;
         let backoff = failed_at.map(|time| FIRST_BACKOFF.saturating_sub(time.elapsed()));
-        self.testbed.driver.pause(backoff.unwrap_or_default())?;
-        self.testbed.driver.retried(|| self.create())
+        self.testbed.driver.sleep_unless_stopped(backoff.unwrap_or_default())?;
+        self.testbed.driver.with_retries(|| self.create())
     }
 
-    pub(in super::super) fn create(&self) -> Step {
-        self.create_within(self.testbed.driver.options.timeout)
+    pub(in super::super) fn create(&self) -> CaseResult {
+        self.create_with_timeout(self.testbed.driver.options.timeout)
     }
 
-    pub(in super::super) fn create_within(&self, limit: Duration) -> Step {
-        self.object.state.lock().creating += 1;
-        let created =
-            if self.object.is_snapshot { self.take(limit) } else { self.provision(limit) };
-        let mut state = self.object.state.lock();
-        state.creating -= 1;
+    pub(in super::super) fn create_with_timeout(&self, limit: Duration) -> CaseResult {
+        self.entry.state.lock().running_creates += 1;
+        let created = if self.entry.is_snapshot {
+            self.call_create_snapshot(limit)
+        } else {
+            self.call_create_volume(limit)
+        };
+        let mut state = self.entry.state.lock();
+        state.running_creates -= 1;
         state.failed_at = created.is_err().then(Instant::now);
-        state.is_uncertain |=
-            matches!(&created, Err(error @ Stop::Call { .. }) if !error.is_final());
-        state.is_uncertain &= state.ids.is_empty();
+        state.may_exist_without_id |=
+            matches!(&created, Err(error @ CaseError::CallFailed { .. }) if !error.is_final());
+        state.may_exist_without_id &= state.ids.is_empty();
         created
     }
 
     /// Says that the driver cannot have created it, because its source does not exist.
-    pub(in super::super) fn give_up(&self) {
-        self.object.state.lock().is_uncertain = false;
+    pub(in super::super) fn mark_as_not_created(&self) {
+        self.entry.state.lock().may_exist_without_id = false;
     }
 
     /// Deletes it with retries, under each ID that it has had.
-    pub(in super::super) fn delete(&self) -> Step {
+    pub(in super::super) fn delete(&self) -> CaseResult {
         for id in self.ids() {
-            self.testbed.driver.retried(|| self.delete_id(&id))?;
+            self.testbed.driver.with_retries(|| self.delete_id(&id))?;
         }
         Ok(())
     }
 
-    pub(in super::super) fn delete_id(&self, id: &str) -> Step {
-        self.testbed.delete(self.object.is_snapshot, id)?;
-        let mut state = self.object.state.lock();
+    pub(in super::super) fn delete_id(&self, id: &str) -> CaseResult {
+        self.testbed.delete(self.entry.is_snapshot, id)?;
+        let mut state = self.entry.state.lock();
         state.ids.remove(id);
         state.deleted.insert(id.to_owned());
         Ok(())
     }
 
     /// Does nothing for a driver that does not attach.
-    pub(in super::super) fn attach(&self) -> Step {
+    pub(in super::super) fn attach(&self) -> CaseResult {
         let driver = &self.testbed.driver;
-        if !driver.has(PublishUnpublishVolume) || self.object.spec.is_inline {
+        if !driver.declares(PublishUnpublishVolume) || self.entry.spec.is_inline {
             return Ok(());
         }
-        self.object.state.lock().is_attached = true;
+        self.entry.state.lock().needs_detach = true;
         let request = ControllerPublishVolumeRequest {
             volume_id: self.id(),
             node_id: driver.node.node_id.clone(),
-            volume_capability: Some(self.for_controller()),
+            volume_capability: Some(self.controller_volume_capability()),
             readonly: false,
             secrets: driver.secrets("ControllerPublishVolume"),
-            volume_context: self.volume().volume_context,
+            volume_context: self.csi_volume().volume_context,
         };
         let response: ControllerPublishVolumeResponse =
             driver.call("Controller/ControllerPublishVolume", request)?;
-        self.object.state.lock().publish_context = Some(response.publish_context);
+        self.entry.state.lock().publish_context = Some(response.publish_context);
         Ok(())
     }
 
-    pub(in super::super) fn detach_from(&self, node_id: &str) -> Step {
+    pub(in super::super) fn detach_from(&self, node_id: &str) -> CaseResult {
         let driver = &self.testbed.driver;
         let request = ControllerUnpublishVolumeRequest {
             volume_id: self.id(),
@@ -123,23 +126,23 @@ impl Resource<'_> {
         driver.call("Controller/ControllerUnpublishVolume", request)
     }
 
-    pub(in super::super) fn detach(&self) -> Step {
+    pub(in super::super) fn detach(&self) -> CaseResult {
         let driver = &self.testbed.driver;
-        if driver.has(PublishUnpublishVolume) {
+        if driver.declares(PublishUnpublishVolume) {
             self.detach_from(&driver.node.node_id)?;
         }
-        let mut state = self.object.state.lock();
-        (state.is_attached, state.publish_context) = (false, None);
+        let mut state = self.entry.state.lock();
+        (state.needs_detach, state.publish_context) = (false, None);
         Ok(())
     }
 
     /// Whether ValidateVolumeCapabilities knows an ID.
-    pub(in super::super) fn validates(&self, id: &str) -> Step<bool> {
+    pub(in super::super) fn is_found_by_validate(&self, id: &str) -> CaseResult<bool> {
         let driver = &self.testbed.driver;
         let request = ValidateVolumeCapabilitiesRequest {
             volume_id: id.to_owned(),
-            volume_context: self.volume().volume_context,
-            volume_capabilities: vec![self.for_controller()],
+            volume_context: self.csi_volume().volume_context,
+            volume_capabilities: vec![self.controller_volume_capability()],
             secrets: driver.secrets("CreateVolume"),
             ..Default::default()
         };
@@ -150,13 +153,13 @@ impl Resource<'_> {
     }
 
     /// Returns whether the node has to expand it too.
-    pub(in super::super) fn expand_in_controller(&self, size: u64) -> Step<bool> {
+    pub(in super::super) fn expand_in_controller(&self, size: u64) -> CaseResult<bool> {
         let (driver, required_bytes) = (&self.testbed.driver, size.cast_signed());
         let request = ControllerExpandVolumeRequest {
             volume_id: self.id(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
             secrets: driver.secrets("ControllerExpandVolume"),
-            volume_capability: Some(self.for_controller()),
+            volume_capability: Some(self.controller_volume_capability()),
         };
         let response: ControllerExpandVolumeResponse =
             driver.call("Controller/ControllerExpandVolume", request)?;
@@ -166,9 +169,9 @@ impl Resource<'_> {
     }
 
     /// ReadWriteOnce is another mode for a service that declares `knows_pods`.
-    pub(super) fn capability(&self, knows_pods: Capability) -> VolumeCapability {
-        let (driver, spec) = (&self.testbed.driver, &self.object.spec);
-        let mode = match driver.has(knows_pods) {
+    pub(super) fn volume_capability(&self, knows_pods: Capability) -> VolumeCapability {
+        let (driver, spec) = (&self.testbed.driver, &self.entry.spec);
+        let mode = match driver.declares(knows_pods) {
             _ if driver.options.read_write_many && spec.mode.is_none() => {
                 Mode::MultiNodeMultiWriter
             }
@@ -189,19 +192,19 @@ impl Resource<'_> {
         }
     }
 
-    fn for_controller(&self) -> VolumeCapability {
-        self.capability(ControllerCapability::SingleNodeMultiWriter.into())
+    fn controller_volume_capability(&self) -> VolumeCapability {
+        self.volume_capability(ControllerCapability::SingleNodeMultiWriter.into())
     }
 
     /// As with the sidecars' `--extra-create-metadata`.
-    fn with_names(
+    fn with_create_metadata(
         &self,
         mut parameters: HashMap<String, String>,
         user: &str,
         content: &str,
     ) -> HashMap<String, String> {
         if self.testbed.driver.options.extra_create_metadata {
-            let name = &*self.object.name;
+            let name = &*self.entry.name;
             for (kind, key, value) in
                 [(user, "name", name), (user, "namespace", "default"), (content, "name", name)]
             {
@@ -211,9 +214,9 @@ impl Resource<'_> {
         parameters
     }
 
-    fn provision(&self, limit: Duration) -> Step {
-        let (driver, object) = (&self.testbed.driver, &self.object);
-        let source = self.source().map(|source| match source.object.is_snapshot {
+    fn call_create_volume(&self, limit: Duration) -> CaseResult {
+        let (driver, entry) = (&self.testbed.driver, &self.entry);
+        let source = self.source().map(|source| match source.entry.is_snapshot {
             true => Type::Snapshot(SnapshotSource { snapshot_id: source.id() }),
             false => Type::Volume(VolumeSource { volume_id: source.id() }),
         });
@@ -221,35 +224,35 @@ impl Resource<'_> {
             driver.node.accessible_topology.clone().filter(|it| !it.segments.is_empty()),
         );
         let places = TopologyRequirement { requisite: here.clone(), preferred: here };
-        let required_bytes = object.spec.size.unwrap_or(driver.options.size).cast_signed();
+        let required_bytes = entry.spec.size.unwrap_or(driver.options.size).cast_signed();
         let request = CreateVolumeRequest {
-            name: object.name.clone(),
+            name: entry.name.clone(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-            volume_capabilities: vec![self.for_controller()],
-            parameters: self.with_names(driver.settings.parameters.clone(), "pvc", "pv"),
+            volume_capabilities: vec![self.controller_volume_capability()],
+            parameters: self.with_create_metadata(driver.settings.parameters.clone(), "pvc", "pv"),
             secrets: driver.secrets("CreateVolume"),
             volume_content_source: source.map(|it| VolumeContentSource { r#type: Some(it) }),
             accessibility_requirements: Some(places).filter(|it| !it.requisite.is_empty()),
             ..CreateVolumeRequest::default()
         };
         let response: CreateVolumeResponse =
-            driver.call_within(limit, "Controller/CreateVolume", request)?;
+            driver.call_with_timeout(limit, "Controller/CreateVolume", request)?;
         let volume = response.volume.unwrap_or_default();
         if volume.volume_id.is_empty() {
-            return Err(Stop::wrong_response("CreateVolume", "OK without an ID"));
+            return Err(CaseError::wrong_response("CreateVolume", "OK without an ID"));
         }
-        let mut state = object.state.lock();
+        let mut state = entry.state.lock();
         state.ids.insert(volume.volume_id.clone());
         state.volume = volume;
         Ok(())
     }
 
-    fn take(&self, limit: Duration) -> Step {
+    fn call_create_snapshot(&self, limit: Duration) -> CaseResult {
         let driver = &self.testbed.driver;
         let request = CreateSnapshotRequest {
-            name: self.object.name.clone(),
+            name: self.entry.name.clone(),
             source_volume_id: self.source().map(|it| it.id()).unwrap_or_default(),
-            parameters: self.with_names(
+            parameters: self.with_create_metadata(
                 driver.settings.snapshot_parameters.clone(),
                 "volumesnapshot",
                 "volumesnapshotcontent",
@@ -257,23 +260,23 @@ impl Resource<'_> {
             secrets: driver.secrets("CreateSnapshot"),
             ..CreateSnapshotRequest::default()
         };
-        let response: Step<CreateSnapshotResponse> =
-            driver.call_within(limit, "Controller/CreateSnapshot", request);
-        if let last @ (None | Some(Err(_))) = &mut *self.testbed.snapshots.lock() {
+        let response: CaseResult<CreateSnapshotResponse> =
+            driver.call_with_timeout(limit, "Controller/CreateSnapshot", request);
+        if let last @ (None | Some(Err(_))) = &mut *self.testbed.snapshot_result.lock() {
             *last = Some(response.clone().map(drop));
         }
         let snapshot = response?.snapshot.unwrap_or_default();
         if snapshot.snapshot_id.is_empty() {
-            return Err(Stop::wrong_response("CreateSnapshot", "OK without an ID"));
+            return Err(CaseError::wrong_response("CreateSnapshot", "OK without an ID"));
         }
-        let (mut state, is_ready) = (self.object.state.lock(), snapshot.ready_to_use);
+        let (mut state, is_ready) = (self.entry.state.lock(), snapshot.ready_to_use);
         state.ids.insert(snapshot.snapshot_id.clone());
         state.snapshot = snapshot;
         if is_ready {
             return Ok(());
         }
         // The snapshotter repeats the call until then, as after ABORTED.
-        Err(Stop::Call {
+        Err(CaseError::CallFailed {
             rpc: "CreateSnapshot".to_owned(),
             code: Some(Code::Aborted),
             message: String::new(),

@@ -10,11 +10,11 @@ use csi_proto::csi::v1::{Snapshot, Volume};
 use parking_lot::Mutex;
 
 #[derive(Default)]
-pub(in super::super) struct Ledger(Mutex<Vec<Arc<Object>>>);
+pub(in super::super) struct ResourceLedger(Mutex<Vec<Arc<LedgerEntry>>>);
 
 /// What a PVC asks for.
 #[derive(Clone, Default)]
-pub(in super::super) struct Spec {
+pub(in super::super) struct VolumeSpec {
     pub(in super::super) is_block: bool,
     pub(in super::super) is_inline: bool,
     /// None for the size of the options.
@@ -25,16 +25,16 @@ pub(in super::super) struct Spec {
     pub(in super::super) mount_option: Option<&'static str>,
 }
 
-pub(super) struct Object {
+pub(super) struct LedgerEntry {
     pub(super) name: String,
-    pub(super) spec: Spec,
+    pub(super) spec: VolumeSpec,
     pub(super) is_snapshot: bool,
-    pub(super) source: Option<Arc<Object>>,
-    pub(super) state: Mutex<State>,
+    pub(super) source: Option<Arc<LedgerEntry>>,
+    pub(super) state: Mutex<ResourceState>,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct ResourceState {
     /// The last response for a volume, or for a snapshot.
     pub(super) volume: Volume,
     pub(super) snapshot: Snapshot,
@@ -43,69 +43,74 @@ pub(super) struct State {
     /// The IDs for which a deletion has returned OK.
     pub(super) deleted: BTreeSet<String>,
     /// Whether the driver's deletions are known to have no effect.
-    pub(super) is_distrusted: bool,
+    pub(super) is_deletion_ineffective: bool,
     /// The number of calls that are creating it right now.
-    pub(super) creating: u32,
+    pub(super) running_creates: u32,
     /// Whether a call may have created something without returning its ID.
-    pub(super) is_uncertain: bool,
+    pub(super) may_exist_without_id: bool,
     /// When the last call to create it has failed.
     pub(super) failed_at: Option<Instant>,
     /// Whether a pod has had it, and the file of its loop device then.
-    pub(super) was_seen: bool,
-    pub(super) image: Option<PathBuf>,
+    pub(super) was_inspected: bool,
+    pub(super) loop_file: Option<PathBuf>,
     /// The driver has returned a volume that has content. It may belong to somebody else.
-    pub(super) is_foreign: bool,
+    pub(super) has_unrelated_content: bool,
     /// What has to be undone. They are set from the first call on, whatever it returns.
-    pub(super) is_attached: bool,
-    pub(super) is_staged: bool,
-    pub(super) pods: BTreeSet<u8>,
+    pub(super) needs_detach: bool,
+    pub(super) needs_unstage: bool,
+    pub(super) pods_to_unpublish: BTreeSet<u8>,
     /// What has succeeded, and need not be called again.
     pub(super) publish_context: Option<HashMap<String, String>>,
-    pub(super) has_staged: bool,
-    pub(super) published: BTreeSet<u8>,
+    pub(super) is_staged: bool,
+    pub(super) published_pods: BTreeSet<u8>,
 }
 
-impl Ledger {
-    pub(super) fn add(&self, object: Object) -> Arc<Object> {
-        let object = Arc::new(object);
-        self.0.lock().push(Arc::clone(&object));
-        object
+impl ResourceLedger {
+    pub(super) fn add(&self, entry: LedgerEntry) -> Arc<LedgerEntry> {
+        let entry = Arc::new(entry);
+        self.0.lock().push(Arc::clone(&entry));
+        entry
     }
 
     /// The IDs that are not deleted.
     pub(in super::super) fn ids(&self) -> BTreeSet<String> {
-        self.0.lock().iter().flat_map(|object| object.state.lock().remaining()).collect()
+        self.0.lock().iter().flat_map(|entry| entry.state.lock().remaining_ids()).collect()
     }
 
     /// From now on, the deleted volumes or snapshots are considered to be left.
     pub(super) fn distrust_deletions(&self, of_snapshots: bool) {
-        for object in self.0.lock().iter().filter(|object| object.is_snapshot == of_snapshots) {
-            object.state.lock().is_distrusted = true;
+        for entry in self.0.lock().iter().filter(|entry| entry.is_snapshot == of_snapshots) {
+            entry.state.lock().is_deletion_ineffective = true;
         }
     }
 
     /// A line for each volume and snapshot that exists or may exist.
     pub(in super::super) fn left(&self) -> Vec<String> {
-        self.0.lock().iter().flat_map(|object| object.left()).collect()
+        self.0.lock().iter().flat_map(|entry| entry.left()).collect()
     }
 }
 
-impl Object {
+impl LedgerEntry {
     fn left(&self) -> Vec<String> {
         let state = self.state.lock();
         let kind = if self.is_snapshot { "snapshot" } else { "volume" };
-        if self.spec.is_inline && !state.pods.is_empty() {
+        if self.spec.is_inline && !state.pods_to_unpublish.is_empty() {
             vec![format!("inline volume {}", self.name)]
-        } else if state.ids.is_empty() && (state.is_uncertain || state.creating > 0) {
+        } else if state.ids.is_empty() && (state.may_exist_without_id || state.running_creates > 0)
+        {
             vec![format!("{kind} with the name {}, if it was created", self.name)]
         } else {
-            state.remaining().iter().map(|id| format!("{kind} {id}")).collect()
+            state.remaining_ids().iter().map(|id| format!("{kind} {id}")).collect()
         }
     }
 }
 
-impl State {
-    fn remaining(&self) -> Vec<String> {
-        self.ids.iter().chain(self.deleted.iter().filter(|_| self.is_distrusted)).cloned().collect()
+impl ResourceState {
+    fn remaining_ids(&self) -> Vec<String> {
+        self.ids
+            .iter()
+            .chain(self.deleted.iter().filter(|_| self.is_deletion_ineffective))
+            .cloned()
+            .collect()
     }
 }

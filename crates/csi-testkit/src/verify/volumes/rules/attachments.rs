@@ -2,13 +2,13 @@
 
 use csi_identity::ControllerCapability::PublishUnpublishVolume;
 
-use super::{Case, Check, Steps};
+use super::{TestCase, VolumeCheck, VolumeTest};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure, not_tested};
 use crate::verify::volumes::resources::Testbed;
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[VolumeCheck] = checks![
     "--volumes",
     Rule {
         id: "CSI-ID-216",
@@ -18,7 +18,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "If the volume is still attached, its pod cannot move to another node. CSI also allows a list \
          that is only out of date.",
         fix: "Return OK only after the backend has detached the volume.",
-        test: Steps::new(detaches).relies_on(&["CSI-ID-210"]),
+        test: VolumeTest::new(test_detach_has_effect).relies_on(&["CSI-ID-210"]),
     },
     Rule {
         id: "CSI-ID-217",
@@ -28,50 +28,55 @@ pub(super) static RULES: &[Check] = checks![
         reason: "After a failed attach to a second node, a running pod loses its disk.",
         fix: "Compare node_id with the node that has the volume. Return OK without a detach if they \
          differ.",
-        test: Steps::new(ignores_other_node).relies_on(&["CSI-ID-210"]),
+        test: VolumeTest::new(test_detach_from_other_node).relies_on(&["CSI-ID-210"]),
     },
 ];
 
-fn detaches(testbed: &Testbed, _: Case) -> Step {
-    testbed.needs(PublishUnpublishVolume)?;
+fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.require_capability(PublishUnpublishVolume)?;
     let driver = &testbed.driver;
-    let volume = testbed.mounted(false)?;
+    let volume = testbed.create_mounted_volume(false)?;
     let is_listed = || driver.is_listed_as_attached(&volume.id());
-    let was_listed = driver.lists_nodes() && driver.eventually(is_listed)?;
-    let disk = testbed.machine.disk_at(&volume.target(0));
+    let was_listed = driver.lists_published_nodes() && driver.wait_until(is_listed)?;
+    let disk = testbed.host.block_device_at(&volume.target_path(0));
     volume.unmount_on_node()?;
     // NodeUnstageVolume removes the device of iSCSI, which then says nothing about the detach.
     let disk = disk.filter(|disk| disk.is_present());
     volume.unmount()?;
     let is_detached = match (was_listed, disk) {
         (true, _) => {
-            let is_unlisted = driver.eventually(|| Ok(!is_listed()?))?;
+            let is_unlisted = driver.wait_until(|| Ok(!is_listed()?))?;
             if !is_unlisted {
                 let response = "OK, but ListVolumes still has the node";
-                return Err(Stop::wrong_response("ControllerUnpublishVolume", response));
+                return Err(CaseError::wrong_response("ControllerUnpublishVolume", response));
             }
             true
         }
         // The device may also stay for a good reason: many volumes can share it.
         (false, Some(disk)) => {
             !disk.is_present()
-                || driver.pause(driver.options.retry_for).map(|()| !disk.is_present())?
+                || driver
+                    .sleep_unless_stopped(driver.options.retry_for)
+                    .map(|()| !disk.is_present())?
         }
         (false, None) => false,
     };
     let reason = "neither ListVolumes nor a device of this node shows that a detach has an effect";
-    testbed.prove_if(is_detached, PublishUnpublishVolume, reason);
-    if is_detached { Ok(()) } else { Err(Stop::NotTested(reason.into())) }
+    testbed.mark_proved_if(is_detached, PublishUnpublishVolume, reason);
+    if is_detached { Ok(()) } else { Err(CaseError::NotTested(reason.into())) }
 }
 
-fn ignores_other_node(testbed: &Testbed, _: Case) -> Step {
-    testbed.needs(PublishUnpublishVolume)?;
+fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.require_capability(PublishUnpublishVolume)?;
     let driver = &testbed.driver;
-    let (volume, _) = testbed.filled(false)?;
-    let is_listed = || driver.eventually(|| driver.is_listed_as_attached(&volume.id()));
-    let was_listed = driver.lists_nodes() && is_listed()?;
-    let other =
-        driver.options.other_node_id.clone().unwrap_or_else(|| similar_id(&driver.node.node_id));
+    let (volume, _) = testbed.create_filled_volume(false)?;
+    let is_listed = || driver.wait_until(|| driver.is_listed_as_attached(&volume.id()));
+    let was_listed = driver.lists_published_nodes() && is_listed()?;
+    let other = driver
+        .options
+        .other_node_id
+        .clone()
+        .unwrap_or_else(|| invent_other_node_id(&driver.node.node_id));
     let detached = volume.detach_from(&other);
     let still_works = || {
         let data = volume.add_files(0)?;
@@ -82,8 +87,9 @@ fn ignores_other_node(testbed: &Testbed, _: Case) -> Step {
         ensure!(!was_listed || is_listed()?, "ListVolumes no longer has the volume's node");
         Ok(())
     };
-    still_works()
-        .map_err(|stop: Stop| stop.when("after ControllerUnpublishVolume for another node"))?;
+    still_works().map_err(|stop: CaseError| {
+        stop.in_situation("after ControllerUnpublishVolume for another node")
+    })?;
     detached.or_else(|error| {
         not_tested(format!(
             "the driver rejects the node {other:?}; pass a real one with --other-node-id: {error}"
@@ -93,7 +99,7 @@ fn ignores_other_node(testbed: &Testbed, _: Case) -> Step {
 
 /// Another ID in the same format, so that the driver does not reject it as malformed. An ID may have
 /// several parts that each identify the node, and the driver may ignore case.
-fn similar_id(id: &str) -> String {
+fn invent_other_node_id(id: &str) -> String {
     let parts = id.split_inclusive([';', ',', '|', '#']).map(|part| {
         let Some((index, last)) = part.rmatch_indices(|c: char| c.is_ascii_alphanumeric()).next()
         else {
@@ -115,11 +121,11 @@ fn similar_id(id: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_similar_id_differs_in_each_part_even_without_case() {
+    fn an_invented_node_id_differs_in_each_part_even_if_case_is_ignored() {
         for (id, similar) in
             [("node-1", "node-9"), ("4F1C22BA", "4F1C22BB"), ("host9;iqn:a.", "host8;iqn:b.")]
         {
-            assert_eq!(super::similar_id(id), similar);
+            assert_eq!(super::invent_other_node_id(id), similar);
         }
     }
 }

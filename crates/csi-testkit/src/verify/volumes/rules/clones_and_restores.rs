@@ -4,16 +4,16 @@ use csi_identity::ControllerCapability::{CloneVolume, CreateDeleteSnapshot};
 use tonic::Code;
 
 use super::{
-    BREAKS, Case, Check, NO_LIMIT, Steps, copy_of, has_limit, holds_more_than, make_from,
-    needs_copies, origin,
+    BREAKS, NO_SIZE_LIMIT, TestCase, VolumeCheck, VolumeTest, copy_source, create_copy,
+    create_from_source, has_size_limit, holds_more_than, require_clone_or_snapshot,
 };
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
-use crate::verify::volumes::pod_data::{EXTRAS, OWNERS, add_attributes};
-use crate::verify::volumes::resources::{Resource, Testbed};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure, not_tested};
+use crate::verify::volumes::pod_data::{EXTRA_METADATA, OWNERSHIP, add_attributes};
+use crate::verify::volumes::resources::{StorageResource, Testbed};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[VolumeCheck] = checks![
     "--volumes",
     Rule {
         id: "CSI-ID-220",
@@ -23,8 +23,13 @@ pub(super) static RULES: &[Check] = checks![
         reason: "A backup lacks data that was saved, or a write to a clone changes its source.",
         fix: "Copy all data that was synced before the call, share no writable data, and return \
              content_source.",
-        test: Steps::new(has_data)
-            .cases(&[Case::Restore, Case::Clone, Case::RestoreBlock, Case::CloneBlock])
+        test: VolumeTest::new(test_copy_is_independent)
+            .cases(&[
+                TestCase::Restore,
+                TestCase::Clone,
+                TestCase::RestoreBlock,
+                TestCase::CloneBlock
+            ])
             .creates(3),
     },
     Rule {
@@ -34,7 +39,9 @@ pub(super) static RULES: &[Check] = checks![
         source: "Kubernetes, volume snapshots and cloning",
         reason: "A database rejects its restored directory, or private files become readable.",
         fix: "Copy with cp -a, rsync -a or tar --numeric-owner -p, as root.",
-        test: Steps::new(keeps_owners).cases(&[Case::Restore, Case::Clone]).creates(3),
+        test: VolumeTest::new(test_copy_keeps_ownership)
+            .cases(&[TestCase::Restore, TestCase::Clone])
+            .creates(3),
     },
     Rule {
         id: "CSI-ID-222",
@@ -44,7 +51,9 @@ pub(super) static RULES: &[Check] = checks![
         reason: "Tools that compare modification times repeat their work, and files lose their \
              labels.",
         fix: "Copy with cp -a, rsync -aHX or tar --xattrs.",
-        test: Steps::new(keeps_extras).cases(&[Case::Restore, Case::Clone]).creates(3),
+        test: VolumeTest::new(test_copy_keeps_extra_metadata)
+            .cases(&[TestCase::Restore, TestCase::Clone])
+            .creates(3),
     },
     Rule {
         id: "CSI-ID-223",
@@ -53,8 +62,13 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, CreateVolume",
         reason: "The PVC shows the new size, but the pod gets only the size of the source.",
         fix: "Grow the filesystem when the volume is staged, or return OUT_OF_RANGE.",
-        test: Steps::new(is_larger)
-            .cases(&[Case::Restore, Case::Clone, Case::RestoreBlock, Case::CloneBlock])
+        test: VolumeTest::new(test_larger_copy_has_more_space)
+            .cases(&[
+                TestCase::Restore,
+                TestCase::Clone,
+                TestCase::RestoreBlock,
+                TestCase::CloneBlock
+            ])
             .creates(2),
     },
     Rule {
@@ -64,61 +78,63 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, DeleteVolume and DeleteSnapshot",
         reason: "A backup is lost together with the volume that it should protect.",
         fix: "Keep shared data until its last user is deleted, or return FAILED_PRECONDITION.",
-        test: Steps::new(outlives).cases(&[Case::Restore]).creates(3),
+        test: VolumeTest::new(test_restore_outlives_its_sources)
+            .cases(&[TestCase::Restore])
+            .creates(3),
     },
 ];
 
-fn has_data(testbed: &Testbed, case: Case) -> Step {
-    needs_copies(testbed, case)?;
-    let (volume, data) = testbed.filled(case.is_block())?;
-    let copy = origin(&volume, case)?.copy(1);
+fn test_copy_is_independent(testbed: &Testbed, case: TestCase) -> CaseResult {
+    require_clone_or_snapshot(testbed, case)?;
+    let (volume, data) = testbed.create_filled_volume(case.is_block())?;
+    let copy = copy_source(&volume, case)?.new_copy(1);
     if case.is_clone() {
-        make_from(&volume, &copy)?;
+        create_from_source(&volume, &copy)?;
     }
     let newer = volume.write(0)?;
     if !case.is_clone() {
-        make_from(&volume, &copy)?;
+        create_from_source(&volume, &copy)?;
     }
-    if copy.volume().content_source.is_none() {
+    if copy.csi_volume().content_source.is_none() {
         let response = "no content_source, so external-provisioner deletes the volume";
-        return Err(Stop::wrong_response("CreateVolume", response));
+        return Err(CaseError::wrong_response("CreateVolume", response));
     }
     copy.mount(0)?;
     copy.expect_data(0, &data, "in the copy")?;
     copy.write(0)?;
     volume.expect_data(0, &newer, "in the source, after a write to the copy")?;
-    testbed.prove(if case.is_clone() { CloneVolume } else { CreateDeleteSnapshot });
+    testbed.mark_proved(if case.is_clone() { CloneVolume } else { CreateDeleteSnapshot });
     Ok(())
 }
 
-fn keeps_owners(testbed: &Testbed, case: Case) -> Step {
-    keeps(testbed, case, OWNERS)
+fn test_copy_keeps_ownership(testbed: &Testbed, case: TestCase) -> CaseResult {
+    test_copy_keeps_properties(testbed, case, OWNERSHIP)
 }
 
-fn keeps_extras(testbed: &Testbed, case: Case) -> Step {
-    keeps(testbed, case, EXTRAS)
+fn test_copy_keeps_extra_metadata(testbed: &Testbed, case: TestCase) -> CaseResult {
+    test_copy_keeps_properties(testbed, case, EXTRA_METADATA)
 }
 
-fn keeps(testbed: &Testbed, case: Case, kinds: &[&str]) -> Step {
-    needs_copies(testbed, case)?;
-    let (volume, files) = testbed.filled(false)?;
-    let attributes = testbed.as_pod(&volume.target(0), add_attributes)?;
-    let copy = copy_of(&volume, case)?;
+fn test_copy_keeps_properties(testbed: &Testbed, case: TestCase, kinds: &[&str]) -> CaseResult {
+    require_clone_or_snapshot(testbed, case)?;
+    let (volume, files) = testbed.create_filled_volume(false)?;
+    let attributes = testbed.access_as_pod(&volume.target_path(0), add_attributes)?;
+    let copy = create_copy(&volume, case)?;
     copy.mount(0)?;
     copy.expect_data(0, &files, "in the copy")?;
-    attributes.difference(&copy.read(0)?, kinds).map_or(Ok(()), |text| Err(Stop::failed(text)))
+    attributes.difference(&copy.read(0)?, kinds).map_or(Ok(()), |text| Err(CaseError::failed(text)))
 }
 
-fn is_larger(testbed: &Testbed, case: Case) -> Step {
-    needs_copies(testbed, case)?;
-    let (volume, data) = testbed.filled(case.is_block())?;
-    if !has_limit(testbed, &volume, case)? {
-        return not_tested(NO_LIMIT);
+fn test_larger_copy_has_more_space(testbed: &Testbed, case: TestCase) -> CaseResult {
+    require_clone_or_snapshot(testbed, case)?;
+    let (volume, data) = testbed.create_filled_volume(case.is_block())?;
+    if !has_size_limit(testbed, &volume, case)? {
+        return not_tested(NO_SIZE_LIMIT);
     }
-    let copy = origin(&volume, case)?.copy(2);
+    let copy = copy_source(&volume, case)?.new_copy(2);
     match copy.create() {
         Err(refusal) if refusal.code() == Some(Code::OutOfRange) => return Ok(()),
-        Err(_) => make_from(&volume, &copy)?,
+        Err(_) => create_from_source(&volume, &copy)?,
         Ok(()) => {}
     }
     copy.mount(0)?;
@@ -128,18 +144,19 @@ fn is_larger(testbed: &Testbed, case: Case) -> Step {
     Ok(())
 }
 
-fn outlives(testbed: &Testbed, case: Case) -> Step {
-    needs_copies(testbed, case)?;
-    let (volume, data) = testbed.filled(false)?;
-    let snapshot = origin(&volume, case)?;
+fn test_restore_outlives_its_sources(testbed: &Testbed, case: TestCase) -> CaseResult {
+    require_clone_or_snapshot(testbed, case)?;
+    let (volume, data) = testbed.create_filled_volume(false)?;
+    let snapshot = copy_source(&volume, case)?;
     volume.unmount()?;
-    let delete_unless_refused = |what: &Resource| match what.delete_id(&what.id()) {
+    let delete_unless_refused = |what: &StorageResource| match what.delete_id(&what.id()) {
         Err(refusal) if refusal.code() == Some(Code::FailedPrecondition) => Ok(()),
         _ => what.delete(),
     };
     delete_unless_refused(&volume)?;
-    let copy = snapshot.copy(1);
-    copy.provide().map_err(|stop| stop.when("after DeleteVolume of its source"))?;
+    let copy = snapshot.new_copy(1);
+    copy.create_with_retries()
+        .map_err(|stop| stop.in_situation("after DeleteVolume of its source"))?;
     delete_unless_refused(&snapshot)?;
     copy.mount(0)?;
     copy.expect_data(0, &data, "after volume and snapshot were deleted")

@@ -6,14 +6,17 @@ use std::{fs, thread};
 
 use csi_identity::ControllerCapability::CreateDeleteVolume;
 
-use super::{BREAKS, Case, Check, Steps, copy_of, make_from, needs_copies, origin};
+use super::{
+    BREAKS, TestCase, VolumeCheck, VolumeTest, copy_source, create_copy, create_from_source,
+    require_clone_or_snapshot,
+};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::case_error::{Step, Stop, ensure};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure};
 use crate::verify::volumes::pod_data::add_attributes;
-use crate::verify::volumes::resources::{Resource, Spec, Testbed};
+use crate::verify::volumes::resources::{StorageResource, Testbed, VolumeSpec};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[VolumeCheck] = checks![
     "--volumes",
     Rule {
         id: "CSI-ID-230",
@@ -23,7 +26,8 @@ pub(super) static RULES: &[Check] = checks![
         reason: "After a timeout or a restart of the kubelet, the pod does not start, loses its \
              data, or cannot terminate.",
         fix: "Check what exists and what is mounted, and return OK if that matches the request.",
-        test: Steps::new(repeats_setup).cases(&[Case::Files, Case::Block]),
+        test: VolumeTest::new(test_setup_is_idempotent)
+            .cases(&[TestCase::Filesystem, TestCase::Block]),
     },
     Rule {
         id: "CSI-ID-231",
@@ -32,7 +36,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, idempotency",
         reason: "After a lost response, the pod or the PV stays in Terminating.",
         fix: "Return OK if the mount, the directory or the volume no longer exists.",
-        test: Steps::new(repeats_teardown),
+        test: VolumeTest::new(test_teardown_is_idempotent),
     },
     Rule {
         id: "CSI-ID-232",
@@ -42,7 +46,9 @@ pub(super) static RULES: &[Check] = checks![
         reason: "After a timeout, the PVC stays Pending, or the pod's data is overwritten.",
         fix: "Store the source with the volume. If the copy is complete, return the volume with \
              content_source, and do not copy again.",
-        test: Steps::new(repeats_copy).cases(&[Case::Restore, Case::Clone]).creates(3),
+        test: VolumeTest::new(test_copy_is_idempotent)
+            .cases(&[TestCase::Restore, TestCase::Clone])
+            .creates(3),
     },
     Rule {
         id: "CSI-ID-233",
@@ -51,7 +57,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, CreateSnapshot",
         reason: "The snapshot has newer data than its creation time says.",
         fix: "If a complete snapshot has the requested name, return that snapshot.",
-        test: Steps::new(repeats_snapshot).cases(&[Case::Snapshot]).creates(3),
+        test: VolumeTest::new(test_snapshot_is_idempotent).cases(&[TestCase::Snapshot]).creates(3),
     },
     Rule {
         id: "CSI-ID-234",
@@ -60,7 +66,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, Concurrency; external-provisioner after a timeout",
         reason: "The driver leaks volumes that belong to no PV.",
         fix: "Lock the name, and return ABORTED to a second call.",
-        test: Steps::new(overlaps_creation).relies_on(&["CSI-ID-230"]).creates(4),
+        test: VolumeTest::new(test_concurrent_creates).relies_on(&["CSI-ID-230"]).creates(4),
     },
     Rule {
         id: "CSI-ID-235",
@@ -70,7 +76,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "After a timeout of the kubelet, a second mount remains, and the pod cannot \
              terminate.",
         fix: "Lock the volume, and return ABORTED to a second call.",
-        test: Steps::new(overlaps_mounts).relies_on(&["CSI-ID-230"]),
+        test: VolumeTest::new(test_concurrent_mounts).relies_on(&["CSI-ID-230"]),
     },
     Rule {
         id: "CSI-ID-236",
@@ -80,115 +86,118 @@ pub(super) static RULES: &[Check] = checks![
         reason: "A pod with several volumes does not start, or gets the data of another volume.",
         fix: "Lock what volumes share, such as the node's device names or a temporary path, or \
              give each volume its own.",
-        test: Steps::new(overlaps_volumes).creates(3),
+        test: VolumeTest::new(test_volumes_mount_in_parallel).creates(3),
     },
 ];
 
 /// Races are lost only sometimes.
-const ROUNDS: usize = 3;
+const RACE_ROUNDS: usize = 3;
 
-fn repeats_setup(testbed: &Testbed, case: Case) -> Step {
-    testbed.uses_lifecycle();
+fn test_setup_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
+    testbed.mark_lifecycle_tested();
     let driver = &testbed.driver;
-    let (volume, data) = testbed.filled(case.is_block())?;
-    let mounts = || testbed.machine.mounts(&testbed.machine.root).len();
+    let (volume, data) = testbed.create_filled_volume(case.is_block())?;
+    let mounts = || testbed.host.mounts(&testbed.host.root).len();
     let before = mounts();
-    volume.provide()?;
+    volume.create_with_retries()?;
     ensure!(volume.ids().len() == 1, "a second CreateVolume returns another ID");
-    driver.retried(|| volume.attach())?;
+    driver.with_retries(|| volume.attach())?;
     volume.mount_again(0, false)?;
     ensure!(mounts() <= before, "the retries add {} mounts", mounts() - before);
     volume.expect_data(0, &data, "after the retries")
 }
 
-fn repeats_teardown(testbed: &Testbed, _: Case) -> Step {
-    testbed.uses_lifecycle();
+fn test_teardown_is_idempotent(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.mark_lifecycle_tested();
     let driver = &testbed.driver;
-    let volume = testbed.mounted(false)?;
-    let twice = |call: &dyn Fn() -> Step, path: Option<_>| {
-        driver.retried(call)?;
+    let volume = testbed.create_mounted_volume(false)?;
+    let twice = |call: &dyn Fn() -> CaseResult, path: Option<_>| {
+        driver.with_retries(call)?;
         // The kubelet removes the directory if the driver has not.
         path.into_iter().for_each(|path| drop(fs::remove_dir(path)));
-        driver.retried(call).map_err(|stop| stop.when("on a retry"))
+        driver.with_retries(call).map_err(|stop| stop.in_situation("on a retry"))
     };
-    twice(&|| volume.unpublish(0), Some(volume.target(0)))?;
+    twice(&|| volume.unpublish(0), Some(volume.target_path(0)))?;
     twice(&|| volume.unstage(), volume.staging_path())?;
     twice(&|| volume.detach(), None)?;
     twice(&|| volume.delete_id(&volume.id()), None)
 }
 
-fn repeats_copy(testbed: &Testbed, case: Case) -> Step {
-    needs_copies(testbed, case)?;
-    let (volume, _) = testbed.filled(false)?;
+fn test_copy_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
+    require_clone_or_snapshot(testbed, case)?;
+    let (volume, _) = testbed.create_filled_volume(false)?;
     // Unpacking fails for a link that exists.
-    let data = testbed.as_pod(&volume.target(0), add_attributes)?;
-    let copy = copy_of(&volume, case)?;
-    make_from(&volume, &copy).map_err(|stop| stop.when("on a retry"))?;
+    let data = testbed.access_as_pod(&volume.target_path(0), add_attributes)?;
+    let copy = create_copy(&volume, case)?;
+    create_from_source(&volume, &copy).map_err(|stop| stop.in_situation("on a retry"))?;
     ensure!(copy.ids().len() == 1, "a second CreateVolume returns another ID");
     ensure!(
-        copy.volume().content_source.is_some(),
+        copy.csi_volume().content_source.is_some(),
         "a second CreateVolume returns no content_source"
     );
     copy.mount(0)?;
     copy.expect_data(0, &data, "after the second call")?;
     let newer = copy.write(0)?;
-    make_from(&volume, &copy)
-        .map_err(|stop| stop.when("on a retry while a pod uses the volume"))?;
+    create_from_source(&volume, &copy)
+        .map_err(|stop| stop.in_situation("on a retry while a pod uses the volume"))?;
     copy.expect_data(0, &newer, "a retry of CreateVolume overwrites what a pod has written")
 }
 
-fn repeats_snapshot(testbed: &Testbed, case: Case) -> Step {
-    needs_copies(testbed, case)?;
-    let (volume, data) = testbed.filled(false)?;
-    let snapshot = origin(&volume, case)?;
+fn test_snapshot_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
+    require_clone_or_snapshot(testbed, case)?;
+    let (volume, data) = testbed.create_filled_volume(false)?;
+    let snapshot = copy_source(&volume, case)?;
     volume.write(0)?;
-    make_from(&volume, &snapshot).map_err(|stop| stop.when("on a retry"))?;
+    create_from_source(&volume, &snapshot).map_err(|stop| stop.in_situation("on a retry"))?;
     ensure!(snapshot.ids().len() == 1, "a second CreateSnapshot returns another ID");
-    let copy = snapshot.copy(1);
-    make_from(&volume, &copy)?;
+    let copy = snapshot.new_copy(1);
+    create_from_source(&volume, &copy)?;
     copy.mount(0)?;
     copy.expect_data(0, &data, "after a write to its volume and a second CreateSnapshot")
 }
 
-fn overlaps_creation(testbed: &Testbed, _: Case) -> Step {
-    testbed.uses(CreateDeleteVolume);
-    let expect_one = |volume: &Resource, situation: &str| {
-        volume.provide()?;
+fn test_concurrent_creates(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.mark_tested_if_declared(CreateDeleteVolume);
+    let expect_one = |volume: &StorageResource, situation: &str| {
+        volume.create_with_retries()?;
         let ids = volume.ids().len();
         ensure!(ids == 1, "CreateVolume returns {ids} IDs for one name");
-        volume.mount(0).and_then(|()| volume.write(0)).map_err(|stop| stop.when(situation))?;
+        volume
+            .mount(0)
+            .and_then(|()| volume.write(0))
+            .map_err(|stop| stop.in_situation(situation))?;
         testbed.clean_up()
     };
     let mut usual = Duration::MAX;
-    for _ in 0..ROUNDS {
-        let volume = testbed.volume(Spec::default());
+    for _ in 0..RACE_ROUNDS {
+        let volume = testbed.new_volume(VolumeSpec::default());
         let start = Instant::now();
-        at_once(|| volume.create());
+        call_concurrently(|| volume.create());
         usual = usual.min(start.elapsed());
         expect_one(&volume, "after four calls at once")?;
     }
     // The ID of a call that has timed out is unknown, so only the rule about leaks finds a second volume.
-    let volume = testbed.volume(Spec::default());
-    let _ = volume.create_within(usual / 2);
+    let volume = testbed.new_volume(VolumeSpec::default());
+    let _ = volume.create_with_timeout(usual / 2);
     expect_one(&volume, "after a timeout and a retry")
 }
 
-fn overlaps_mounts(testbed: &Testbed, _: Case) -> Step {
+fn test_concurrent_mounts(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
-    let (volume, data) = testbed.filled(false)?;
+    let (volume, data) = testbed.create_filled_volume(false)?;
     let situation = "after four calls at once";
     let round = || {
-        driver.retried(|| volume.attach())?;
-        at_once(|| volume.stage());
-        driver.retried(|| volume.stage())?;
-        at_once(|| volume.publish(0, false));
-        driver.retried(|| volume.publish(0, false))?;
+        driver.with_retries(|| volume.attach())?;
+        call_concurrently(|| volume.stage());
+        driver.with_retries(|| volume.stage())?;
+        call_concurrently(|| volume.publish(0, false));
+        driver.with_retries(|| volume.publish(0, false))?;
         volume.expect_data(0, &data, situation)?;
         volume.unmount()
     };
     volume.unmount()?;
-    let result = (0..ROUNDS).try_for_each(|_| round());
-    if result.as_ref().is_err_and(Stop::is_data_loss) {
+    let result = (0..RACE_ROUNDS).try_for_each(|_| round());
+    if result.as_ref().is_err_and(CaseError::is_data_loss) {
         return result;
     }
     // A driver that misses the second mount may delete the volume's files through it.
@@ -201,20 +210,23 @@ fn overlaps_mounts(testbed: &Testbed, _: Case) -> Step {
     match volume
         .mount(1)
         .and_then(|()| volume.expect_data(1, &data, "in the next pod"))
-        .map_err(Stop::settled)
+        .map_err(CaseError::into_final)
     {
-        Err(loss) if loss.is_data_loss() => Err(loss.when(situation)),
-        Err(failure @ Stop::Failed(_)) => {
-            Err(Stop::lost_data(format!("no pod can use the volume any more: {failure}"))
-                .when(situation))
+        Err(loss) if loss.is_data_loss() => Err(loss.in_situation(situation)),
+        Err(failure @ CaseError::Failed(_)) => {
+            Err(CaseError::lost_data(format!("no pod can use the volume any more: {failure}"))
+                .in_situation(situation))
         }
         next_pod => result.and(next_pod),
     }
 }
 
-fn overlaps_volumes(testbed: &Testbed, _: Case) -> Step {
-    testbed.uses_lifecycle();
-    let filled = [(); 3].map(|()| testbed.filled(false)).into_iter().collect::<Step<Vec<_>>>()?;
+fn test_volumes_mount_in_parallel(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.mark_lifecycle_tested();
+    let filled = [(); 3]
+        .map(|()| testbed.create_filled_volume(false))
+        .into_iter()
+        .collect::<CaseResult<Vec<_>>>()?;
     let situation = "after three volumes were mounted at once";
     for (volume, _) in &filled {
         volume.unmount()?;
@@ -225,12 +237,12 @@ fn overlaps_volumes(testbed: &Testbed, _: Case) -> Step {
         pods.into_iter()
             .try_for_each(|pod| pod.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
-    .map_err(|stop| stop.when("while three volumes were mounted at once"))?;
+    .map_err(|stop| stop.in_situation("while three volumes were mounted at once"))?;
     filled.iter().try_for_each(|(volume, data)| volume.expect_data(1, data, situation))
 }
 
 /// Each of the calls may fail.
-fn at_once(call: impl Fn() -> Step + Sync) {
+fn call_concurrently(call: impl Fn() -> CaseResult + Sync) {
     const CALLS: usize = 4;
     let start = Barrier::new(CALLS);
     thread::scope(|scope| {

@@ -8,20 +8,21 @@ use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::Code;
 
 use super::{
-    BASE, BREAKS, Case, Check, NO_LIMIT, Steps, has_limit, holds_more_than, inline_volume,
+    BASIC_RULE, BREAKS, NO_SIZE_LIMIT, TestCase, VolumeCheck, VolumeTest, has_size_limit,
+    holds_more_than, new_inline_volume,
 };
 use crate::verify::Severity;
 use crate::verify::rules::checks;
 use crate::verify::volumes::capability::Capability;
-use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure, not_tested};
 use crate::verify::volumes::linux::is_noexec;
-use crate::verify::volumes::pod_data::{CONTENT, takes_writes};
-use crate::verify::volumes::resources::{Resource, Spec, Testbed};
+use crate::verify::volumes::pod_data::{CONTENT, accepts_writes};
+use crate::verify::volumes::resources::{StorageResource, Testbed, VolumeSpec};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[VolumeCheck] = checks![
     "--volumes",
     Rule {
-        id: BASE,
+        id: BASIC_RULE,
         title: "A volume keeps its data from one pod to the next",
         severity: Severity::Must,
         source: "CSI specification, Volume Lifecycle",
@@ -29,7 +30,8 @@ pub(super) static RULES: &[Check] = checks![
         fix: "Find the failed call in the driver's log. The driver's mounts must reach the node, \
              and NodeUnstageVolume must wait until all data is stored. If the driver can mount \
              only in the kubelet's directory, pass that directory with --kubelet-dir.",
-        test: Steps::new(keeps_data).cases(&[Case::Files, Case::Block]),
+        test: VolumeTest::new(test_data_is_kept_between_pods)
+            .cases(&[TestCase::Filesystem, TestCase::Block]),
     },
     Rule {
         id: "CSI-ID-201",
@@ -38,7 +40,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, CreateVolume",
         reason: "One user reads and overwrites the files of another user.",
         fix: "Give each volume a separate directory or disk.",
-        test: Steps::new(is_empty).creates(2),
+        test: VolumeTest::new(test_new_volume_is_empty).creates(2),
     },
     Rule {
         id: "CSI-ID-202",
@@ -47,7 +49,8 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, NodeUnpublishVolume",
         reason: "A caller that does not remove the path cannot remove the pod's directory.",
         fix: "Remove the directory or file after the unmount.",
-        test: Steps::new(removes_target).cases(&[Case::Files, Case::Block]),
+        test: VolumeTest::new(test_unpublish_removes_target)
+            .cases(&[TestCase::Filesystem, TestCase::Block]),
     },
     Rule {
         id: "CSI-ID-203",
@@ -56,7 +59,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, NodePublishVolume",
         reason: "A pod changes data that it may only read.",
         fix: "Mount the target path with ro if the request has readonly.",
-        test: Steps::new(is_read_only),
+        test: VolumeTest::new(test_read_only_mount),
     },
     Rule {
         id: "CSI-ID-204",
@@ -66,7 +69,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "An option such as noexec is accepted, but protects nothing.",
         fix: "Set the flags before the mount reaches the node: bind the volume to another path, \
              remount it there with the flags, and bind that path to the target path.",
-        test: Steps::new(obeys_options).creates(2),
+        test: VolumeTest::new(test_mount_options).creates(2),
     },
     Rule {
         id: "CSI-ID-205",
@@ -76,7 +79,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "During a rolling update, the new pod does not start, or it loses the volume when \
              the old pod terminates.",
         fix: "Give each target path a separate bind mount, and change or remove only that mount.",
-        test: Steps::new(is_shared),
+        test: VolumeTest::new(test_two_pods_share_volume),
     },
     Rule {
         id: "CSI-ID-206",
@@ -86,7 +89,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "Only the scheduler enforces ReadWriteOncePod.",
         fix: "Return FAILED_PRECONDITION for a second target path with \
              SINGLE_NODE_SINGLE_WRITER.",
-        test: Steps::new(is_for_one_pod),
+        test: VolumeTest::new(test_read_write_once_pod),
     },
     Rule {
         id: "CSI-ID-207",
@@ -96,7 +99,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "The PVC shows the new size, but the pod still runs out of space.",
         fix: "Grow the storage, let the node's device see the new size, and then grow the \
              filesystem. Each step must be idempotent.",
-        test: Steps::new(expands).cases(&[Case::Files, Case::Block]),
+        test: VolumeTest::new(test_expansion).cases(&[TestCase::Filesystem, TestCase::Block]),
     },
     Rule {
         id: "CSI-ID-208",
@@ -106,69 +109,73 @@ pub(super) static RULES: &[Check] = checks![
         reason: "Pods do not start or terminate, or leave mounts on the node.",
         fix: "Publish without a staging path, return OK if the target path is already published, \
              and remove the path in NodeUnpublishVolume.",
-        test: Steps::new(is_inline).cases(&[Case::Inline]),
+        test: VolumeTest::new(test_inline_volume).cases(&[TestCase::Inline]),
     },
 ];
 
-fn target_is_left() -> Stop {
-    Stop::wrong_response("NodeUnpublishVolume", "OK, but the target path still exists")
+fn target_path_remains_error() -> CaseError {
+    CaseError::wrong_response("NodeUnpublishVolume", "OK, but the target path still exists")
 }
 
-fn keeps_data(testbed: &Testbed, case: Case) -> Step {
+fn test_data_is_kept_between_pods(testbed: &Testbed, case: TestCase) -> CaseResult {
     if !case.is_block() {
-        testbed.uses_lifecycle();
+        testbed.mark_lifecycle_tested();
     }
-    let (volume, data) = testbed.filled(case.is_block())?;
+    let (volume, data) = testbed.create_filled_volume(case.is_block())?;
     if case.is_block() {
-        testbed.prove(Capability::RawBlock);
+        testbed.mark_proved(Capability::RawBlock);
     } else if let Some(path) = volume.staging_path() {
-        let is_staged = !testbed.machine.mounts(&path).is_empty();
+        let is_staged = !testbed.host.mounts(&path).is_empty();
         let reason = "NodeStageVolume mounts nothing at the staging path";
-        testbed.prove_if(is_staged, NodeCapability::StageUnstageVolume, reason);
+        testbed.mark_proved_if(is_staged, NodeCapability::StageUnstageVolume, reason);
     }
     volume.unmount()?;
     volume.mount(1)?;
     volume.expect_data(1, &data, "in the next pod")
 }
 
-fn is_empty(testbed: &Testbed, _: Case) -> Step {
-    testbed.uses(ControllerCapability::CreateDeleteVolume);
-    testbed.filled(false)?;
-    let found = testbed.mounted(false)?.read(0)?;
+fn test_new_volume_is_empty(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.mark_tested_if_declared(ControllerCapability::CreateDeleteVolume);
+    testbed.create_filled_volume(false)?;
+    let found = testbed.create_mounted_volume(false)?.read(0)?;
     ensure!(found.is_empty(), "a second volume has the files of the first");
     Ok(())
 }
 
-fn removes_target(testbed: &Testbed, case: Case) -> Step {
-    let volume = testbed.mounted(case.is_block())?;
+fn test_unpublish_removes_target(testbed: &Testbed, case: TestCase) -> CaseResult {
+    let volume = testbed.create_mounted_volume(case.is_block())?;
     volume.unmount()?;
-    if volume.target(0).symlink_metadata().is_ok() {
-        return Err(target_is_left());
+    if volume.target_path(0).symlink_metadata().is_ok() {
+        return Err(target_path_remains_error());
     }
     Ok(())
 }
 
-fn is_read_only(testbed: &Testbed, _: Case) -> Step {
-    let (volume, _) = testbed.filled(false)?;
+fn test_read_only_mount(testbed: &Testbed, _: TestCase) -> CaseResult {
+    let (volume, _) = testbed.create_filled_volume(false)?;
     volume.unmount()?;
     volume.mount_as(1, true)?;
-    if testbed.as_pod(&volume.target(1), takes_writes)? {
+    if testbed.access_as_pod(&volume.target_path(1), accepts_writes)? {
         // That is enough, because the kubelet makes the container's mount read-only itself.
-        let Some(inside) = testbed.driver.view(&volume.target(1)) else {
+        let Some(inside) = testbed.driver.path_in_driver_namespace(&volume.target_path(1)) else {
             return not_tested("the mounts of the driver's process cannot be seen from here");
         };
-        ensure!(!testbed.as_pod(&inside, takes_writes)?, "a write succeeds in spite of readonly");
+        ensure!(
+            !testbed.access_as_pod(&inside, accepts_writes)?,
+            "a write succeeds in spite of readonly"
+        );
     }
     volume.unmount()?;
     volume.mount(2)?;
-    volume.add_files(2).map(drop).map_err(|stop| stop.when("after a read-only pod"))
+    volume.add_files(2).map(drop).map_err(|stop| stop.in_situation("after a read-only pod"))
 }
 
-fn obeys_options(testbed: &Testbed, _: Case) -> Step {
-    let volume = testbed.volume(Spec { mount_option: Some("noexec"), ..Spec::default() });
-    testbed.is_about(Capability::MountOptions);
-    if let Some(refusal) = volume.refusal()? {
-        testbed.prove_if(
+fn test_mount_options(testbed: &Testbed, _: TestCase) -> CaseResult {
+    let volume =
+        testbed.new_volume(VolumeSpec { mount_option: Some("noexec"), ..VolumeSpec::default() });
+    testbed.mark_tested(Capability::MountOptions);
+    if let Some(refusal) = volume.find_refusal()? {
+        testbed.mark_proved_if(
             false,
             Capability::MountOptions,
             &format!("the driver rejects noexec: {refusal}"),
@@ -180,16 +187,16 @@ fn obeys_options(testbed: &Testbed, _: Case) -> Step {
         Err(error) if error.is_final() => return not_tested(format!("with noexec, {error}")),
         mounted => mounted?,
     }
-    let has_noexec = |path: &Path| testbed.as_pod(path, is_noexec);
-    let target = volume.target(0);
+    let has_noexec = |path: &Path| testbed.access_as_pod(path, is_noexec);
+    let target = volume.target_path(0);
     if !has_noexec(&target)? {
-        return Err(Stop::failed(match testbed.driver.view(&target) {
+        return Err(CaseError::failed(match testbed.driver.path_in_driver_namespace(&target) {
             Some(inside) if has_noexec(&inside)? => "noexec is set only in the driver's container",
             _ => "noexec is accepted and ignored",
         }));
     }
-    let has_it_anyway = has_noexec(&testbed.mounted(false)?.target(0))?;
-    testbed.prove_if(
+    let has_it_anyway = has_noexec(&testbed.create_mounted_volume(false)?.target_path(0))?;
+    testbed.mark_proved_if(
         !has_it_anyway,
         Capability::MountOptions,
         "every volume is mounted with noexec",
@@ -197,10 +204,10 @@ fn obeys_options(testbed: &Testbed, _: Case) -> Step {
     Ok(())
 }
 
-fn is_shared(testbed: &Testbed, _: Case) -> Step {
-    let (volume, data) = testbed.filled(false)?;
-    let is_promised = testbed.uses(NodeCapability::SingleNodeMultiWriter);
-    testbed.uses(ControllerCapability::SingleNodeMultiWriter);
+fn test_two_pods_share_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
+    let (volume, data) = testbed.create_filled_volume(false)?;
+    let is_promised = testbed.mark_tested_if_declared(NodeCapability::SingleNodeMultiWriter);
+    testbed.mark_tested_if_declared(ControllerCapability::SingleNodeMultiWriter);
     // CSI lets a driver reject a second pod unless it knows the newer access modes.
     let is_rejected = |pod, is_read_only| {
         !is_promised
@@ -215,20 +222,21 @@ fn is_shared(testbed: &Testbed, _: Case) -> Step {
     // A network filesystem may show the other pod's files with a delay.
     let sees_files = || Ok(data.difference(&volume.read(1)?, CONTENT).is_none());
     ensure!(
-        testbed.driver.eventually(sees_files)?,
+        testbed.driver.wait_until(sees_files)?,
         "a second pod does not see the files of the first"
     );
-    let data = volume.add_files(0).map_err(|stop| stop.when("next to a read-only pod"))?;
-    testbed.driver.retried(|| volume.unpublish(1))?;
+    let data = volume.add_files(0).map_err(|stop| stop.in_situation("next to a read-only pod"))?;
+    testbed.driver.with_retries(|| volume.unpublish(1))?;
     volume.expect_data(0, &data, "after the read-only pod has terminated")?;
 
     if is_rejected(2, false) {
         return not_tested("the driver gives a volume to one writing pod at a time");
     }
     let written = volume.mount(2).and_then(|()| volume.add_files(2));
-    let second = written.map_err(|stop| stop.when("for a second pod that writes"))?;
-    let first =
-        volume.add_files(0).map_err(|stop| stop.when("next to a second pod that writes"))?;
+    let second = written.map_err(|stop| stop.in_situation("for a second pod that writes"))?;
+    let first = volume
+        .add_files(0)
+        .map_err(|stop| stop.in_situation("next to a second pod that writes"))?;
     volume.unmount()?;
     volume.mount(3)?;
     for data in [first, second] {
@@ -236,19 +244,21 @@ fn is_shared(testbed: &Testbed, _: Case) -> Step {
     }
     let has_mode = !testbed.driver.options.read_write_many;
     let reason = "with --read-write-many, two pods wrote to a ReadWriteMany volume instead";
-    testbed.prove_if(has_mode, NodeCapability::SingleNodeMultiWriter, reason);
-    testbed.prove_if(has_mode, ControllerCapability::SingleNodeMultiWriter, reason);
+    testbed.mark_proved_if(has_mode, NodeCapability::SingleNodeMultiWriter, reason);
+    testbed.mark_proved_if(has_mode, ControllerCapability::SingleNodeMultiWriter, reason);
     Ok(())
 }
 
-fn is_for_one_pod(testbed: &Testbed, _: Case) -> Step {
-    testbed.needs(NodeCapability::SingleNodeMultiWriter)?;
-    let volume =
-        testbed.volume(Spec { mode: Some(Mode::SingleNodeSingleWriter), ..Spec::default() });
-    volume.provide()?;
+fn test_read_write_once_pod(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.require_capability(NodeCapability::SingleNodeMultiWriter)?;
+    let volume = testbed.new_volume(VolumeSpec {
+        mode: Some(Mode::SingleNodeSingleWriter),
+        ..VolumeSpec::default()
+    });
+    volume.create_with_retries()?;
     volume.mount(0)?;
     match volume.publish(1, false) {
-        Ok(()) => Err(Stop::failed("NodePublishVolume accepts a second target path")),
+        Ok(()) => Err(CaseError::failed("NodePublishVolume accepts a second target path")),
         Err(error) if error.is_final() => Ok(()),
         Err(error) => {
             error.code().map_or(Err(error), |_| not_tested("the second call has no final result"))
@@ -256,29 +266,31 @@ fn is_for_one_pod(testbed: &Testbed, _: Case) -> Step {
     }
 }
 
-fn expands(testbed: &Testbed, case: Case) -> Step {
-    if !testbed.uses(ControllerCapability::ExpandVolume) {
-        testbed.needs(NodeCapability::ExpandVolume)?;
+fn test_expansion(testbed: &Testbed, case: TestCase) -> CaseResult {
+    if !testbed.mark_tested_if_declared(ControllerCapability::ExpandVolume) {
+        testbed.require_capability(NodeCapability::ExpandVolume)?;
     }
-    let (volume, data) = testbed.filled(case.is_block())?;
+    let (volume, data) = testbed.create_filled_volume(case.is_block())?;
     let size = volume.size();
     // Without a limit, the calls still have to work.
-    let has_limit = has_limit(testbed, &volume, case)?;
-    let (was_online, needs_node) = expand_in_controller(testbed, &volume, 2 * size)?;
+    let has_limit = has_size_limit(testbed, &volume, case)?;
+    let (was_online, needs_node) = expand_like_resizer(testbed, &volume, 2 * size)?;
     let has_grown_already = has_limit && holds_more_than(testbed, &volume, size)?;
-    let is_node_needed = needs_node && testbed.uses(NodeCapability::ExpandVolume);
-    let expand_on_node =
-        |needs_node: bool| match needs_node && testbed.driver.has(NodeCapability::ExpandVolume) {
-            true => testbed.driver.retried(|| volume.expand_on_node(2 * size)),
-            false => Ok(()),
-        };
+    let is_node_needed =
+        needs_node && testbed.mark_tested_if_declared(NodeCapability::ExpandVolume);
+    let expand_on_node = |needs_node: bool| match needs_node
+        && testbed.driver.declares(NodeCapability::ExpandVolume)
+    {
+        true => testbed.driver.with_retries(|| volume.expand_on_node(2 * size)),
+        false => Ok(()),
+    };
     expand_on_node(needs_node)?;
-    expand_in_controller(testbed, &volume, 2 * size)
+    expand_like_resizer(testbed, &volume, 2 * size)
         .and_then(|(_, needs_node)| expand_on_node(needs_node))
-        .map_err(|stop| stop.when("on a retry"))?;
+        .map_err(|stop| stop.in_situation("on a retry"))?;
     volume.expect_data(0, &data, "after the expansion")?;
     if !has_limit {
-        return not_tested(NO_LIMIT);
+        return not_tested(NO_SIZE_LIMIT);
     }
     for situation in ["in the running pod", "in the next pod"] {
         let has_grown = holds_more_than(testbed, &volume, size)?;
@@ -286,10 +298,14 @@ fn expands(testbed: &Testbed, case: Case) -> Step {
         volume.unmount()?;
         volume.mount(0)?;
     }
-    testbed.prove(ControllerCapability::ExpandVolume);
+    testbed.mark_proved(ControllerCapability::ExpandVolume);
     let reason = "the volume grows without NodeExpandVolume";
-    testbed.prove_if(is_node_needed && !has_grown_already, NodeCapability::ExpandVolume, reason);
-    testbed.prove_if(
+    testbed.mark_proved_if(
+        is_node_needed && !has_grown_already,
+        NodeCapability::ExpandVolume,
+        reason,
+    );
+    testbed.mark_proved_if(
         was_online,
         Capability::OnlineExpansion,
         "the driver refuses to expand a volume in use",
@@ -299,9 +315,13 @@ fn expands(testbed: &Testbed, case: Case) -> Step {
 
 /// Expands a volume that pod 0 has, as external-resizer does. Returns whether the pod could keep
 /// running, and whether the kubelet has to expand the volume too.
-fn expand_in_controller(testbed: &Testbed, volume: &Resource, size: u64) -> Step<(bool, bool)> {
-    let claims_online = testbed.uses(Capability::OnlineExpansion);
-    if !testbed.driver.has(ControllerCapability::ExpandVolume) {
+fn expand_like_resizer(
+    testbed: &Testbed,
+    volume: &StorageResource,
+    size: u64,
+) -> CaseResult<(bool, bool)> {
+    let claims_online = testbed.mark_tested_if_declared(Capability::OnlineExpansion);
+    if !testbed.driver.declares(ControllerCapability::ExpandVolume) {
         return Ok((claims_online, true));
     }
     let online = claims_online.then(|| volume.expand_in_controller(size));
@@ -313,25 +333,29 @@ fn expand_in_controller(testbed: &Testbed, volume: &Resource, size: u64) -> Step
     if !is_online {
         volume.unmount()?;
     }
-    let needs_node = testbed.driver.retried(|| volume.expand_in_controller(size))?;
+    let needs_node = testbed.driver.with_retries(|| volume.expand_in_controller(size))?;
     volume.mount(0)?;
     Ok((is_online, needs_node))
 }
 
-fn is_inline(testbed: &Testbed, _: Case) -> Step {
-    let volume = inline_volume(testbed)?;
-    let target = volume.target(0);
+fn test_inline_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
+    let volume = new_inline_volume(testbed)?;
+    let target = volume.target_path(0);
     volume.mount_as(0, true)?;
-    let has_files = testbed.as_pod(&target, |path| Ok(fs::read_dir(path)?.next().is_some()))?;
-    let mounts = || testbed.machine.mounts(&target).len();
+    let has_files =
+        testbed.access_as_pod(&target, |path| Ok(fs::read_dir(path)?.next().is_some()))?;
+    let mounts = || testbed.host.mounts(&target).len();
     let before = mounts();
     let reason = "the target path has neither a mount nor a file";
-    testbed.prove_if(has_files || before > 0, Capability::Inline, reason);
-    volume.mount_again(0, true).map_err(|stop| stop.when("on a retry"))?;
+    testbed.mark_proved_if(has_files || before > 0, Capability::Inline, reason);
+    volume.mount_again(0, true).map_err(|stop| stop.in_situation("on a retry"))?;
     ensure!(mounts() == before, "a retry of NodePublishVolume adds a mount");
     volume.unmount()?;
     if target.exists() {
-        return Err(target_is_left());
+        return Err(target_path_remains_error());
     }
-    testbed.driver.retried(|| volume.unpublish(0)).map_err(|stop| stop.when("on a retry"))
+    testbed
+        .driver
+        .with_retries(|| volume.unpublish(0))
+        .map_err(|stop| stop.in_situation("on a retry"))
 }

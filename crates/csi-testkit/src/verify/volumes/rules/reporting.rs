@@ -8,14 +8,14 @@ use csi_identity::NodeCapability;
 use csi_proto::csi::v1::volume_usage::Unit;
 use csi_proto::csi::v1::*;
 
-use super::{BREAKS, Case, Check, Steps, make_from};
+use super::{BREAKS, TestCase, VolumeCheck, VolumeTest, create_from_source};
 use crate::verify::Severity;
 use crate::verify::rules::checks;
-use crate::verify::volumes::case_error::{Step, Stop, ensure, not_tested};
+use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure, not_tested};
 use crate::verify::volumes::pod_data::add_ballast;
-use crate::verify::volumes::resources::{Spec, Testbed};
+use crate::verify::volumes::resources::{Testbed, VolumeSpec};
 
-pub(super) static RULES: &[Check] = checks![
+pub(super) static RULES: &[VolumeCheck] = checks![
     "--volumes",
     Rule {
         id: "CSI-ID-210",
@@ -26,7 +26,7 @@ pub(super) static RULES: &[Check] = checks![
              report it as lost.",
         fix: "List each volume with the ID that CreateVolume returned, and with the IDs of the \
              nodes that it is attached to. Return NOT_FOUND for an unknown ID.",
-        test: Steps::new(lists_volume),
+        test: VolumeTest::new(test_volume_is_listed),
     },
     Rule {
         id: "CSI-ID-211",
@@ -36,7 +36,7 @@ pub(super) static RULES: &[Check] = checks![
         reason: "An imported snapshot never becomes ready, or becomes ready although it does not \
              exist.",
         fix: "Look a snapshot up by the ID that CreateSnapshot returned.",
-        test: Steps::new(lists_snapshot).cases(&[Case::Snapshot]).creates(2),
+        test: VolumeTest::new(test_snapshot_is_listed).cases(&[TestCase::Snapshot]).creates(2),
     },
     Rule {
         id: "CSI-ID-212",
@@ -45,7 +45,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "Kubernetes, storage capacity tracking",
         reason: "The scheduler finds no node for a pod with a new PVC.",
         fix: "Return the free bytes for the parameters and the topology of the request.",
-        test: Steps::new(has_capacity),
+        test: VolumeTest::new(test_get_capacity),
     },
     Rule {
         id: "CSI-ID-213",
@@ -54,7 +54,7 @@ pub(super) static RULES: &[Check] = checks![
         source: "CSI specification, NodeGetVolumeStats",
         reason: "Alerts for a full volume do not fire, or fire for all volumes of a disk.",
         fix: "Measure the filesystem at volume_path, or the quota of its directory.",
-        test: Steps::new(has_stats),
+        test: VolumeTest::new(test_volume_stats),
     },
     Rule {
         id: "CSI-ID-214",
@@ -65,7 +65,7 @@ pub(super) static RULES: &[Check] = checks![
              problem.",
         fix: "Return OK without entries for a volume that works, and report each problem as an \
              entry.",
-        test: Steps::new(is_healthy),
+        test: VolumeTest::new(test_working_volume_is_healthy),
     },
     Rule {
         id: "CSI-ID-215",
@@ -76,70 +76,70 @@ pub(super) static RULES: &[Check] = checks![
              secrets.",
         fix: "Remove secrets before you log a request, and pass them to tools in a file or on \
              standard input.",
-        test: Steps::new(hides_secrets).creates(2),
+        test: VolumeTest::new(test_secrets_are_not_exposed).creates(2),
     },
 ];
 
 /// Enough data to show in the numbers of any storage system.
-const BALLAST: usize = 4 << 20;
+const BALLAST_BYTES: usize = 4 << 20;
 
-fn lists_volume(testbed: &Testbed, _: Case) -> Step {
+fn test_volume_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
-    if !driver.has(GetVolume) {
-        testbed.needs(ListVolumes)?;
+    if !driver.declares(GetVolume) {
+        testbed.require_capability(ListVolumes)?;
     }
-    let volume = testbed.volume(Spec::default());
-    volume.provide()?;
+    let volume = testbed.new_volume(VolumeSpec::default());
+    volume.create_with_retries()?;
     let id = volume.id();
-    testbed.judge(GetVolume, || {
-        let is_found = driver.eventually(|| driver.finds_volume(&id))?;
+    testbed.prove_if_declared(GetVolume, || {
+        let is_found = driver.wait_until(|| driver.finds_volume(&id))?;
         ensure!(is_found, "ControllerGetVolume does not return a new volume with its ID");
         // A driver may reject the format of this ID with any error.
         let finds_any = driver.finds_volume(&testbed.unknown_id()).unwrap_or(false);
         ensure!(!finds_any, "ControllerGetVolume returns a volume for an ID that does not exist");
         Ok(())
     })?;
-    testbed.judge(ListVolumes, || {
-        let is_listed = driver.eventually(|| driver.is_listed(&id))?;
+    testbed.prove_if_declared(ListVolumes, || {
+        let is_listed = driver.wait_until(|| driver.is_listed(&id))?;
         ensure!(is_listed, "ListVolumes does not have a new volume");
         Ok(())
     })?;
-    if !(driver.lists_nodes() && driver.has(PublishUnpublishVolume)) {
+    if !(driver.lists_published_nodes() && driver.declares(PublishUnpublishVolume)) {
         let reason = "it needs LIST_VOLUMES and PUBLISH_UNPUBLISH_VOLUME";
-        testbed.prove_if(false, ListVolumesPublishedNodes, reason);
+        testbed.mark_proved_if(false, ListVolumesPublishedNodes, reason);
         return Ok(());
     }
     let is_attached = || driver.is_listed_as_attached(&id);
-    let was_listed_early = driver.retried(is_attached)?;
-    testbed.uses(ListVolumesPublishedNodes);
-    driver.retried(|| volume.attach())?;
+    let was_listed_early = driver.with_retries(is_attached)?;
+    testbed.mark_tested_if_declared(ListVolumesPublishedNodes);
+    driver.with_retries(|| volume.attach())?;
     ensure!(
-        driver.eventually(is_attached)?,
+        driver.wait_until(is_attached)?,
         "ListVolumes does not have the node of an attached volume"
     );
     // CSI allows more nodes than those that have the volume.
     let reason = "ListVolumes has the node even before the volume is attached";
-    testbed.prove_if(!was_listed_early, ListVolumesPublishedNodes, reason);
+    testbed.mark_proved_if(!was_listed_early, ListVolumesPublishedNodes, reason);
     Ok(())
 }
 
-fn lists_snapshot(testbed: &Testbed, _: Case) -> Step {
+fn test_snapshot_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
-    if !driver.has(GetSnapshot) && !driver.has(ListSnapshots) {
-        testbed.needs(ListSnapshots)?;
+    if !driver.declares(GetSnapshot) && !driver.declares(ListSnapshots) {
+        testbed.require_capability(ListSnapshots)?;
     }
-    if !driver.has(CreateDeleteSnapshot) {
+    if !driver.declares(CreateDeleteSnapshot) {
         return not_tested("the driver takes no snapshots");
     }
-    let volume = testbed.mounted(false)?;
-    let snapshot = volume.snapshot();
-    make_from(&volume, &snapshot)?;
-    let expect_found = |rpc: &str, find: &dyn Fn(&str) -> Step<Option<Snapshot>>| {
+    let volume = testbed.create_mounted_volume(false)?;
+    let snapshot = volume.new_snapshot();
+    create_from_source(&volume, &snapshot)?;
+    let expect_found = |rpc: &str, find: &dyn Fn(&str) -> CaseResult<Option<Snapshot>>| {
         let is_ready = |id: &str| {
             Ok(find(id)?.is_some_and(|found| found.snapshot_id == id && found.ready_to_use))
         };
         ensure!(
-            driver.eventually(|| is_ready(&snapshot.id()))?,
+            driver.wait_until(|| is_ready(&snapshot.id()))?,
             "{rpc} does not show a new snapshot as ready"
         );
         // A driver may reject the format of this ID with any error.
@@ -147,14 +147,16 @@ fn lists_snapshot(testbed: &Testbed, _: Case) -> Step {
         ensure!(!finds_any, "{rpc} returns a ready snapshot for an ID that does not exist");
         Ok(())
     };
-    testbed.judge(GetSnapshot, || expect_found("GetSnapshot", &|id| driver.get_snapshot(id)))?;
+    testbed.prove_if_declared(GetSnapshot, || {
+        expect_found("GetSnapshot", &|id| driver.get_snapshot(id))
+    })?;
     // csi-snapshotter looks only at the first entry.
     let first_listed = |id: &str| Ok(driver.list_snapshots(id)?.into_iter().next());
-    testbed.judge(ListSnapshots, || expect_found("ListSnapshots", &first_listed))
+    testbed.prove_if_declared(ListSnapshots, || expect_found("ListSnapshots", &first_listed))
 }
 
-fn has_capacity(testbed: &Testbed, _: Case) -> Step {
-    testbed.needs(GetCapacity)?;
+fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.require_capability(GetCapacity)?;
     let driver = &testbed.driver;
     let request = GetCapacityRequest {
         parameters: driver.settings.parameters.clone(),
@@ -162,34 +164,34 @@ fn has_capacity(testbed: &Testbed, _: Case) -> Step {
         ..Default::default()
     };
     let ask = || {
-        driver.retried(|| {
+        driver.with_retries(|| {
             driver.call::<GetCapacityResponse>("Controller/GetCapacity", request.clone())
         })
     };
     let before = ask()?;
-    let volume = testbed.mounted(false)?;
+    let volume = testbed.create_mounted_volume(false)?;
     let free = before.maximum_volume_size.unwrap_or(before.available_capacity);
     let size = driver.options.size;
     ensure!(
         free >= size.cast_signed(),
         "GetCapacity reports {free} bytes, but a volume of {size} bytes can be created"
     );
-    testbed.as_pod(&volume.target(0), |path| add_ballast(path, BALLAST))?;
+    testbed.access_as_pod(&volume.target_path(0), |path| add_ballast(path, BALLAST_BYTES))?;
     let reason = "GetCapacity returns the same numbers after a volume was created and filled";
-    testbed.prove_if(ask()? != before, GetCapacity, reason);
+    testbed.mark_proved_if(ask()? != before, GetCapacity, reason);
     Ok(())
 }
 
-fn has_stats(testbed: &Testbed, _: Case) -> Step {
-    testbed.needs(NodeCapability::GetVolumeStats)?;
+fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
+    testbed.require_capability(NodeCapability::GetVolumeStats)?;
     let driver = &testbed.driver;
-    let volume = testbed.mounted(false)?;
+    let volume = testbed.create_mounted_volume(false)?;
     let (volume_path, staging_target_path) = volume.paths();
     let request =
         NodeGetVolumeStatsRequest { volume_id: volume.id(), volume_path, staging_target_path };
-    let ask = || -> Step<VolumeUsage> {
+    let ask = || -> CaseResult<VolumeUsage> {
         let response: NodeGetVolumeStatsResponse =
-            driver.retried(|| driver.call("Node/NodeGetVolumeStats", request.clone()))?;
+            driver.with_retries(|| driver.call("Node/NodeGetVolumeStats", request.clone()))?;
         Ok(response.usage.into_iter().find(|usage| usage.unit() == Unit::Bytes).unwrap_or_default())
     };
     let before = ask()?;
@@ -199,24 +201,25 @@ fn has_stats(testbed: &Testbed, _: Case) -> Step {
         (size / 2..size * 2).contains(&total),
         "a volume of {size} bytes has a total of {total}"
     );
-    testbed.as_pod(&volume.target(0), |path| add_ballast(path, BALLAST))?;
+    testbed.access_as_pod(&volume.target_path(0), |path| add_ballast(path, BALLAST_BYTES))?;
     let after = ask()?;
     // A driver may cache its numbers for minutes, so this is no finding.
     let has_changed = after.used > before.used || after.available < before.available;
     let reason = "NodeGetVolumeStats returns the same numbers after a pod has written 4 MiB";
-    testbed.prove_if(has_changed, NodeCapability::GetVolumeStats, reason);
+    testbed.mark_proved_if(has_changed, NodeCapability::GetVolumeStats, reason);
     Ok(())
 }
 
-fn is_healthy(testbed: &Testbed, _: Case) -> Step {
+fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult {
     let [node, storage] = [NodeCapability::GetVolumeHealth, NodeCapability::GetStorageHealth]
-        .map(|it| testbed.uses(it));
-    let [controller, list] = [GetVolumeHealth, ListVolumeHealth].map(|it| testbed.uses(it));
+        .map(|it| testbed.mark_tested_if_declared(it));
+    let [controller, list] =
+        [GetVolumeHealth, ListVolumeHealth].map(|it| testbed.mark_tested_if_declared(it));
     if !(node || storage || controller || list) {
         return not_tested("no health call is declared");
     }
     let driver = &testbed.driver;
-    let volume = testbed.mounted(false)?;
+    let volume = testbed.create_mounted_volume(false)?;
     let mut reports = Vec::new();
     if node {
         let (volume_publish_path, staging_target_path) = volume.paths();
@@ -226,68 +229,77 @@ fn is_healthy(testbed: &Testbed, _: Case) -> Step {
             staging_target_path,
         };
         let response: NodeGetVolumeHealthResponse =
-            driver.retried(|| driver.call("Node/NodeGetVolumeHealth", request.clone()))?;
+            driver.with_retries(|| driver.call("Node/NodeGetVolumeHealth", request.clone()))?;
         reports.extend(response.volume_health.map(|it| ("NodeGetVolumeHealth", it)));
     }
     // What it reports may be about storage that this volume does not use.
     if storage {
         let request = NodeGetStorageHealthRequest { secrets: driver.secrets("NodeStageVolume") };
-        driver.retried(|| driver.call::<()>("Node/NodeGetStorageHealth", request.clone()))?;
+        driver.with_retries(|| driver.call::<()>("Node/NodeGetStorageHealth", request.clone()))?;
     }
     let secrets = driver.secrets("CreateVolume");
     if controller {
         let request =
             ControllerGetVolumeHealthRequest { volume_id: volume.id(), secrets: secrets.clone() };
-        let response: ControllerGetVolumeHealthResponse = driver
-            .retried(|| driver.call("Controller/ControllerGetVolumeHealth", request.clone()))?;
+        let response: ControllerGetVolumeHealthResponse = driver.with_retries(|| {
+            driver.call("Controller/ControllerGetVolumeHealth", request.clone())
+        })?;
         reports.extend(response.volume_health.map(|it| ("ControllerGetVolumeHealth", it)));
     }
     if list {
         let request = ControllerListVolumeHealthRequest { secrets, ..Default::default() };
-        let response: ControllerListVolumeHealthResponse = driver
-            .retried(|| driver.call("Controller/ControllerListVolumeHealth", request.clone()))?;
+        let response: ControllerListVolumeHealthResponse = driver.with_retries(|| {
+            driver.call("Controller/ControllerListVolumeHealth", request.clone())
+        })?;
         let ours = response.entries.into_iter().filter(|it| it.volume_id == volume.id());
         reports.extend(ours.map(|it| ("ControllerListVolumeHealth", it)));
     }
     for (call, VolumeHealth { health_statuses: faults, .. }) in reports {
-        ensure!(faults.is_empty(), "{call} reports {}", driver.shown(&format!("{faults:?}")));
+        ensure!(
+            faults.is_empty(),
+            "{call} reports {}",
+            driver.text_for_report(&format!("{faults:?}"))
+        );
     }
     Ok(())
 }
 
 /// The user's secrets may be common words, so it looks for one that it has added.
-fn hides_secrets(testbed: &Testbed, _: Case) -> Step {
+fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     let mark = format!("secret-{:016x}", fastrand::u64(..));
     let log_start = driver.log_end();
-    *driver.marked_secret.lock() = Some(mark.clone());
-    let life = || -> Step<String> {
-        let volume = testbed.mounted(false)?;
-        if driver.has(CreateDeleteSnapshot) {
-            make_from(&volume, &volume.snapshot())?;
+    *driver.marker_secret.lock() = Some(mark.clone());
+    let life = || -> CaseResult<String> {
+        let volume = testbed.create_mounted_volume(false)?;
+        if driver.declares(CreateDeleteSnapshot) {
+            create_from_source(&volume, &volume.new_snapshot())?;
         }
-        volume.unmount().map(|()| format!("{:?}", volume.volume().volume_context))
+        volume.unmount().map(|()| format!("{:?}", volume.csi_volume().volume_context))
     };
     let (context, is_in_arguments) = thread::scope(|scope| {
         let (life, mut is_found) = (scope.spawn(life), false);
         while !life.is_finished() {
-            is_found |= driver.container.iter().any(|it| it.lock().arguments().contains(&mark));
+            is_found |= driver.container.iter().any(|it| it.lock().command_lines().contains(&mark));
             thread::sleep(Duration::from_millis(2));
         }
         (life.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), is_found)
     });
-    *driver.marked_secret.lock() = None;
+    *driver.marker_secret.lock() = None;
     let places = [
         ("an error", driver.errors.lock().contains(&mark)),
         ("the volume's context", context.as_ref().is_ok_and(|it| it.contains(&mark))),
-        ("the log", driver.log.iter().any(|log| log.since(log_start, u64::MAX).contains(&mark))),
+        (
+            "the log",
+            driver.log.iter().any(|log| log.read_since(log_start, u64::MAX).contains(&mark)),
+        ),
         ("the arguments of a process", is_in_arguments),
     ];
     let found: Vec<_> =
         places.iter().filter(|(_, has_it)| *has_it).map(|(place, _)| *place).collect();
     ensure!(found.is_empty(), "a secret is in {}", found.join(" and "));
     match (context, &driver.container) {
-        (Err(Stop::Interrupted), _) => Err(Stop::Interrupted),
+        (Err(CaseError::Interrupted), _) => Err(CaseError::Interrupted),
         (Err(stop), _) => not_tested(format!("with one more secret: {stop}")),
         (Ok(_), None) => not_tested("needs --command, to read the driver's log"),
         (Ok(_), Some(_)) => Ok(()),
