@@ -1,6 +1,7 @@
 //! Predicts how each caller of a driver reacts to its responses.
 //!
-//! Each function follows the calls of one caller, in the same order and with the same timeouts.
+//! Each prediction checks the responses in the order in which the caller makes its calls, and
+//! applies the caller's timeouts.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,15 +17,15 @@ use crate::observation::{Answers, Failure, NoAnswer, Socket};
 /// How one caller, such as a sidecar, reacts to a driver.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Name of the caller.
+    /// The name of the caller, such as `external-provisioner`.
     pub name: &'static str,
-    /// The overall result.
+    /// Whether the caller works with the driver.
     pub outcome: Outcome,
     /// What the caller does, and why.
     pub text: String,
 }
 
-/// The overall result for a caller.
+/// Whether a caller works with a driver, and how the caller fails otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The caller does its work.
@@ -41,18 +42,21 @@ pub enum Outcome {
     NotNeeded,
 }
 
-/// What a program does if the driver answers well, or what stops it or has to hold for it.
+/// The prediction for one caller. `Ok` describes the caller's work if all responses are good.
 type Reaction = Result<&'static str, EarlyOutcome>;
 
+/// A function that predicts the reaction of one caller from the responses of a socket.
 type PredictReaction = fn(&Socket) -> Reaction;
 
+/// The outcome for a caller whose prediction ends before the last check.
 #[derive(Debug)]
 struct EarlyOutcome(Outcome, String);
 
+/// The reason why a controller sidecar is not needed on a socket.
 const NO_CONTROLLER: &str = "the socket has no Controller service";
 
-/// Like [`explain()`], for a driver that has all its services on this socket. A declared service
-/// that is not on the socket is considered missing.
+/// Predicts how each caller reacts to a driver that has all its services on this socket. Unlike
+/// [`explain()`], this treats a declared service that is not on the socket as missing.
 pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
     let mut callers = explain(plugin);
     let is_missing = plugin.capabilities.declares(Service::ControllerService) == Ok(true)
@@ -88,6 +92,7 @@ pub fn explain(plugin: &Socket) -> Vec<Caller> {
     callers.map(caller).into()
 }
 
+/// Predicts whether node-driver-registrar can register the driver with the kubelet.
 fn node_driver_registrar(plugin: &Socket) -> Reaction {
     only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
     expect_name_within(plugin, 1)?;
@@ -96,6 +101,7 @@ fn node_driver_registrar(plugin: &Socket) -> Reaction {
     Ok("registers the driver with the kubelet")
 }
 
+/// Predicts whether the kubelet accepts the driver's registration.
 fn kubelet(plugin: &Socket) -> Reaction {
     only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
     check_registration(plugin)
@@ -109,7 +115,8 @@ fn kubelet(plugin: &Socket) -> Reaction {
     Ok("registers the driver")
 }
 
-/// What the kubelet does when a driver registers, and what the API server checks then.
+/// Checks what the kubelet and the API server check when a driver registers. The error is their
+/// reason to refuse the driver.
 fn check_registration(plugin: &Socket) -> Result<(), String> {
     let name = &plugin.info.first().map_err(|reason| reason.to_string())?.name;
     let node = plugin.node_info.first().map_err(|reason| reason.to_string())?;
@@ -117,6 +124,7 @@ fn check_registration(plugin: &Socket) -> Result<(), String> {
     check_node(node).map_err(|error| error.to_string())
 }
 
+/// Predicts whether livenessprobe reports the driver as healthy.
 fn livenessprobe(plugin: &Socket) -> Reaction {
     expect_name_within(plugin, 60)?;
     let restarts = |EarlyOutcome(_, reason)| EarlyOutcome(Outcome::Restarts, reason);
@@ -126,7 +134,7 @@ fn livenessprobe(plugin: &Socket) -> Reaction {
     Ok("reports the driver as healthy")
 }
 
-/// What every sidecar of Kubernetes does when it starts.
+/// Predicts the wait for a successful Probe, with which every upstream sidecar starts.
 fn wait_until_ready(plugin: &Socket) -> Result<(), EarlyOutcome> {
     let waits =
         |reason: String| EarlyOutcome(Outcome::Waits, format!("retries every second: {reason}"));
@@ -142,6 +150,7 @@ fn wait_until_ready(plugin: &Socket) -> Result<(), EarlyOutcome> {
     }
 }
 
+/// Predicts whether external-provisioner starts and creates volumes.
 fn provisioner(plugin: &Socket) -> Reaction {
     only_needed_with_controller(plugin, &[ControllerRpc::CreateDeleteVolume])?;
     wait_until_ready(plugin)?;
@@ -164,6 +173,7 @@ fn provisioner(plugin: &Socket) -> Reaction {
     }
 }
 
+/// Predicts whether external-attacher starts and attaches volumes.
 fn attacher(plugin: &Socket) -> Reaction {
     only_needed_with_controller(plugin, &[])?;
     wait_until_ready(plugin)?;
@@ -180,6 +190,7 @@ fn attacher(plugin: &Socket) -> Reaction {
     Ok(if can_attach? { "attaches volumes" } else { "marks volumes as attached" })
 }
 
+/// Predicts whether external-resizer starts and expands or modifies volumes.
 fn resizer(plugin: &Socket) -> Reaction {
     let node_expands = plugin.node.declares(NodeRpc::ExpandVolume) == Ok(true);
     let wanted = [ControllerRpc::ExpandVolume, ControllerRpc::ModifyVolume];
@@ -198,6 +209,7 @@ fn resizer(plugin: &Socket) -> Reaction {
     })
 }
 
+/// Predicts whether external-snapshotter starts and takes snapshots.
 fn snapshotter(plugin: &Socket) -> Reaction {
     only_needed_with_controller(plugin, &[ControllerRpc::CreateDeleteSnapshot])?;
     expect_name_within(plugin, 60)?;
@@ -206,6 +218,7 @@ fn snapshotter(plugin: &Socket) -> Reaction {
     Ok("takes snapshots")
 }
 
+/// Predicts whether external-snapshot-metadata starts.
 fn snapshot_metadata(plugin: &Socket) -> Reaction {
     let declared = plugin.capabilities.declares(Service::SnapshotMetadataService) != Ok(false);
     only_needed_if(declared, "SNAPSHOT_METADATA_SERVICE is not declared")?;
@@ -215,6 +228,7 @@ fn snapshot_metadata(plugin: &Socket) -> Reaction {
     Ok("passes on snapshot metadata")
 }
 
+/// Predicts whether Nomad accepts the driver as healthy.
 fn nomad(plugin: &Socket) -> Reaction {
     let (controller, node) = (plugin.controller.is_served(), plugin.node_info.is_served());
     let served = controller != Some(false) || node != Some(false);
@@ -239,7 +253,7 @@ fn nomad(plugin: &Socket) -> Reaction {
     Ok("uses the driver")
 }
 
-/// The command line client of gocsi.
+/// Predicts the reaction of `csc`, the command line client of gocsi.
 fn csc(plugin: &Socket) -> Reaction {
     response_within(60, &plugin.info)?;
     response_within(60, &plugin.capabilities)?;
@@ -249,11 +263,14 @@ fn csc(plugin: &Socket) -> Reaction {
     Ok("prints the responses")
 }
 
+/// Ends the prediction with [`Outcome::NotNeeded`] and the text `otherwise`, unless the caller is
+/// needed.
 fn only_needed_if(needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> {
     if needed { Ok(()) } else { Err(EarlyOutcome(Outcome::NotNeeded, otherwise.to_owned())) }
 }
 
-/// Needs a Controller service with one of these capabilities, if any are given.
+/// Ends the prediction with [`Outcome::NotNeeded`], unless the driver has a Controller service with
+/// one of these capabilities. An empty list accepts any Controller service.
 fn only_needed_with_controller(
     plugin: &Socket,
     capabilities: &[ControllerRpc],
@@ -266,7 +283,8 @@ fn only_needed_with_controller(
     only_needed_if(capabilities.is_empty() || capabilities.iter().any(declared), &otherwise)
 }
 
-/// The answer, if it came in this many seconds. Most callers exit otherwise.
+/// Returns the first response of an RPC. Predicts that the caller exits if the call failed, or if
+/// even the fastest call took more than `seconds`.
 fn response_within<T>(seconds: u64, answers: &Answers<T>) -> Result<&T, EarlyOutcome> {
     let answer = answers.first()?;
     let took = answers.fastest().unwrap_or_default();
@@ -276,12 +294,14 @@ fn response_within<T>(seconds: u64, answers: &Answers<T>) -> Result<&T, EarlyOut
     Ok(answer)
 }
 
+/// Predicts that the caller exits unless GetPluginInfo returns a name within `seconds`.
 fn expect_name_within(plugin: &Socket, seconds: u64) -> Result<(), EarlyOutcome> {
     let info = response_within(seconds, &plugin.info)?;
     if info.name.is_empty() { Err(exits("the name is empty")) } else { Ok(()) }
 }
 
-/// Some callers give several calls one second in all.
+/// Predicts that the caller exits if these calls take more than one second together, because the
+/// calls share one timeout.
 fn expect_one_second_in_total(calls: &[Option<Duration>]) -> Result<(), EarlyOutcome> {
     let took: Duration = calls.iter().flatten().sum();
     let slow = took > Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! A small driver with faults to switch on, for tests of tools that call drivers.
+//! A small driver with optional faults, for tests of tools that call drivers.
 
 use std::future::pending;
 use std::io;
@@ -26,17 +26,17 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-/// Something a [`FakePlugin`] does wrong.
+/// A deliberate bug that a [`FakePlugin`] can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The Identity service returns UNIMPLEMENTED.
     NoIdentity,
     /// GetPluginInfo returns an empty name.
     EmptyName,
-    /// GetPluginInfo takes a bit more than a second, which is how long the registrar of Kubernetes
-    /// waits.
+    /// GetPluginInfo takes a little more than one second, which is the timeout of
+    /// node-driver-registrar.
     SlowInfo,
-    /// GetPluginCapabilities declares volume topology, and NodeGetInfo has none.
+    /// GetPluginCapabilities declares volume topology, but NodeGetInfo returns no topology.
     NoTopology,
     /// Probe returns INTERNAL.
     ProbeFails,
@@ -50,25 +50,27 @@ pub enum Fault {
     ReservedTopology,
     /// The driver serves a Controller service and does not declare it.
     UndeclaredController,
-    /// The driver exits when its first client disconnects. Takes effect at the start.
+    /// The driver exits when its first client disconnects. This fault has an effect only if it is
+    /// passed to [`FakePlugin::start`].
     DiesWithFirstClient,
     /// The driver is a plain tonic server, which resets calls that have the socket's path as
-    /// `:authority`. Takes effect at the start.
+    /// `:authority`. This fault has an effect only if it is passed to [`FakePlugin::start`].
     PlainTonic,
 }
 
-/// The driver `disk.acme.io` 1.2.3 on node `node-1`, with Identity and Node service. Dropping it
-/// stops it.
+/// A running fake driver with an Identity service and a Node service. Its name is `disk.acme.io`,
+/// its version is 1.2.3, and its node ID is `node-1`. Dropping the value stops the driver.
 ///
 /// ```
 /// use csi_testkit::{FakePlugin, Fault};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> std::io::Result<()> {
-/// # let folder = tempfile::tempdir()?;
-/// # let endpoint = csi_identity::Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+/// # let directory = tempfile::tempdir()?;
+/// # let socket = directory.path().join("csi.sock");
+/// # let endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
 /// let plugin = FakePlugin::start(&endpoint, &[Fault::NotReady])?;
-/// // ... see how a tool waits for it.
+/// // Check here that your tool waits for the driver.
 /// plugin.set_faults(&[]);
 /// # Ok(())
 /// # }
@@ -110,7 +112,7 @@ impl FakePlugin {
         Ok(Self { faults: service.faults, server })
     }
 
-    /// Changes what the running driver does wrong.
+    /// Replaces the faults of the running driver.
     pub fn set_faults(&self, faults: &[Fault]) {
         self.faults.send_replace(faults.to_vec());
     }
@@ -121,7 +123,8 @@ impl FakePlugin {
     }
 }
 
-/// Serves without `grpc-socket`. Each connection goes through a pipe, to notice its end.
+/// Serves the routes with tonic alone, without `grpc-socket`. Each connection is copied through a
+/// pipe, so that this function notices when a client disconnects.
 async fn serve_with_plain_tonic(
     listener: UnixListener,
     routes: Routes,
@@ -146,6 +149,7 @@ async fn serve_with_plain_tonic(
     }
 }
 
+/// The gRPC services of a [`FakePlugin`]. Each call reads the current faults.
 #[derive(Clone, Debug)]
 struct FakeService {
     faults: watch::Sender<Vec<Fault>>,
@@ -156,6 +160,7 @@ impl FakeService {
         self.faults.borrow().contains(&fault)
     }
 
+    /// Returns UNIMPLEMENTED if the fault [`Fault::NoIdentity`] is set.
     fn check_identity(&self) -> Result<(), Status> {
         if self.has_fault(Fault::NoIdentity) {
             return Err(Status::unimplemented("unknown service csi.v1.Identity"));
@@ -233,7 +238,8 @@ impl Node for FakeService {
     }
 }
 
-/// Answers UNIMPLEMENTED without the fault, as if it was not there.
+/// The Controller service returns UNIMPLEMENTED, as a missing service does, unless the fault
+/// [`Fault::UndeclaredController`] is set.
 #[tonic::async_trait]
 impl Controller for FakeService {
     async fn controller_get_capabilities(

@@ -1,14 +1,17 @@
-//! A `HOME` for one container of a driver.
+//! Creates a separate `HOME` directory for each container of a driver.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// Drivers create their own directories in these, so a new `HOME` has copies instead of links.
+/// The directories in `HOME` that a new `HOME` has as real directories instead of symlinks, because
+/// drivers create their own directories in them.
 const RECREATED_DIRECTORIES: [&str; 4] = [".config", ".local", ".local/share", ".local/state"];
 
-/// Creates a directory that, like an image, has the user's binaries and settings. Like a container, it
-/// lacks the cache and the new files of its predecessor.
+/// Creates a `HOME` directory with symlinks to the entries of the user's real `HOME`.
+///
+/// Like a container image, the directory has the user's binaries and settings. Like a new
+/// container, it lacks the cache and the files that the previous container created.
 pub(crate) fn create(home: &Path) -> io::Result<()> {
     let real = env::var_os("HOME").and_then(|path| fs::canonicalize(path).ok());
     for directory in [""].into_iter().chain(RECREATED_DIRECTORIES).map(Path::new) {
@@ -25,7 +28,8 @@ pub(crate) fn create(home: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A path that a driver has created in such a directory.
+/// Returns the relative path of one file or directory that the driver has added to a `HOME` from
+/// [`create`].
 pub(crate) fn find_new_entry(home: &Path) -> Option<PathBuf> {
     [""].into_iter().chain(RECREATED_DIRECTORIES).find_map(|directory| {
         let entries = fs::read_dir(home.join(directory)).ok()?.flatten();

@@ -2,21 +2,31 @@
 //! drivers.
 //!
 //! It makes the same calls as a real kubelet, on real sockets, with the same order, timeouts and
-//! pauses. It stores the data that a real kubelet would write to the Node and the CSINode.
+//! backoff. It stores the data that a real kubelet would write to the Node and the CSINode.
 //!
 //! ```
 //! use csi_testkit::kubelet::{Kubelet, Options};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> std::io::Result<()> {
-//! # let folder = tempfile::tempdir()?;
-//! let kubelet = Kubelet::start(Options::new(folder.path()))?;
+//! # let directory = tempfile::tempdir()?;
+//! let kubelet = Kubelet::start(Options::new(directory.path()))?;
 //! let mut events = kubelet.events();
 //! let events = events.wait_for(|events| !events.is_empty()).await.unwrap();
 //! assert!(events[0].to_string().contains("kubelet 1.38 watches"));
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # How it works
+//!
+//! One background task watches the directory `plugins_registry`, and records which sockets exist.
+//! At each [`Options::interval`], the task deregisters the drivers whose socket was removed or
+//! replaced, and starts one registration for each new socket. Registrations of different sockets
+//! run concurrently.
+//!
+//! A restart cancels the running registrations and forgets all sockets. The Node and the CSINode
+//! are kept, because a real cluster stores them in the API server.
 
 mod event;
 mod node_objects;
@@ -48,7 +58,7 @@ pub use trace::trace;
 use sockets::{SocketTask, SocketTracker};
 use watcher::SocketWatcher;
 
-/// A running kubelet. Dropping it stops it.
+/// A running simulated kubelet. Dropping the value stops the kubelet.
 #[derive(Debug)]
 pub struct Kubelet {
     shared: Arc<SharedKubelet>,
@@ -56,7 +66,7 @@ pub struct Kubelet {
 }
 
 impl Kubelet {
-    /// Starts a kubelet. It creates its directories.
+    /// Creates the kubelet's directories, and starts the kubelet in a background task.
     ///
     /// # Errors
     ///
@@ -87,7 +97,7 @@ impl Kubelet {
         self.shared.events.subscribe()
     }
 
-    /// The Node and the CSINode as they are now.
+    /// Returns the current content of the Node and the CSINode.
     pub fn node(&self) -> NodeObjects {
         self.shared.state().node.clone()
     }
@@ -106,27 +116,31 @@ impl Kubelet {
     }
 }
 
-/// What the parts of a kubelet share.
+/// The data that the [`Kubelet`] handle, its background task and the registrations share.
 #[derive(Debug)]
 struct SharedKubelet {
     options: Options,
     state: Mutex<KubeletState>,
+    /// All events since the first start.
     events: watch::Sender<Vec<Event>>,
+    /// The signal that makes the background task restart the kubelet.
     restart: Notify,
 }
 
+/// The mutable state of a simulated kubelet. Its lock is never held across an `await`.
 #[derive(Debug)]
 struct KubeletState {
     sockets: SocketTracker,
-    /// The version of each driver that is registered, or is being registered.
+    /// The CSI version of each driver that is registered or is being registered, by driver name.
     versions: BTreeMap<String, Vec<u64>>,
     faults: Vec<Fault>,
-    /// How often each driver was refused by [`Fault::RefuseFirst`].
+    /// How often [`Fault::RefuseFirst`] has refused each driver, by driver name.
     refusal_counts: BTreeMap<String, u32>,
     node: NodeObjects,
 }
 
 impl KubeletState {
+    /// Forgets a driver's CSI version, and removes the driver from the CSINode.
     fn uninstall(&mut self, driver: &str) {
         self.versions.remove(driver);
         self.node.drivers.remove(driver);
@@ -138,6 +152,7 @@ impl SharedKubelet {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Appends an event to the list that [`Kubelet::events`] returns.
     fn emit_event(
         &self,
         socket: Option<&Path>,
@@ -151,7 +166,8 @@ impl SharedKubelet {
         self.events.send_modify(|events| events.push(event));
     }
 
-    /// Starts to watch the directory, which may have been removed before a restart.
+    /// Starts to watch the registration directory, and records the sockets that exist already.
+    /// Creates the directory first, because it may have been removed before a restart.
     fn start_watcher(&self) -> io::Result<SocketWatcher> {
         let directory = self.options.registration_directory();
         std::fs::DirBuilder::new().recursive(true).mode(0o750).create(&directory)?;
@@ -162,6 +178,7 @@ impl SharedKubelet {
         Ok(watcher)
     }
 
+    /// Records which sockets were added or removed, and emits an event for each change.
     fn record_changes(&self, changes: Vec<DirectoryChange>) {
         for change in changes {
             let (path, kind) = match change {
@@ -179,6 +196,7 @@ impl SharedKubelet {
         }
     }
 
+    /// Removes the driver of a socket from the CSINode, and emits an event.
     fn deregister(&self, socket: &Path, driver: &str) {
         let mut state = self.state();
         state.sockets.deregister(socket);
@@ -188,15 +206,20 @@ impl SharedKubelet {
     }
 }
 
-/// What the watcher of the registration directory has seen.
+/// A change that the watcher has found in the registration directory.
 #[derive(Debug)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only inotify reports changes"))]
 enum DirectoryChange {
+    /// A socket was created, or existed when the watch started.
     Appeared(PathBuf),
+    /// A file was removed. The file may not have been a socket.
     Removed(PathBuf),
+    /// The kubelet does not use this file, for the given reason.
     Ignored(PathBuf, String),
 }
 
+/// Runs the kubelet, and restarts it on request or for [`Fault::RestartEvery`]. Returns only if the
+/// registration directory cannot be watched.
 async fn run_with_restarts(kubelet: Arc<SharedKubelet>, mut watcher: SocketWatcher) {
     loop {
         let restart_every = kubelet.state().faults.iter().find_map(|fault| match fault {
@@ -226,7 +249,8 @@ async fn run_with_restarts(kubelet: Arc<SharedKubelet>, mut watcher: SocketWatch
     }
 }
 
-/// Registers and forgets drivers until it is dropped or the directory cannot be watched.
+/// Registers and deregisters drivers as their sockets appear and disappear. Runs until the future
+/// is dropped or the directory cannot be watched.
 async fn reconcile_sockets(
     kubelet: &Arc<SharedKubelet>,
     mut watcher: SocketWatcher,

@@ -1,4 +1,4 @@
-//! How long a driver may take to start, and where its output goes.
+//! The settings for starting a driver, and the log file for the driver's output.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -8,16 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How to start a driver from a shell command.
+/// The settings for starting a driver from a shell command.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Launch {
-    /// How long the driver may take until it listens and is ready. One minute by default.
+    /// How long the driver may take until it listens and is ready. The default is one minute.
     pub timeout: Duration,
-    /// Receives the driver's output. A temporary file by default.
+    /// The log that receives the driver's output. The default is a temporary file.
     pub log: Option<DriverLog>,
-    /// Whether the driver gets its own `HOME` and, for root, its own mounts, so that it leaves neither
-    /// files nor mounts for a later run. The rules with volumes always do that.
+    /// Whether the driver gets its own `HOME` and, if it runs as root, its own mount namespace. The
+    /// driver then leaves neither files nor mounts for a later run. The rules with volumes always
+    /// isolate the driver.
     pub is_isolated: bool,
 }
 
@@ -28,25 +29,28 @@ impl Default for Launch {
 }
 
 impl Launch {
+    /// Returns the configured log, or creates a temporary log if none is configured.
     pub(crate) fn log_or_temporary(&self) -> io::Result<DriverLog> {
         self.log.clone().map_or_else(DriverLog::temporary, Ok)
     }
 }
 
-/// A file with the standard output and standard error of a driver. Only its owner can read a new
-/// file, because a driver may log secrets.
+/// A log file with the standard output and standard error of a driver. A new file is readable only
+/// by its owner, because a driver may log secrets.
 #[derive(Clone, Debug)]
 pub struct DriverLog(Arc<LogFile>);
 
+/// The open file that all clones of a [`DriverLog`] share.
 #[derive(Debug)]
 struct LogFile {
     path: PathBuf,
     file: File,
+    /// Whether the file remains on disk after this value is dropped.
     is_kept: AtomicBool,
 }
 
 impl DriverLog {
-    /// Creates the file, or empties it.
+    /// Creates the log file at this path, or empties an existing file.
     ///
     /// # Errors
     ///
@@ -60,7 +64,8 @@ impl DriverLog {
         Ok(Self(Arc::new(LogFile { path: path.to_owned(), file, is_kept: true.into() })))
     }
 
-    /// Creates a file that is deleted with the last clone of this value, unless you [keep](Self::keep) it.
+    /// Creates a temporary log file. The file is deleted when the last clone of this value is
+    /// dropped, unless you call [`keep`](Self::keep).
     ///
     /// # Errors
     ///
@@ -72,7 +77,8 @@ impl DriverLog {
         Ok(Self(Arc::new(LogFile { path, file, is_kept: false.into() })))
     }
 
-    /// Keeps the file and returns its path. Returns `None` if the driver has written nothing.
+    /// Prevents the deletion of the file, and returns its path. Does nothing and returns `None` if
+    /// the driver has written nothing.
     pub fn keep(&self) -> Option<PathBuf> {
         (self.end_position() > 0).then(|| {
             self.0.is_kept.store(true, Ordering::SeqCst);
@@ -80,22 +86,22 @@ impl DriverLog {
         })
     }
 
-    /// A handle for the output of a process, which writes to the end of the file.
+    /// Returns a file handle through which a child process appends its output to the log.
     pub(crate) fn writer(&self) -> io::Result<File> {
         self.0.file.try_clone()
     }
 
-    /// The position at which the next output will start.
+    /// Returns the size of the log in bytes, which is the position of the next output.
     pub(crate) fn end_position(&self) -> u64 {
         self.0.file.metadata().map_or(0, |metadata| metadata.len())
     }
 
-    /// The last `limit` bytes of the output after a position.
+    /// Returns the output that was written after `position`, but at most its last `max_bytes`.
     pub(crate) fn read_since(&self, position: u64, limit: u64) -> String {
         let end = self.end_position();
         let start = position.max(end.saturating_sub(limit));
         let mut bytes = vec![0; end.saturating_sub(start) as usize];
-        // A normal read would move the position that the driver shares with us.
+        // A normal read would move the file offset, which this process shares with the driver.
         let read = self.0.file.read_exact_at(&mut bytes, start);
         read.map(|()| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }

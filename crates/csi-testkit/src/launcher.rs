@@ -12,32 +12,42 @@ use tempfile::TempDir;
 
 use crate::{DriverLog, Launch, home};
 
+/// The command that runs a program in its own mount namespace.
 const MOUNT_NAMESPACE_WRAPPER: &str = "unshare --mount --propagation=slave";
-/// setpriv terminates the container with the calling thread, also if we are killed.
+/// The command that runs a program in its own PID and mount namespaces, as in a container. setpriv
+/// kills the container when the calling thread ends, even if this process is killed.
 const CONTAINER_WRAPPER: &str = "setpriv --pdeathsig KILL \
     unshare --pid --fork --kill-child --mount-proc --propagation unchanged";
 
+/// How much a started driver is separated from the host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Isolation {
+    /// The driver shares its `HOME`, mounts and processes with the host.
     None,
-    /// The driver has its own `HOME` and, for root, its own mounts.
+    /// The driver has its own `HOME` and, if it runs as root, its own mount namespace.
     Files,
-    /// The driver also has its own processes, which all terminate with the first process.
+    /// The driver has its own `HOME`, mount namespace and PID namespace. All its processes
+    /// terminate when its first process does.
     Container,
 }
 
+/// Builds the commands that start a driver, with its environment, isolation and log.
 pub(crate) struct Launcher {
     pub(crate) log: DriverLog,
-    /// The sockets that the command has to serve, because nobody served them before.
+    /// The sockets that the command has to serve, because they had no server before. The first
+    /// socket is the driver's main endpoint.
     pub(crate) sockets: Vec<Endpoint>,
+    /// The shell script that contains the user's command.
     script: String,
-    /// The command that runs the shell.
+    /// The command that runs the shell in new namespaces. It is empty if the shell runs directly.
     wrapper: &'static str,
     controller: Option<Endpoint>,
+    /// The directory that contains the driver's `HOME` directories, if the driver is isolated.
     homes: Option<TempDir>,
 }
 
 impl Launcher {
+    /// Prepares the starts of a driver. Fails if another server already listens at `endpoint`.
     pub(crate) fn new(
         command: &str,
         endpoint: &Endpoint,
@@ -74,7 +84,8 @@ impl Launcher {
         })
     }
 
-    /// Prepares one start. Starts with the same `generation` share their `HOME`.
+    /// Returns the command for one start of the driver. Starts with the same `generation` share
+    /// their `HOME` directory.
     pub(crate) fn command(&self, generation: u32) -> io::Result<Command> {
         let mut command = shell_command(self.wrapper, &self.script);
         if let Some(home) = self.home(generation) {
@@ -88,16 +99,20 @@ impl Launcher {
             self.controller.iter().map(|socket| ("CSI_CONTROLLER_ENDPOINT", socket.to_string())),
         );
         command.stdin(Stdio::null()).stdout(self.log.writer()?).stderr(self.log.writer()?);
-        // Ctrl-C must not reach the driver, because it has to delete its volumes afterwards.
+        // The driver gets its own process group. Ctrl-C must not reach the driver, because the
+        // driver has to delete its volumes afterwards.
         command.process_group(0);
         Ok(command)
     }
 
+    /// Returns the path of the driver's `HOME` for this `generation`, or `None` if the driver is
+    /// not isolated.
     pub(crate) fn home(&self, generation: u32) -> Option<PathBuf> {
         Some(self.homes.as_ref()?.path().join(format!("home-{generation}")))
     }
 
-    /// Removes the sockets that a killed driver has left.
+    /// Removes the socket files that a killed driver has left behind, if `should_remove` selects
+    /// them.
     pub(crate) fn remove_sockets(&self, is_left: impl Fn(&Endpoint) -> bool) {
         for socket in self.sockets.iter().filter(|socket| is_left(socket)) {
             if fs::symlink_metadata(socket.path()).is_ok_and(|file| file.file_type().is_socket()) {
@@ -107,10 +122,12 @@ impl Launcher {
     }
 }
 
+/// Whether a connection to the socket fails, which means that no server listens there.
 pub(crate) fn has_no_server(socket: &Endpoint) -> bool {
     UnixStream::connect(socket.path()).is_err()
 }
 
+/// Returns a command that runs `script` with `/bin/sh`, inside the `wrapper` command.
 fn shell_command(wrapper: &str, script: &str) -> Command {
     let words: Vec<_> = wrapper.split_whitespace().chain(["/bin/sh", "-c", script]).collect();
     let mut command = Command::new(words[0]);

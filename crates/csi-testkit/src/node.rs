@@ -9,9 +9,11 @@ use tokio::time::timeout;
 
 use crate::kubelet::{self, Event, EventKind, Kubelet};
 
+/// How long a test waits for the kubelet to register or deregister a driver.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node with a simulated kubelet. Dropping it stops the kubelet and removes its directory.
+/// A simulated node with a running kubelet. Dropping the value stops the kubelet and removes its
+/// directory.
 #[derive(Debug)]
 pub struct Node {
     kubelet: Kubelet,
@@ -36,14 +38,14 @@ impl Node {
     pub async fn start_with(change: impl FnOnce(&mut kubelet::Options)) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let mut options = kubelet::Options::new(directory.path());
-        // Real kubelets look once a second. Tests should not have to wait for that.
+        // A real kubelet checks for sockets once a second. Tests should not have to wait that long.
         options.interval = Duration::from_millis(20);
         change(&mut options);
         Ok(Self { kubelet: Kubelet::start(options)?, directory })
     }
 
-    /// Options for [`Plugin::run`](csi_identity::Plugin::run), so that the driver registers with
-    /// this kubelet.
+    /// Returns the options for [`Plugin::run`](csi_identity::Plugin::run) with which the named
+    /// driver registers with this kubelet.
     pub fn options(&self, plugin: &str) -> Options {
         Options {
             endpoint: self.endpoint(plugin),
@@ -91,6 +93,7 @@ impl Node {
         &self.kubelet
     }
 
+    /// Waits until the driver is registered, or until it is deregistered if `registered` is false.
     async fn wait_for_registration_state(&self, plugin: &str, registered: bool) -> io::Result<()> {
         let mut events = self.kubelet.events();
         let done = events.wait_for(|events| is_registered(events, plugin) == registered);
@@ -98,7 +101,7 @@ impl Node {
             return Ok(());
         }
         let expected = if registered { "registered" } else { "deregistered" };
-        // What follows a refusal does not say the reason.
+        // The events that follow a refusal do not contain its reason.
         let follows_refusal = |event: &&Event| {
             matches!(event.name(), "notified" | "next_retry" | "no_retry" | "removed")
         };
@@ -110,7 +113,7 @@ impl Node {
     }
 }
 
-/// Whether a driver is registered after these events.
+/// Whether the named driver is registered after these events.
 fn is_registered(events: &[Event], plugin: &str) -> bool {
     let last = events.iter().rev().find_map(|event| match event.kind {
         EventKind::Started { .. } => Some(false),

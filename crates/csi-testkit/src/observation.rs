@@ -1,4 +1,4 @@
-//! Asks a driver once what its callers ask, and keeps everything it returned.
+//! Makes the calls that the kubelet and the sidecars make to a driver, and records every response.
 
 mod client;
 mod process;
@@ -25,36 +25,40 @@ use crate::Launch;
 pub(crate) use client::call_once;
 pub(crate) use socket::MARKER_SECRET;
 
-/// Everything a driver returned. [`Report::new`](crate::Report::new) judges it, and
-/// [`explain`](crate::explain()) says what its callers do with it.
+/// The recorded responses of a driver. [`Report::new`](crate::Report::new) checks them against the
+/// rules, and [`explain`](crate::explain()) predicts how the driver's callers react to them.
 #[derive(Clone, Debug)]
 pub struct Observation {
-    /// What the driver's socket returned.
+    /// The responses from the driver's main socket.
     pub plugin: Socket,
-    /// What the socket of the Controller service returned, if it has a separate one.
+    /// The responses from the socket of the Controller service, if that service has its own socket.
     pub controller: Option<Socket>,
-    /// Whether these are all sockets of the driver. If so, a service that is on none is missing.
+    /// Whether all sockets of the driver were observed. If so, a service that is on none of the
+    /// sockets is missing.
     pub complete: bool,
-    /// How the driver starts and stops, or why it did not start. `None` if it ran already.
+    /// How the driver started and stopped, or why it did not start. This is `None` if the driver
+    /// was already running.
     pub process: Option<Result<Process, String>>,
-    /// How long all of it took.
+    /// How long the whole observation took.
     pub took: Duration,
 }
 
-/// How to ask a driver.
+/// The options for [`observe`].
 #[derive(Clone, Debug)]
 pub struct ObserveOptions {
-    /// Socket with the Controller service, which may be the same one. All instances of a plugin
-    /// declare the same services, so without this a missing one cannot be found.
+    /// The socket with the Controller service, which may be the driver's main socket. Without this
+    /// option, a missing service cannot be detected, because every instance of a driver also
+    /// declares the services of the other instances.
     pub controller: Option<Endpoint>,
-    /// Shell command that starts the driver, with `CSI_ENDPOINT` in its environment. The driver is
-    /// stopped afterwards.
+    /// The shell command that starts the driver. The command gets `CSI_ENDPOINT` in its
+    /// environment. The driver is stopped after the observation.
     pub command: Option<String>,
     /// How long to wait for each response.
     pub timeout: Duration,
-    /// Ask each question once, and do nothing that could harm a driver at work.
+    /// Whether to call each RPC only once, and to skip the tests that could disturb a driver in
+    /// production.
     pub gentle: bool,
-    /// Call the storage RPCs that the driver declares, with empty requests.
+    /// Whether to call the storage RPCs that the driver declares, with empty requests.
     pub empty_requests: bool,
 }
 
@@ -70,96 +74,99 @@ impl Default for ObserveOptions {
     }
 }
 
-/// What one socket returned.
+/// The recorded responses from one socket of a driver.
 #[derive(Clone, Debug)]
 pub struct Socket {
-    /// Path of the socket.
+    /// The path of the socket.
     pub path: String,
-    /// Why nothing could be asked.
+    /// The reason why no call could be made on this socket, or `None` if calls were made.
     pub unusable: Option<String>,
-    /// Permission bits of the socket.
+    /// The permission bits of the socket file.
     pub mode: Option<u32>,
-    /// Permission bits of its directory, unless that is the emptyDir of a pod.
+    /// The permission bits of the socket's directory. This is `None` if the directory is a pod's
+    /// emptyDir.
     pub directory_mode: Option<u32>,
-    /// The responses of Identity.
+    /// The calls of GetPluginInfo.
     pub info: Answers<GetPluginInfoResponse>,
-    /// The responses of Identity.
+    /// The calls of GetPluginCapabilities.
     pub capabilities: Answers<GetPluginCapabilitiesResponse>,
-    /// The responses of Identity.
+    /// The calls of Probe.
     pub probe: Answers<ProbeResponse>,
-    /// The responses of Controller.
+    /// The calls of ControllerGetCapabilities.
     pub controller: Answers<ControllerGetCapabilitiesResponse>,
-    /// The responses of Node.
+    /// The calls of NodeGetCapabilities.
     pub node: Answers<NodeGetCapabilitiesResponse>,
-    /// The responses of Node.
+    /// The calls of NodeGetInfo.
     pub node_info: Answers<NodeGetInfoResponse>,
-    /// The responses of GroupController.
+    /// The calls of GroupControllerGetCapabilities.
     pub group_controller: Answers<GroupControllerGetCapabilitiesResponse>,
-    /// The responses of SnapshotMetadata, which has no call for capabilities.
+    /// The calls of GetMetadataAllocated. They show whether the SnapshotMetadata service exists,
+    /// because that service has no RPC for capabilities.
     pub snapshot_metadata: Answers<GetMetadataAllocatedResponse>,
     /// How often the driver closed the connection between calls.
     pub lost_connections: usize,
-    /// When clients send the socket's path as `:authority`.
+    /// The call of GetPluginInfo that had the socket's path as `:authority`.
     pub path_authority: Answers<GetPluginInfoResponse>,
-    /// When they send it percent-encoded.
+    /// The call of GetPluginInfo that had the percent-encoded path of the socket as `:authority`.
     pub encoded_authority: Answers<GetPluginInfoResponse>,
-    /// Eight callers at the same time.
+    /// The calls of Probe that eight clients made at the same time.
     pub probe_at_once: Answers<ProbeResponse>,
-    /// While the request of another call has not ended.
+    /// The call of Probe that was made while the request of another call was unfinished.
     pub probe_during_open_call: Answers<ProbeResponse>,
-    /// While a slow Probe runs.
+    /// The call of GetPluginInfo that was made while a slow Probe was running.
     pub info_during_probe: Answers<GetPluginInfoResponse>,
-    /// After other calls were cancelled.
+    /// The call of Probe that was made after other calls were cancelled.
     pub probe_after_cancel: Answers<ProbeResponse>,
-    /// After clients were lost in the middle of a call.
+    /// The calls of Probe that were made after clients disconnected in the middle of a call.
     pub probe_after_lost_client: Answers<ProbeResponse>,
-    /// Storage RPCs that the driver declares, and the capability that does.
+    /// The calls of the declared storage RPCs, each with the name of the capability that declares
+    /// the RPC.
     pub declared_rpcs: Vec<(&'static str, Answers<()>)>,
-    /// ValidateVolumeCapabilities with a secret and nothing else.
+    /// The call of ValidateVolumeCapabilities whose request had only a secret.
     pub with_secret: Answers<()>,
 }
 
-/// What one RPC returned, in the order of the calls. Empty if it was not called.
+/// The results of all calls of one RPC.
 #[derive(Clone, Debug)]
 pub struct Answers<T> {
-    /// Name of the RPC.
+    /// The name of the RPC with its service, such as `Identity/Probe`.
     pub rpc: &'static str,
-    /// Each call.
+    /// The calls in the order in which they were made. The list is empty if the RPC was not called.
     pub calls: Vec<Call<T>>,
 }
 
-/// One call.
+/// The result and the duration of one gRPC call.
 #[derive(Clone, Debug)]
 pub struct Call<T> {
-    /// What came back.
+    /// The response, or the reason why the call failed.
     pub result: Result<T, Failure>,
-    /// After what time.
+    /// How long the call took.
     pub took: Duration,
 }
 
-/// Why a call brought no response that a client can use.
+/// The reason why a gRPC call returned no usable response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// The driver returned an error.
     #[error("{}{}{message}", code_name(*code), if message.is_empty() { "" } else { ": " })]
     Error {
-        /// Code of the error.
+        /// The gRPC code of the error.
         code: Code,
-        /// Its message.
+        /// The message of the error.
         message: String,
-        /// Whether it has details, which CSI does not allow.
+        /// Whether the error has gRPC error details, which CSI does not allow.
         has_details: bool,
     },
-    /// The response is not what gRPC wants.
+    /// The response violates the gRPC protocol.
     #[error("{0}")]
     NotGrpc(String),
-    /// The response is not what csi.proto says.
+    /// The response cannot be decoded as the message that csi.proto defines.
     #[error("{0}")]
     NotProtobuf(String),
-    /// The driver ended the call or the connection.
+    /// The driver reset the call, or the connection failed.
     #[error("{0}")]
     Lost(String),
-    /// There was no response in time.
+    /// The driver did not respond within this timeout.
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
     /// The call was not made.
@@ -167,12 +174,12 @@ pub enum Failure {
     NotCalled,
 }
 
-/// A failed call, with its RPC.
+/// The failure of a call, together with the name of its RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoAnswer<'a> {
-    /// Name of the RPC, with its service.
+    /// The name of the RPC with its service, such as `Identity/Probe`.
     pub rpc: &'static str,
-    /// How it failed.
+    /// The reason why the call failed.
     pub failure: &'a Failure,
 }
 
@@ -189,46 +196,51 @@ impl fmt::Display for NoAnswer<'_> {
     }
 }
 
-/// How a driver starts and stops.
+/// The record of how a driver's process started, stopped and restarted.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// How long the start took.
+    /// How long the driver took from its start until it accepted connections.
     pub started_after: Duration,
-    /// Files that the driver made next to its socket.
+    /// The names of the files that the driver created next to its socket.
     pub extra_files: Vec<String>,
-    /// How it ended after SIGTERM, if it did.
+    /// The driver's exit status after SIGTERM, or `None` if the driver kept running.
     pub exit_status: Option<ExitStatus>,
-    /// Files that it left, its socket included.
+    /// The names of the files, including the socket, that the driver left in the socket's directory
+    /// after SIGTERM.
     pub left_files: Vec<String>,
-    /// The second start, or why it failed.
+    /// The record of the driver's second start, or the reason why that start failed.
     pub restart: Result<Restart, String>,
 }
 
-/// What a driver did when it was started again.
+/// The record of how a driver behaved when it was started again.
 #[derive(Clone, Debug)]
 pub struct Restart {
-    /// What it returned.
+    /// The driver's responses after the restart.
     pub socket: Socket,
-    /// Whether it kept its socket while another instance started.
+    /// Whether the running driver kept its socket while a second instance started.
     pub kept_socket: bool,
-    /// The start after a crash, with the old socket still there, or why it failed.
+    /// How long a start took after a crash that left the old socket file, or why that start failed.
     pub after_crash: Result<Duration, String>,
 }
 
-/// Makes the calls that a driver's callers make.
+/// Makes the calls that the kubelet and the sidecars make to a driver, and records the responses.
+///
+/// To test a driver with the default options, use [`verify`](crate::verify()), which calls this
+/// function.
 ///
 /// # Errors
 ///
-/// Fails if there is no driver to call. Whatever a driver does wrong is part of the observation.
+/// Fails if the driver cannot be reached, or if its command cannot be run. A driver's wrong
+/// behaviour is not an error, but is recorded in the observation.
 pub async fn observe(plugin: &Endpoint, options: &ObserveOptions) -> io::Result<Observation> {
     observe_with(plugin, options, &Launch::default()).await
 }
 
-/// Like [`observe`], with settings for the start of [`ObserveOptions::command`].
+/// Observes a driver like [`observe`], and uses `launch` to start [`ObserveOptions::command`].
 ///
 /// # Errors
 ///
-/// As for [`observe`].
+/// Fails in the same cases as [`observe`].
 pub async fn observe_with(
     plugin: &Endpoint,
     options: &ObserveOptions,
@@ -253,7 +265,8 @@ pub async fn observe_with(
 }
 
 impl Observation {
-    /// Each socket, with a name for it if there is more than one.
+    /// Returns each observed socket with a prefix for messages, such as `controller socket: `. The
+    /// prefix is empty if the driver has only one socket.
     pub fn sockets(&self) -> impl Iterator<Item = (&'static str, &Socket)> {
         let name = if self.controller.is_some() { "plugin socket: " } else { "" };
         let controller = self.controller.iter().map(|socket| ("controller socket: ", socket));
@@ -261,7 +274,7 @@ impl Observation {
     }
 }
 
-/// The driver's name, version and socket.
+/// Shows the driver's name and version, and the path of the socket.
 impl fmt::Display for Socket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Ok(info) = self.info.first() {
@@ -272,13 +285,13 @@ impl fmt::Display for Socket {
 }
 
 impl Socket {
-    /// Failed calls of the Identity service.
+    /// Returns the failed calls of the Identity service.
     pub fn identity_failures(&self) -> impl Iterator<Item = NoAnswer<'_>> {
         let (info, capabilities) = (self.info.failures(), self.capabilities.failures());
         info.chain(capabilities).chain(self.probe.failures())
     }
 
-    /// Failed calls of all services.
+    /// Returns the failed calls of all services.
     pub fn failures(&self) -> impl Iterator<Item = NoAnswer<'_>> {
         self.identity_failures()
             .chain(self.controller.failures())
@@ -291,38 +304,45 @@ impl Socket {
 }
 
 impl<T> Answers<T> {
+    /// Returns an empty record for an RPC that has not been called yet.
     pub(crate) fn not_called(rpc: &'static str) -> Self {
         Self { rpc, calls: Vec::new() }
     }
 
-    /// Name of the RPC without its service.
+    /// Returns the name of the RPC without its service, such as `Probe`.
     pub fn name(&self) -> &'static str {
         self.rpc.rsplit('/').next().unwrap_or_default()
     }
 
-    /// The first response.
+    /// Returns the response of the first call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the first call failed, or if the RPC was not called.
     pub fn first(&self) -> Result<&T, NoAnswer<'_>> {
         let first = self.calls.first().map_or(Err(&Failure::NotCalled), |it| it.result.as_ref());
         first.map_err(|failure| NoAnswer { rpc: self.rpc, failure })
     }
 
-    /// All good responses.
+    /// Returns the responses of all successful calls.
     pub fn good(&self) -> impl Iterator<Item = &T> {
         self.calls.iter().filter_map(|call| call.result.as_ref().ok())
     }
 
-    /// All failures.
+    /// Returns the failures of all failed calls.
     pub fn failures(&self) -> impl Iterator<Item = NoAnswer<'_>> {
         let failures = self.calls.iter().filter_map(|call| call.result.as_ref().err());
         failures.map(|failure| NoAnswer { rpc: self.rpc, failure })
     }
 
-    /// How long the fastest call took. A busy machine makes calls slower, but not all of them.
+    /// Returns the duration of the fastest call. This measures the driver best, because a busy
+    /// machine slows down some calls but rarely all calls.
     pub fn fastest(&self) -> Option<Duration> {
         self.calls.iter().map(|call| call.took).min()
     }
 
-    /// Whether the driver has this RPC. `None` if it did not say.
+    /// Whether the driver implements this RPC. Returns `None` if the first call got no response, or
+    /// if the RPC was not called.
     pub fn is_served(&self) -> Option<bool> {
         match self.first().map_err(|it| it.failure) {
             Err(Failure::Error { code, .. }) => Some(*code != Code::Unimplemented),
@@ -333,13 +353,21 @@ impl<T> Answers<T> {
 }
 
 impl Answers<GetPluginCapabilitiesResponse> {
-    /// Whether the driver declares a service.
+    /// Whether GetPluginCapabilities declares this service.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the first call of GetPluginCapabilities failed or was not made.
     pub fn declares(&self, service: plugin::service::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = plugin::Type::Service(plugin::Service { r#type: service.into() });
         Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
     }
 
-    /// Whether the driver declares that it can expand volumes in this way.
+    /// Whether GetPluginCapabilities declares this type of volume expansion, online or offline.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the first call of GetPluginCapabilities failed or was not made.
     pub fn declares_expansion(
         &self,
         way: plugin::volume_expansion::Type,
@@ -351,7 +379,11 @@ impl Answers<GetPluginCapabilitiesResponse> {
 }
 
 impl Answers<ControllerGetCapabilitiesResponse> {
-    /// Whether the Controller service declares a capability.
+    /// Whether the Controller service declares this capability.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the first call of ControllerGetCapabilities failed or was not made.
     pub fn declares(&self, rpc: controller::rpc::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = controller::Type::Rpc(controller::Rpc { r#type: rpc.into() });
         Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
@@ -359,7 +391,11 @@ impl Answers<ControllerGetCapabilitiesResponse> {
 }
 
 impl Answers<NodeGetCapabilitiesResponse> {
-    /// Whether the Node service declares a capability.
+    /// Whether the Node service declares this capability.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the first call of NodeGetCapabilities failed or was not made.
     pub fn declares(&self, rpc: node::rpc::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = node::Type::Rpc(node::Rpc { r#type: rpc.into() });
         Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))

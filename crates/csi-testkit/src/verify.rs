@@ -1,4 +1,8 @@
-//! Judges a driver by the rules of CSI and of its callers.
+//! Checks a driver against the rules of CSI and of the driver's callers.
+//!
+//! Call [`verify()`] to get a [`Report`]. The crate's front page shows [how to read the
+//! result](crate#read-the-result), and how the types of this module relate. The submodules add
+//! rules for [`manifests`] and for [`volumes`].
 
 mod escape;
 mod finding;
@@ -27,8 +31,10 @@ pub use listing::Listing;
 pub use report::{Annotated, Detail, Incomplete, Notes, Verdict};
 pub use rules::{Problem, RULES, Rule, Severity};
 
-/// Observes the driver at an endpoint, and judges it by the rules for Kubernetes. Waits up to 10
-/// seconds for the driver to start.
+/// Calls the driver at an endpoint, and checks its responses against the rules for Kubernetes.
+/// Waits up to 10 seconds for the driver to start.
+///
+/// Call [`Report::assert_passed`] on the result, or [read the findings](crate#read-the-result).
 ///
 /// ```no_run
 /// # async fn test(endpoint: csi_identity::Endpoint) -> std::io::Result<()> {
@@ -50,52 +56,62 @@ pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
     Ok(Report::new(&seen, Profile::Kubernetes))
 }
 
-/// All rules, a line for each.
+/// Returns a list of all rules, with one line for each rule. To select rules, use [`Listing`].
 pub fn rules_as_text() -> String {
     Listing::new(|_| true).text()
 }
 
-/// All rules, with what happens to a driver that breaks them.
+/// Returns a Markdown page that explains each rule and its fix. To select rules, use [`Listing`].
 pub fn rules_as_markdown() -> String {
     Listing::new(|_| true).markdown()
 }
 
-/// A set of rules to apply.
+/// The environment that a driver is checked for, which selects the rules to apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Profile {
-    /// The specification, gRPC and protobuf.
+    /// Only the rules of the CSI specification, gRPC and protobuf.
     Spec,
-    /// The specification, and what Kubernetes and its sidecars need.
+    /// The rules of the specification, and the requirements of Kubernetes and its sidecars.
     #[default]
     Kubernetes,
-    /// The specification, and what Nomad needs.
+    /// The rules of the specification, and the requirements of Nomad.
     Nomad,
 }
 
-/// The result of each rule. It is displayed as text for people.
+/// The result of checking a driver, with one [`Row`] for each rule.
+///
+/// In a test, call [`assert_passed`](Self::assert_passed). To read the verdict and the [`Finding`]s
+/// in code, combine the report with its [`Notes`] by calling [`with`](Self::with). See [how to read
+/// the result](crate#read-the-result). `Display` formats the report as text for people.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The driver's name, version and socket.
+    /// The title of the report, which is usually the driver's name, version and socket.
     pub plugin: String,
-    /// A row for each rule.
+    /// The result of each rule that was applied.
     pub rows: Vec<Row>,
-    /// Whether advice fails the driver too.
+    /// Whether a finding with the severity [`Severity::Advice`] also fails the driver.
     pub strict: bool,
-    /// How long it took to ask the driver.
+    /// How long the checks took.
     pub took: Duration,
 }
 
-/// The result of one rule.
+/// The result of one rule in a [`Report`].
+///
+/// Use the rows to see which rules passed or were not tested. A row sums up all failures of its
+/// rule in one [`Problem`]. To get each failure separately, as a [`Finding`], [read the
+/// result](crate#read-the-result) through [`Report::with`].
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// The rule.
+    /// The rule that was applied.
     pub rule: &'static Rule,
-    /// What it found.
+    /// `Ok` if the rule passed. Otherwise, the problem says whether the rule failed or was not
+    /// tested.
     pub result: Result<(), Problem>,
 }
 
 impl Row {
-    /// Sums up the findings of one rule, if there are any.
+    /// Returns a failed row whose text joins the findings of one rule with `separator`. Returns
+    /// `None` if there are no findings.
     fn from_findings(findings: &[Finding], separator: &str) -> Option<Self> {
         let rule = findings.iter().map(|finding| finding.rule).min_by_key(|rule| rule.severity)?;
         let seen =
@@ -106,7 +122,8 @@ impl Row {
         Some(Self { rule, result: Err(Problem::Failed(Vec::from_iter(seen).join(separator))) })
     }
 
-    /// `passed`, `not tested`, or the severity of the rule that has failed.
+    /// Returns the word for this result in a report: `passed`, `not tested`, or the severity of a
+    /// failed rule.
     fn result_label(&self) -> &'static str {
         match self.result {
             Ok(()) => "passed",
@@ -117,19 +134,27 @@ impl Row {
 }
 
 impl Report {
-    /// Judges a driver.
+    /// Checks the recorded responses of a driver against the rules of a profile.
+    ///
+    /// [`verify()`] calls this function. Call it yourself only after [`observe`], if you need other
+    /// options or another profile.
     pub fn new(seen: &Observation, profile: Profile) -> Self {
         let rules = RULES.iter().flat_map(|(_, rules)| *rules).filter(|rule| rule.applies(profile));
         let rows = rules.map(|rule| Row { rule, result: rule.check(seen) }).collect();
         Self { plugin: seen.plugin.to_string(), rows, strict: false, took: seen.took }
     }
 
-    /// Whether the driver has passed. It has not if no rule could be tested.
+    /// Whether the driver has passed. The driver passes if at least one rule was tested and no
+    /// finding fails the driver.
     pub fn passed(&self) -> bool {
         self.with(&Notes::default()).verdict() == Verdict::Passed
     }
 
-    /// Panics with the failed rules, if there are any.
+    /// Asserts that the driver has [passed](Self::passed).
+    ///
+    /// # Panics
+    ///
+    /// Panics with the text of the report if the driver has not passed.
     #[track_caller]
     pub fn assert_passed(&self) {
         assert!(self.passed(), "{self}");

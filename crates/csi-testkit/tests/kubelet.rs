@@ -1,4 +1,4 @@
-//! What the simulated kubelet does with good and bad plugins.
+//! Tests how the simulated kubelet treats correct and faulty drivers.
 
 use std::future::pending;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 const PLUGIN: &str = "disk.acme.io";
 
-/// Serves a registration socket and keeps the results that the kubelet sends.
+/// A registrar that serves a registration socket, and records the results that the kubelet sends.
 #[derive(Debug)]
 struct FakeRegistrar {
     results: watch::Receiver<Vec<RegistrationStatus>>,
@@ -46,7 +46,8 @@ impl FakeRegistrar {
         self.server.shutdown().await;
     }
 
-    /// The first result that the kubelet sends: an empty text for a registered plugin, or the error.
+    /// Waits for the first result that the kubelet sends. Returns its error, which is empty if the
+    /// driver was registered.
     async fn first_result(&mut self) -> String {
         let results = self.results.wait_for(|results| !results.is_empty());
         let results = timeout(Duration::from_secs(10), results).await.unwrap().unwrap();
@@ -55,6 +56,7 @@ impl FakeRegistrar {
     }
 }
 
+/// The gRPC service of a [`FakeRegistrar`].
 #[derive(Debug)]
 struct RegistrationService {
     info: PluginInfo,
@@ -76,6 +78,7 @@ impl Registration for RegistrationService {
     }
 }
 
+/// Returns a correct response to GetInfo for the test driver on this node.
 fn plugin_info(node: &Node) -> PluginInfo {
     PluginInfo {
         r#type: "CSIPlugin".into(),
@@ -119,7 +122,7 @@ async fn a_driver_is_registered_survives_a_kubelet_restart_and_is_deregistered_w
         }])
     );
 
-    // A restarted kubelet finds the plugin again. Its entry stays in the meantime.
+    // A restarted kubelet finds the driver again. The driver stays in the CSINode in the meantime.
     node.kubelet().restart();
     node.deregistered(PLUGIN).await.unwrap();
     assert!(node.kubelet().node().drivers.contains_key(PLUGIN));
@@ -147,7 +150,7 @@ async fn an_invalid_driver_is_refused_with_the_reason_of_a_real_kubelet() {
         (&[], |info| info.supported_versions = vec!["2.0.0".into()], "none of the versions"),
     ];
     for (faults, change, expected) in cases {
-        // The last version that sends the path as `:authority` to plugins.
+        // Version 1.25 is the last kubelet that sends the socket's path as `:authority` to drivers.
         let old = |options: &mut csi_testkit::kubelet::Options| {
             options.version = "1.25".parse().unwrap();
         };

@@ -1,4 +1,4 @@
-//! Plugins, tools and the simulated kubelet on real sockets.
+//! Tests drivers, the checks of this crate and the simulated kubelet, on real sockets.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 

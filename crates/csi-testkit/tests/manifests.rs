@@ -1,4 +1,4 @@
-//! Manifests with and without mistakes.
+//! Tests the rules for manifests, by adding small mistakes to the manifests of a correct driver.
 
 mod input;
 mod missing_sidecars;
@@ -11,17 +11,19 @@ use csi_testkit::verify::Problem;
 use csi_testkit::verify::manifests::{Manifests, Options, check};
 use csi_testkit::{Observation, Report};
 
+/// The manifests of a driver without mistakes.
 const GOOD_MANIFESTS: &str = include_str!("manifests/driver.yaml");
 
-/// A small change of the good manifests.
+/// A small change to the text of [`GOOD_MANIFESTS`].
 #[derive(Clone, Copy, Debug)]
 enum Edit {
+    /// Replaces every occurrence of the first text with the second text.
     Replace(&'static str, &'static str),
-    /// Removes the lines that contain a text.
+    /// Removes the lines that contain this text.
     RemoveLines(&'static str),
-    /// Removes the objects of a kind.
+    /// Removes all objects of this kind.
     RemoveKind(&'static str),
-    /// Adds an object in one line, and gives it an `apiVersion`.
+    /// Appends an object that is written in one line, and gives the object an `apiVersion`.
     AddObject(&'static str),
 }
 use Edit::{AddObject, RemoveKind, RemoveLines, Replace};
@@ -31,6 +33,8 @@ const NO_RESIZER: Edit = RemoveLines("csi-resizer");
 const NO_SNAPSHOTTER: Edit = RemoveLines("csi-snapshotter");
 const NO_PROPAGATION: Edit = Replace(", mountPropagation: Bidirectional", "");
 const DEFAULT_FS_GROUP_POLICY: Edit = Replace("Policy: File", "Policy: ReadWriteOnceWithFSType");
+/// The edits that make the provisioner publish storage capacity, with the RBAC permissions for
+/// that.
 const WITH_CAPACITY: [Edit; 3] = [
     Replace("(ADDRESS),", "(ADDRESS), --enable-capacity, --capacity-ownerref-level=-1,"),
     Replace("env: [{name: ADDRESS", "env: [{name: NAMESPACE, value: acme}, {name: ADDRESS"),
@@ -40,6 +44,7 @@ const WITH_CAPACITY: [Edit; 3] = [
     ),
 ];
 
+/// Returns the correct manifests with these edits applied. Panics if an edit changes nothing.
 fn edited_manifests(edits: &[Edit]) -> String {
     edits.iter().fold(GOOD_MANIFESTS.to_owned(), |text, edit| {
         let without = |separator: &str, part: &str| {
@@ -63,13 +68,15 @@ fn edited_manifests(edits: &[Edit]) -> String {
     })
 }
 
+/// Checks the manifests in `text` with the default options, and returns the report.
 fn check_text(text: &str, driver: Option<&Observation>) -> Report {
     let mut manifests = Manifests::default();
     manifests.read(text).unwrap();
     check(&manifests, driver, &Options::default()).unwrap()
 }
 
-/// Returns each finding as the number of its rule and its case.
+/// Lists the findings of a report by rule number and case, such as `310 DaemonSet/node`, separated
+/// by commas.
 fn finding_cases(report: &Report) -> String {
     let mut found = Vec::new();
     for row in &report.rows {
@@ -81,6 +88,8 @@ fn finding_cases(report: &Report) -> String {
     found.join(", ")
 }
 
+/// Applies each list of edits in the table, and asserts that the findings equal the expected text,
+/// in the format of [`finding_cases`].
 #[track_caller]
 fn expect_findings(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
     let mut wrong = String::new();
@@ -93,7 +102,8 @@ fn expect_findings(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
     assert!(wrong.is_empty(), "{wrong}");
 }
 
-/// Asserts that there is no finding, and that a rule says why it was not tested.
+/// Asserts that the edited manifests have no finding, and that the rule `id` is not tested for this
+/// reason.
 #[track_caller]
 fn expect_not_tested(edits: &[Edit], id: &str, reason: &str) {
     let report = check_text(&edited_manifests(edits), None);

@@ -1,4 +1,4 @@
-//! A plugin that is built with the library, on a simulated node.
+//! Tests a driver that is built with csi-identity, on a simulated node.
 
 use csi_identity::Plugin;
 use csi_testkit::Node;

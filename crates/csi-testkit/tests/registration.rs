@@ -1,4 +1,4 @@
-//! The agent with a simulated kubelet, in situations that happen on real nodes.
+//! Tests the agent with a simulated kubelet, in situations that happen on real nodes.
 
 use std::fs::{self, File};
 use std::future::pending;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 const PLUGIN: &str = "disk.acme.io";
 
-/// An agent that stops when it is dropped.
+/// An agent that runs in a background task. Dropping the value stops the agent.
 #[derive(Debug)]
 struct RunningAgent {
     status: watch::Receiver<Status>,
@@ -33,12 +33,15 @@ impl RunningAgent {
         Self { status, _task: task }
     }
 
+    /// Waits up to 10 seconds until the agent's registration reaches this state.
     async fn wait_for(&mut self, state: State) -> Status {
         let status = self.status.wait_for(|status| status.state == state);
         timeout(Duration::from_secs(10), status).await.unwrap().unwrap().clone()
     }
 }
 
+/// Starts a simulated node with changed kubelet options, a correct fake driver, and an agent for
+/// that driver.
 async fn start_node_driver_and_agent(
     change: impl FnOnce(&mut Options),
 ) -> (Node, FakePlugin, RunningAgent) {
@@ -89,7 +92,8 @@ async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_it_re
 
 #[tokio::test]
 async fn a_driver_is_registered_after_the_kubelet_has_refused_it_twice() {
-    // Kubelets before 1.36 never try the same socket again.
+    // The refusals simulate an API server that is down. Kubelets before 1.36 never retry the same
+    // socket.
     for version in ["1.35", "1.37", "1.38"] {
         let (node, _plugin, mut agent) = start_node_driver_and_agent(|options| {
             options.version = version.parse().unwrap();
@@ -158,14 +162,14 @@ async fn the_agent_does_not_register_a_faulty_driver_until_the_fault_is_fixed() 
     node.registered(PLUGIN).await.unwrap();
 }
 
-/// The kubelet's directory was removed and created again, and the plugin's container still has the
-/// old one.
+/// Simulates that the kubelet's directory was removed and created again, while the driver's
+/// container still has the old directory mounted.
 #[tokio::test]
 async fn livez_requests_a_restart_after_the_registration_directory_is_removed() {
     let node = Node::start().await.unwrap();
     let mut options = node.options(PLUGIN);
     let registry = options.agent.plugin_registration_path;
-    // Like a mount, this path leads to the directory after it was removed.
+    // Like a mount, this path still leads to the directory after the directory is removed.
     let directory = File::open(&registry).unwrap();
     options.agent.plugin_registration_path =
         PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));

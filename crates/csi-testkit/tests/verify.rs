@@ -1,4 +1,4 @@
-//! Plugins with and without faults, asked over real sockets.
+//! Tests `verify` against drivers with and without faults, over real sockets.
 
 use std::time::Duration;
 
@@ -32,11 +32,12 @@ async fn each_fault_of_the_fake_driver_fails_exactly_the_expected_rules() {
     }
 }
 
+/// Starts a fake driver with this fault, and returns its report for Kubernetes.
 async fn verify_fake_driver(fault: Option<Fault>) -> Report {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _plugin = FakePlugin::start(&endpoint, fault.as_slice()).unwrap();
-    // Longer than the slowest answer.
+    // The timeout is longer than the slowest response of any fault.
     let options = ObserveOptions { timeout: Duration::from_secs(3), ..Default::default() };
     Report::new(&observe(&endpoint, &options).await.unwrap(), Profile::Kubernetes)
 }

@@ -14,22 +14,22 @@ use tonic::{Code, Status};
 
 use super::{CsiNodeDriver, Version};
 
-/// Something that a kubelet saw or did. `Display` formats it as one human-readable line.
+/// One thing that a kubelet noticed or did. `Display` formats the event as one readable line.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// When the event ended.
     pub time: SystemTime,
-    /// How long the call took.
+    /// How long the call took, if the event is a call.
     pub duration: Option<Duration>,
-    /// The registration socket.
+    /// The path of the registration socket that the event is about.
     pub socket: Option<PathBuf>,
-    /// Name of the driver, once the kubelet knows it.
+    /// The name of the driver, once the kubelet knows the name.
     pub driver: Option<String>,
-    /// What happened.
+    /// The kind of the event, with its details.
     pub kind: EventKind,
 }
 
-/// What a kubelet saw or did. Variants for calls contain the response.
+/// The kind of a kubelet's [`Event`]. The variants for gRPC calls contain the response.
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "the fields are those of the calls")]
 pub enum EventKind {
@@ -43,25 +43,27 @@ pub enum EventKind {
     Removed,
     /// The kubelet connected to the registration socket.
     Dial(Result<(), Status>),
-    /// The kubelet asked the registrar about the driver.
+    /// The kubelet called GetInfo of the registrar, to get the driver's name and socket.
     GetInfo(Result<PluginInfo, Status>),
-    /// The kubelet accepts what the registrar says.
+    /// The kubelet accepted the driver's name and CSI versions from GetInfo.
     Validated,
-    /// The kubelet called the driver.
+    /// The kubelet called NodeGetInfo of the driver.
     NodeGetInfo { endpoint: PathBuf, result: Result<NodeGetInfoResponse, Status> },
-    /// The Node has the driver's node ID and topology. The labels are those that were added.
+    /// The kubelet wrote the driver's node ID and topology to the Node. `labels` has only the
+    /// labels that were added.
     Node { node_id: String, labels: BTreeMap<String, String> },
-    /// The CSINode lists the driver.
+    /// The kubelet added the driver to the CSINode.
     CsiNode(CsiNodeDriver),
-    /// The kubelet sent the result to the registrar. No error means registered.
+    /// The kubelet sent the result of the registration to the registrar. `error` is `None` if the
+    /// driver is registered.
     Notified { error: Option<String>, result: Result<(), Status> },
-    /// The driver can mount volumes.
+    /// The registration succeeded, so the driver can mount volumes.
     Registered,
     /// The registration failed.
     Refused { reason: String },
     /// The CSINode no longer lists the driver.
     Deregistered,
-    /// The kubelet will try this socket again.
+    /// The kubelet will retry this socket after the backoff `pause`.
     NextRetry { pause: Duration },
     /// The kubelet will not retry this socket. Only a new socket starts another attempt.
     NoRetry,
@@ -95,7 +97,7 @@ impl Event {
         event
     }
 
-    /// The result of a call.
+    /// Returns the gRPC code of the call, or `None` if the event is not a call.
     fn code(&self) -> Option<Code> {
         let result = match &self.kind {
             EventKind::Dial(result) | EventKind::Notified { result, .. } => result.as_ref().err(),
@@ -106,7 +108,7 @@ impl Event {
         Some(result.map_or(Code::Ok, Status::code))
     }
 
-    /// Name, text for people, and details for programs.
+    /// Returns the name, the message and the JSON fields of the event.
     pub(super) fn describe(&self) -> (&'static str, String, Value) {
         let none = || json!({});
         match &self.kind {
@@ -224,6 +226,7 @@ impl fmt::Display for Event {
     }
 }
 
+/// Converts a duration to milliseconds, rounded to two decimal places.
 fn milliseconds(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e5).round() / 1e2
 }

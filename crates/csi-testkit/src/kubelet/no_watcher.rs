@@ -1,10 +1,11 @@
-//! Takes the place of `watcher.rs` on systems without inotify, whose events the simulation needs.
+//! Replaces `watcher.rs` on systems without inotify. The simulated kubelet cannot start there.
 
 use std::io;
 use std::path::Path;
 
 use super::DirectoryChange;
 
+/// A watcher that cannot be created, because this system has no inotify.
 #[derive(Debug)]
 pub(super) enum SocketWatcher {}
 

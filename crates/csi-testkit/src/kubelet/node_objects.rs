@@ -1,4 +1,4 @@
-//! The Node and the CSINode, as far as plugins change them.
+//! The fields of the Node and the CSINode that the registration of a driver changes.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,31 @@ use csi_identity::{PluginName, check_label, check_label_syntax};
 use csi_proto::csi::v1::NodeGetInfoResponse;
 use serde_json::{Value, json};
 
-/// The Node and the CSINode. Both outlive a restart of the kubelet.
+/// The simulated Node and CSINode objects. Both are kept when the kubelet restarts.
 #[derive(Clone, Debug)]
 pub struct NodeObjects {
-    /// Name of both.
+    /// The name of the Node, which is also the name of the CSINode.
     pub name: String,
-    /// Labels of the Node.
+    /// The labels of the Node.
     pub labels: BTreeMap<String, String>,
-    /// What the CSINode lists, by the plugin's name.
+    /// The drivers in the CSINode, by driver name.
     pub drivers: BTreeMap<String, CsiNodeDriver>,
 }
 
-/// An entry of the CSINode.
+/// The entry of one driver in the CSINode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CsiNodeDriver {
-    /// What the plugin calls this node.
+    /// The driver's ID for this node, from NodeGetInfo.
     pub node_id: String,
-    /// Keys of the labels that say where the node is, sorted.
+    /// The keys of the driver's topology labels, sorted.
     pub topology_keys: Vec<String>,
-    /// How many volumes the node can have, if that is limited.
+    /// The maximum number of the driver's volumes on this node, or `None` if there is no limit.
     pub max_volumes: Option<i32>,
 }
 
 impl NodeObjects {
-    /// A node without plugins. It has the labels that every kubelet sets, unless `labels` has
-    /// others.
+    /// Creates the objects of a node without drivers. The Node gets `labels` and the labels that
+    /// every kubelet sets. If a key is in both, `labels` wins.
     pub(super) fn new(name: &str, labels: BTreeMap<String, String>) -> Self {
         let arch = match std::env::consts::ARCH {
             "x86_64" => "amd64",
@@ -48,8 +48,8 @@ impl NodeObjects {
         Self { name: name.to_owned(), labels: all, drivers: BTreeMap::new() }
     }
 
-    /// Labels the Node with a plugin's topology. Returns the labels that are new; they stay when
-    /// the plugin goes.
+    /// Adds a driver's topology to the labels of the Node, and returns the labels that are new. The
+    /// labels remain after the driver is deregistered.
     pub(super) fn add_topology_labels(
         &mut self,
         info: &NodeGetInfoResponse,
@@ -69,7 +69,7 @@ impl NodeObjects {
                 }
                 None => {
                     check_label_syntax(key, value).map_err(|error| error.to_string())?;
-                    // As the admission plugin NodeRestriction does
+                    // The admission plugin NodeRestriction makes this check in a real cluster.
                     check_label(key, value).map_err(|error| {
                         format!("{error}, or a label that the Node already has")
                     })?;
@@ -81,7 +81,8 @@ impl NodeObjects {
         Ok(added)
     }
 
-    /// Lists a plugin in the CSINode.
+    /// Adds a driver to the CSINode, and returns its entry. Fails if the API server would reject
+    /// the entry.
     pub(super) fn add_driver(
         &mut self,
         name: &str,
@@ -102,7 +103,8 @@ impl NodeObjects {
         Ok(driver)
     }
 
-    /// Both objects as `kubectl get -o json` shows them, without what plugins do not change.
+    /// Returns the Node and the CSINode in the format of `kubectl get -o json`. Fields that drivers
+    /// do not change are left out.
     pub fn to_json(&self) -> [Value; 2] {
         let node_ids: BTreeMap<_, _> =
             self.drivers.iter().map(|(name, driver)| (name, &driver.node_id)).collect();
@@ -133,7 +135,8 @@ impl NodeObjects {
     }
 }
 
-/// The API server's rules for an entry of the CSINode. Topology keys were checked as labels.
+/// Validates an entry of the CSINode as the API server does. The topology keys are not checked,
+/// because they were already validated as labels.
 fn check_driver(
     name: &str,
     driver: &CsiNodeDriver,

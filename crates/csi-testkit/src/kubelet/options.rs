@@ -1,4 +1,4 @@
-//! Which kubelet to simulate, and what goes wrong in it.
+//! The options of the simulated kubelet: its directory, its version and its faults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,24 +11,24 @@ use grpc_socket::Authority;
 /// Where and how a simulated kubelet runs.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The kubelet's root directory, `/var/lib/kubelet` on a real node. Registration sockets are
-    /// found in `plugins_registry` in it.
+    /// The kubelet's root directory, which is `/var/lib/kubelet` on a real node. The kubelet finds
+    /// registration sockets in the subdirectory `plugins_registry`.
     pub root: PathBuf,
-    /// Name of the Node.
+    /// The name of the Node.
     pub node_name: String,
-    /// Labels of the Node besides those that every node has.
+    /// The labels that the Node has in addition to the standard labels of every node.
     pub node_labels: BTreeMap<String, String>,
-    /// The simulated version.
+    /// The Kubernetes version whose kubelet is simulated.
     pub version: Version,
     /// The faults to simulate.
     pub faults: Vec<Fault>,
-    /// How often the kubelet looks for sockets to register or deregister. A real kubelet looks once
-    /// a second.
+    /// How often the kubelet checks for sockets to register or deregister. A real kubelet checks
+    /// once a second.
     pub interval: Duration,
 }
 
 impl Options {
-    /// The latest kubelet on a node called `node-1`.
+    /// Returns the options for the latest kubelet, without faults, on a node called `node-1`.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self {
             root: root.into(),
@@ -54,18 +54,18 @@ impl Version {
     pub const LATEST: Self = Self(38);
     const OLDEST: Self = Self(20);
 
-    /// What the kubelet sends as `:authority` to a registration socket.
+    /// Returns the `:authority` header that this kubelet sends to a registration socket.
     pub(super) fn registration_authority(self) -> Authority {
         if self.0 >= 29 { Authority::EncodedPath } else { Authority::Path }
     }
 
-    /// What the kubelet sends as `:authority` to a driver.
+    /// Returns the `:authority` header that this kubelet sends to a driver.
     pub fn plugin_authority(self) -> Authority {
         if self.0 >= 26 { Authority::Localhost } else { Authority::Path }
     }
 
-    /// Whether a driver that failed to register is tried again on the same socket. Before, only a
-    /// new socket helps.
+    /// Whether this kubelet retries a failed registration on the same socket. Kubelets before 1.36
+    /// retry only when a new socket appears.
     pub(super) fn retries_registration(self) -> bool {
         self.0 >= 36
     }
@@ -89,18 +89,18 @@ impl fmt::Display for Version {
     }
 }
 
-/// Something a kubelet does that a registrar has to survive.
+/// A failure of the kubelet that a registrar has to survive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// `refuse=TEXT`: refuses every driver with this text.
     Refuse(String),
     /// `refuse-first=N`: refuses the first N registrations of each driver.
     RefuseFirst(u32),
-    /// `never-notify`: never tells the registrar the result.
+    /// `never-notify`: never sends the result of a registration to the registrar.
     NeverNotify,
-    /// `restart-every=DURATION`: restarts at this interval.
+    /// `restart-every=DURATION`: restarts the kubelet at this interval.
     RestartEvery(Duration),
-    /// `drop-connection`: loses the connection to the registrar before telling it the result.
+    /// `drop-connection`: closes the connection to the registrar instead of sending the result.
     DropConnection,
 }
 

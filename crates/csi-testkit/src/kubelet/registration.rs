@@ -1,4 +1,8 @@
-//! One attempt to register a plugin: the calls of a kubelet, in its order and with its timeouts.
+//! Makes one attempt to register a driver, with the calls, order and timeouts of a real kubelet.
+//!
+//! The attempt connects to the registration socket, calls GetInfo and validates the response. It
+//! then calls NodeGetInfo of the driver, updates the Node and the CSINode, and sends the result to
+//! the registrar. Each step emits an event.
 
 use std::error::Error;
 use std::iter;
@@ -25,7 +29,8 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RegistrarClient = RegistrationClient<Channel>;
 
-/// Registers the plugin behind a socket, and reports every step.
+/// Registers the driver behind a registration socket, and records the result for the backoff.
+/// `generation` tells this socket from earlier sockets at the same path.
 pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, number: u64) {
     let mut attempt = RegistrationAttempt { kubelet, socket, number, driver: None };
     if attempt.run().await.is_ok() {
@@ -38,18 +43,21 @@ pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, number: u64
     });
 }
 
+/// One running attempt to register the driver behind a registration socket.
 struct RegistrationAttempt<'a> {
     kubelet: &'a SharedKubelet,
     socket: &'a Path,
+    /// The number that tells this socket from earlier sockets at the same path.
     number: u64,
-    /// Name of the plugin, once GetInfo has answered.
+    /// The name of the driver, once GetInfo has returned.
     driver: Option<String>,
 }
 
-/// The attempt failed, and was reported.
+/// The error of a failed registration. The event with the reason has already been emitted.
 struct Refused;
 
 impl RegistrationAttempt<'_> {
+    /// Runs all steps of the registration, and sends the result to the registrar.
     async fn run(&mut self) -> Result<(), Refused> {
         let mut registrar = self.dial().await?;
         let info = self.get_info(&mut registrar).await?;
@@ -73,6 +81,7 @@ impl RegistrationAttempt<'_> {
         })
     }
 
+    /// Connects to the registration socket.
     async fn dial(&self) -> Result<RegistrarClient, Refused> {
         let started = Instant::now();
         let authority = self.kubelet.options.version.registration_authority();
@@ -83,6 +92,7 @@ impl RegistrationAttempt<'_> {
             .map_err(|status| self.refuse(format!("dial failed: {}", status.message())))
     }
 
+    /// Calls GetInfo of the registrar, and stores the driver's name for later events.
     async fn get_info(&mut self, registrar: &mut RegistrarClient) -> Result<PluginInfo, Refused> {
         let started = Instant::now();
         let result = call_with_timeout(GET_INFO_TIMEOUT, registrar.get_info(InfoRequest {})).await;
@@ -93,12 +103,14 @@ impl RegistrationAttempt<'_> {
         })
     }
 
+    /// Emits the event that the registration has failed for this reason.
     fn refuse(&self, reason: String) -> Refused {
         self.emit_event(EventKind::Refused { reason });
         Refused
     }
 
-    /// What a kubelet does once it knows where the plugin is.
+    /// Validates the response of GetInfo, and adds the driver to the Node and the CSINode. The
+    /// error is the message that a real kubelet sends to the registrar.
     async fn validate_and_install(&self, info: &PluginInfo) -> Result<(), String> {
         if info.r#type != "CSIPlugin" {
             return Err(format!("no handler registered for plugin type: {}", info.r#type));
@@ -115,11 +127,13 @@ impl RegistrationAttempt<'_> {
         result.map_err(|reason| format!("plugin registration failed with err: {reason}"))
     }
 
+    /// Returns the CSI version to use. Fails if the driver supports no CSI 1.x, or if a driver with
+    /// this name and at least this version is already registered.
     fn validate(&self, info: &PluginInfo) -> Result<Vec<u64>, String> {
         let version = highest_version(&info.supported_versions).ok_or_else(|| {
             format!("none of the versions specified {:?} are supported", info.supported_versions)
         })?;
-        // A kubelet also says "higher" if the versions are equal.
+        // A real kubelet also says "higher" if the versions are equal.
         if self.kubelet.state().versions.get(&info.name).is_some_and(|other| *other >= version) {
             return Err("another driver with the same name is already registered with a higher \
                         supported version"
@@ -129,7 +143,7 @@ impl RegistrationAttempt<'_> {
         Ok(version)
     }
 
-    /// Asks the plugin and writes the answer to the Node and the CSINode.
+    /// Calls NodeGetInfo of the driver, and writes the response to the Node and the CSINode.
     async fn install(&self, info: &PluginInfo) -> Result<(), String> {
         if info.name.is_empty() {
             return Err("driver name is empty".to_owned());
@@ -162,6 +176,7 @@ impl RegistrationAttempt<'_> {
             .await
     }
 
+    /// Fails if the fault [`Fault::Refuse`] or [`Fault::RefuseFirst`] refuses this registration.
     fn apply_refusal_faults(&self, driver: &str) -> Result<(), String> {
         let mut state = self.kubelet.state();
         for fault in state.faults.clone() {
@@ -180,7 +195,8 @@ impl RegistrationAttempt<'_> {
         Ok(())
     }
 
-    /// Tells the registrar the result, and closes the connection as a kubelet does.
+    /// Sends the result of the registration to the registrar, and then closes the connection, as a
+    /// real kubelet does.
     async fn notify(
         &self,
         mut registrar: RegistrarClient,
@@ -211,13 +227,15 @@ impl RegistrationAttempt<'_> {
         self.kubelet.emit_event(Some(self.socket), self.driver.as_deref(), None, kind);
     }
 
+    /// Emits an event with the duration of a call that began at `started`.
     fn emit_call_event(&self, started: Instant, kind: EventKind) {
         let duration = Some(started.elapsed());
         self.kubelet.emit_event(Some(self.socket), self.driver.as_deref(), duration, kind);
     }
 }
 
-/// Dials again and again, a second after a failure, as gRPC does.
+/// Connects to a socket. Like gRPC, this retries one second after each failure, until
+/// [`DIAL_TIMEOUT`] has passed.
 async fn connect_with_retries(socket: &Path, authority: Authority) -> Result<Channel, Status> {
     let give_up_at = Instant::now() + DIAL_TIMEOUT - REDIAL_DELAY;
     loop {
@@ -228,7 +246,8 @@ async fn connect_with_retries(socket: &Path, authority: Authority) -> Result<Cha
     }
 }
 
-/// A kubelet takes the endpoint as a path, so `unix:///csi.sock` does not exist.
+/// Connects to a socket once. Like a real kubelet, this treats the endpoint as a file path, so
+/// `unix:///csi.sock` is not found.
 async fn connect(path: &Path, authority: Authority, timeout: Duration) -> Result<Channel, Status> {
     let endpoint =
         Endpoint::from_path(path).map_err(|error| Status::unavailable(error.to_string()))?;
@@ -237,6 +256,8 @@ async fn connect(path: &Path, authority: Authority, timeout: Duration) -> Result
     connected.map(|()| channel).map_err(|error| Status::unavailable(error.to_string()))
 }
 
+/// Waits for the response of a call. Returns DEADLINE_EXCEEDED after the timeout, and an error with
+/// advice if the server resets the call.
 async fn call_with_timeout<T>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
@@ -255,6 +276,7 @@ async fn call_with_timeout<T>(
     }
 }
 
+/// Whether the server has reset the call with the HTTP/2 error PROTOCOL_ERROR.
 fn is_protocol_error(status: &Status) -> bool {
     let causes = iter::successors(status.source(), |&cause| cause.source());
     causes
@@ -262,7 +284,8 @@ fn is_protocol_error(status: &Status) -> bool {
         .any(|error| error.reason() == Some(h2::Reason::PROTOCOL_ERROR))
 }
 
-/// The highest version of CSI that kubelets support, among those of a plugin. It is 1.x.
+/// Returns the highest CSI version in a driver's list that kubelets support, as numbers such as
+/// `[1, 2, 0]`. Kubelets support only the versions 1.x.
 pub fn highest_version(versions: &[String]) -> Option<Vec<u64>> {
     let numbers = |version: &String| -> Vec<u64> {
         let version = version.trim_start_matches('v');

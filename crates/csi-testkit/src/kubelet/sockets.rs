@@ -1,39 +1,52 @@
-//! Which sockets exist, which plugins are registered, and what to do about the difference.
+//! Compares the sockets that exist with the drivers that are registered, and decides what the
+//! kubelet does next.
 //!
-//! Nothing here does I/O or looks at a clock.
+//! A socket without a registration needs a `Register` task. A registration whose socket was removed
+//! or replaced needs a `Deregister` task. Each path is in one of three states:
+//!
+//! - Idle: a task can start at once. This is the state at the start and after a success.
+//! - Running: a task has started. No second task starts for the path.
+//! - Failed: the next task waits for a backoff, which doubles with each failure in a row.
+//!
+//! This module does no I/O and reads no clock.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Pauses after a failure. They double until something succeeds at that path.
+/// The backoff after the first failure at a path. The backoff doubles until a task succeeds there.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
+/// The longest backoff between two attempts at a path.
 const MAX_BACKOFF: Duration = Duration::from_secs(122);
 
+/// The registration sockets that a kubelet knows, with their registrations and backoffs.
 #[derive(Debug, Default)]
 pub(super) struct SocketTracker {
-    /// The sockets in the directory. Each new one has another number, also at a known path.
+    /// The generation of each socket in the directory, by path. Each new socket gets a new
+    /// generation, even if it replaces a socket at the same path.
     present: BTreeMap<PathBuf, u64>,
     last_number: u64,
-    /// The sockets whose plugins are registered, or are being registered.
+    /// The drivers that are registered or are being registered, by the path of their socket.
     registered: BTreeMap<PathBuf, RegisteredDriver>,
-    /// What was done last at a path, unless it succeeded.
+    /// The last attempt at each path, if that attempt is still running or has failed.
     attempts: BTreeMap<PathBuf, LastAttempt>,
 }
 
+/// A driver that is registered, and the generation of the socket that registered the driver.
 #[derive(Debug)]
 struct RegisteredDriver {
     number: u64,
     driver: String,
 }
 
+/// The state of the last registration or deregistration at a path, unless it has succeeded.
 #[derive(Debug)]
 enum LastAttempt {
     Running { last_backoff: Duration },
     Failed { backoff: Duration, at: Instant },
 }
 
-/// Something to do about a socket.
+/// A registration or deregistration that the kubelet has to carry out.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SocketTask {
     Deregister { socket: PathBuf, driver: String },
@@ -41,19 +54,21 @@ pub(super) enum SocketTask {
 }
 
 impl SocketTracker {
-    /// A socket appeared, or replaced the one at its path.
+    /// Records that a socket was created, or has replaced the socket at the same path.
     pub(super) fn add_socket(&mut self, socket: &Path) {
         self.last_number += 1;
         self.present.insert(socket.to_owned(), self.last_number);
     }
 
-    /// A file was removed. Returns whether it was a known socket.
+    /// Records that a file was removed. Returns whether the file was a known socket.
     pub(super) fn remove_socket(&mut self, path: &Path) -> bool {
         self.present.remove(path).is_some()
     }
 
-    /// Starts everything that is due, and returns it. What was deregistered comes first, and its
-    /// path has its next turn at the next call.
+    /// Returns the tasks that are due, and marks their paths as running.
+    ///
+    /// Deregistrations come first. A socket that has replaced a registered socket is registered in
+    /// a later call.
     pub(super) fn start_due_tasks(&mut self, now: Instant) -> Vec<SocketTask> {
         let gone = self.registered.iter().filter_map(|(socket, registered)| {
             let is_current = self.present.get(socket) == Some(&registered.number);
@@ -80,24 +95,25 @@ impl SocketTracker {
         tasks
     }
 
-    /// The plugin behind a socket is being registered. From now on it has to be deregistered when
-    /// the socket goes.
+    /// Records that the driver behind a socket is being registered. From now on, removing the
+    /// socket deregisters the driver.
     pub(super) fn register(&mut self, socket: &Path, number: u64, driver: &str) {
         let driver = driver.to_owned();
         self.registered.insert(socket.to_owned(), RegisteredDriver { number, driver });
     }
 
+    /// Forgets the registration at a path. If a socket exists there, it will be registered again.
     pub(super) fn deregister(&mut self, socket: &Path) {
         self.registered.remove(socket);
     }
 
-    /// What was started at a path succeeded.
+    /// Records that the task at a path has succeeded, which resets the backoff.
     pub(super) fn record_success(&mut self, socket: &Path) {
         self.attempts.remove(socket);
     }
 
-    /// What was started at a path failed. Returns the pause before the next attempt, if there will
-    /// be one as long as the socket stays.
+    /// Records that the task at a path has failed. Returns the backoff before the retry, or `None`
+    /// if the kubelet will not retry on the same socket.
     pub(super) fn record_failure(&mut self, socket: &Path, now: Instant) -> Option<Duration> {
         let backoff = match self.attempts.get(socket) {
             Some(
@@ -129,7 +145,7 @@ mod tests {
         vec![SocketTask::Deregister { socket: SOCKET.into(), driver: "a.io".into() }]
     }
 
-    /// One socket whose plugin is registered.
+    /// Returns a tracker with one socket, whose driver is registered.
     fn tracker_with_registered_driver(now: Instant) -> SocketTracker {
         let mut sockets = SocketTracker::default();
         sockets.add_socket(socket());
@@ -172,7 +188,7 @@ mod tests {
         let mut sockets = SocketTracker::default();
         let mut backoffs = Vec::new();
         for number in 1..=10 {
-            // A new socket does not make the kubelet come sooner.
+            // A new socket does not shorten the backoff.
             sockets.remove_socket(socket());
             sockets.add_socket(socket());
             assert_eq!(sockets.start_due_tasks(now), register_task(number));

@@ -1,10 +1,11 @@
-//! The calls of a kubelet as a Mermaid sequence diagram, which GitHub, GitLab and editors draw.
+//! Draws the calls of a kubelet as a Mermaid sequence diagram, which GitHub, GitLab and editors can
+//! display.
 
 use std::fmt::Write;
 
 use super::{Event, EventKind};
 
-/// Writes the events as a Markdown page with a diagram.
+/// Returns a Markdown page that shows the events as a Mermaid sequence diagram.
 pub fn trace(events: &[Event]) -> String {
     let mut page = "# Registration with the kubelet\n\n```mermaid\nsequenceDiagram\n".to_owned();
     for participant in ["kubelet", "registrar", "plugin", "API server"] {
@@ -31,7 +32,7 @@ pub fn trace(events: &[Event]) -> String {
     page + "```\n"
 }
 
-/// For Mermaid, `;` ends a text and `#` starts an entity.
+/// Escapes a message for Mermaid, where `;` ends a text and `#` starts an entity.
 fn escape(text: &str) -> String {
     text.replace(['\n', ';'], ",").replace('#', "#35;")
 }

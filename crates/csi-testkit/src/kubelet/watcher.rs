@@ -1,7 +1,7 @@
-//! Which sockets come and go in a directory and below it, as a kubelet sees it.
+//! Reports the sockets that are created and removed in a directory and its subdirectories.
 //!
-//! Like a kubelet it reads the directories once, at the start, and then relies on inotify: a socket
-//! that is moved away stays known, because kubelets only look at removals.
+//! Like a real kubelet, the watcher reads each directory once, and then relies on inotify. A socket
+//! that is moved away stays known, because kubelets react only to removals.
 
 use std::collections::HashMap;
 use std::fs;
@@ -18,14 +18,16 @@ use tokio::io::unix::AsyncFd;
 
 use super::DirectoryChange;
 
+/// An inotify watch on the registration directory and its subdirectories.
 #[derive(Debug)]
 pub(super) struct SocketWatcher {
     inotify: AsyncFd<OwnedFd>,
+    /// The watched directories, by inotify watch descriptor.
     directories: HashMap<i32, PathBuf>,
 }
 
 impl SocketWatcher {
-    /// Starts to watch, and returns the sockets that are there.
+    /// Starts to watch a directory. Also returns a change for each file that exists already.
     pub(super) fn start(root: &Path) -> io::Result<(Self, Vec<DirectoryChange>)> {
         let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         #[expect(deprecated, reason = "its successor is unsafe, and an OwnedFd stays open")]
@@ -36,7 +38,7 @@ impl SocketWatcher {
         Ok((watcher, changes))
     }
 
-    /// Waits for changes.
+    /// Waits for inotify events, and returns the changes that they describe.
     pub(super) async fn changes(&mut self) -> io::Result<Vec<DirectoryChange>> {
         let mut ready = self.inotify.readable().await?;
         let events = read_events(ready.get_inner())?;
@@ -57,7 +59,7 @@ impl SocketWatcher {
         Ok(changes)
     }
 
-    /// Watches a directory and reads what is in it.
+    /// Adds an inotify watch for a directory, and inspects the entries that exist already.
     fn watch_directory(
         &mut self,
         directory: &Path,
@@ -75,6 +77,8 @@ impl SocketWatcher {
         Ok(())
     }
 
+    /// Appends the change for a new directory entry to `changes`. If the entry is a directory, this
+    /// watches the directory instead.
     fn inspect_entry(&mut self, path: PathBuf, changes: &mut Vec<DirectoryChange>) {
         let looked = fs::metadata(&path).and_then(|file| {
             if file.is_dir() && !path.is_symlink() {
@@ -93,7 +97,7 @@ impl SocketWatcher {
     }
 }
 
-/// The events that are there: watch, kind and file name.
+/// Reads all queued inotify events, without waiting for more.
 fn read_events(inotify: &OwnedFd) -> io::Result<Vec<(i32, ReadFlags, Vec<u8>)>> {
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut reader = Reader::new(inotify, &mut buffer);

@@ -1,4 +1,4 @@
-//! A gRPC client that shows what really came back, and can leave in the middle of a call.
+//! A low-level gRPC client that reports protocol violations, and can abandon a call before its end.
 
 use std::time::{Duration, Instant};
 
@@ -15,17 +15,18 @@ use tonic::{Code, Status};
 
 use super::{Answers, Call, Failure};
 
-/// What gRPC clients accept by default.
+/// The size in bytes of the largest response that gRPC clients accept by default.
 const MAX_MESSAGE_LEN: usize = 4 << 20;
 
-/// Where a plugin is, and how long to wait for each answer.
+/// The endpoint of a driver, and the timeout for each call to the driver.
 #[derive(Clone, Copy)]
 pub(super) struct CallTarget<'a> {
     pub(super) endpoint: &'a Endpoint,
     pub(super) timeout: Duration,
 }
 
-/// Calls an RPC on a new connection, as the kubelet does, and blocks until it is answered.
+/// Calls an RPC on a new connection, as the kubelet does. Blocks the thread until the driver
+/// responds or the timeout expires.
 pub(crate) fn call_once<T: Message + Default>(
     endpoint: &Endpoint,
     timeout: Duration,
@@ -40,10 +41,12 @@ pub(crate) fn call_once<T: Message + Default>(
     })
 }
 
-/// Calls a plugin, and connects again when the plugin closed the connection.
+/// A client that records the result of each call. It reconnects if the driver has closed the
+/// connection.
 pub(super) struct RecordingClient<'a> {
     pub(super) target: CallTarget<'a>,
     connection: GrpcConnection,
+    /// How often the client had to reconnect.
     pub(super) lost_connections: usize,
 }
 
@@ -52,7 +55,7 @@ impl<'a> RecordingClient<'a> {
         Ok(Self { target, connection: GrpcConnection::open(target).await?, lost_connections: 0 })
     }
 
-    /// Calls an RPC with an empty request, and keeps the answer.
+    /// Calls the RPC of `record` with an empty request, and appends the result to `record`.
     pub(super) async fn record_empty_call<T: Message + Default>(
         &mut self,
         answers: &mut Answers<T>,
@@ -60,7 +63,7 @@ impl<'a> RecordingClient<'a> {
         self.record_call(answers, &()).await;
     }
 
-    /// Calls an RPC, and keeps the answer.
+    /// Calls the RPC of `record` with this request, and appends the result to `record`.
     pub(super) async fn record_call<T: Message + Default>(
         &mut self,
         answers: &mut Answers<T>,
@@ -71,6 +74,8 @@ impl<'a> RecordingClient<'a> {
         answers.calls.push(Call { result, took: started.elapsed() });
     }
 
+    /// Returns the open connection. If the driver has closed the connection, this counts the loss
+    /// and reconnects.
     pub(super) async fn connection(&mut self) -> Result<&mut GrpcConnection, Failure> {
         if self.connection.is_closed() {
             self.lost_connections += 1;
@@ -80,15 +85,19 @@ impl<'a> RecordingClient<'a> {
     }
 }
 
+/// One HTTP/2 connection to a driver.
 pub(super) struct GrpcConnection {
+    /// How long to wait for each response.
     timeout: Duration,
+    /// Whether each request tells the driver the timeout, in the header `grpc-timeout`.
     sends_deadline: bool,
     requests: SendRequest<Bytes>,
     ping: PingPong,
+    /// The task that reads and writes the socket. The task ends when the connection is closed.
     io_task: JoinSet<()>,
 }
 
-/// A call without its answer. Dropping it cancels the call.
+/// A started call whose response has not been read. Dropping the value cancels the call.
 type OpenCall = (ResponseFuture, SendStream<Bytes>);
 
 impl GrpcConnection {
@@ -107,8 +116,9 @@ impl GrpcConnection {
         self.io_task.is_empty()
     }
 
-    /// Starts calls whose requests do not end, and complete ones. Then makes sure that the plugin
-    /// knows.
+    /// Starts calls without reading their responses, and waits until the driver has received them.
+    /// The first `unfinished` calls send no request message, and the next `complete` calls send an
+    /// empty message.
     pub(super) async fn start_calls(
         &mut self,
         rpc: &str,
@@ -122,20 +132,21 @@ impl GrpcConnection {
                 let request: Option<&[u8]> = (number >= unfinished).then_some(&[]);
                 calls.push(self.start_call(rpc, request).await?);
             }
-            // The plugin answers a ping when it has read everything before it. Servers close a
-            // connection after a few pings without an answer to a call in between.
+            // The driver responds to a ping after it has read everything before the ping. Servers
+            // close a connection after a few pings if they sent no response in between.
             self.ping.ping(Ping::opaque()).await?;
             Ok(calls)
         };
         timeout(limit, started).await.map_err(|_| Failure::TimedOut(limit))?
     }
 
-    /// Closes the socket without a word, as when a client is killed.
+    /// Closes the socket without an HTTP/2 shutdown, as happens when a client is killed.
     pub(super) async fn close(mut self) {
         self.io_task.shutdown().await;
     }
 
-    /// Starts a call. Without a request, the plugin waits for one.
+    /// Sends the headers and the request of a call. If `request` is `None`, the call stays open and
+    /// the driver waits for the request.
     async fn start_call(
         &mut self,
         rpc: &str,
@@ -145,7 +156,7 @@ impl GrpcConnection {
             .header("content-type", "application/grpc")
             .header("te", "trailers");
         if self.sends_deadline {
-            // gRPC allows eight digits.
+            // gRPC allows at most eight digits in this header.
             head = head.header(
                 "grpc-timeout",
                 format!("{}m", self.timeout.as_millis().clamp(1, 99_999_999)),
@@ -162,7 +173,7 @@ impl GrpcConnection {
         Ok((response, body))
     }
 
-    /// Calls an RPC such as `Identity/Probe`.
+    /// Calls an RPC such as `Identity/Probe`, and decodes its response.
     pub(super) async fn call<T: Message + Default>(
         &mut self,
         rpc: &str,
@@ -178,7 +189,7 @@ impl GrpcConnection {
     }
 }
 
-/// Reads an answer as gRPC clients do.
+/// Reads a response, checks it as a gRPC client does, and returns the encoded protobuf message.
 async fn read_response(response: ResponseFuture) -> Result<Bytes, Failure> {
     let (head, mut body) = response.await?.into_parts();
     let content_type = head.headers.get("content-type").map(|value| value.as_bytes());
@@ -208,7 +219,7 @@ async fn read_response(response: ResponseFuture) -> Result<Bytes, Failure> {
             has_details: !status.details().is_empty(),
         });
     }
-    // One byte says whether the message is compressed, four how long it is.
+    // The first byte says whether the message is compressed. The next four bytes are its length.
     let mut message = received.freeze();
     let complete = message.len() >= 5
         && message.get_u8() == 0

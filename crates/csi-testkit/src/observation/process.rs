@@ -1,4 +1,13 @@
-//! Starts a driver, stops it, and starts it again.
+//! Starts a driver from a shell command, and observes how the driver starts, stops and restarts.
+//!
+//! The driver is started up to four times:
+//!
+//! 1. The first instance responds to all calls, and is then stopped with SIGTERM.
+//! 2. The second instance shows whether the responses are the same after a restart.
+//! 3. The third instance starts while the second is running, and should not take over the socket.
+//! 4. The fourth instance starts after the second was killed and has left its socket file.
+//!
+//! Each instance has its own process group, which is killed when the instance is dropped.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,22 +27,25 @@ use super::{ObserveOptions, Process, Restart, Socket, socket};
 use crate::Launch;
 use crate::launcher::{Isolation, Launcher};
 
+/// How long a driver may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a second instance has to take the socket of the first one.
+/// How long to wait for a second instance to take over the socket, or for a killed instance to
+/// release the socket.
 const SOCKET_HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Polling interval.
+/// The delay between two checks of the driver's process or socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How much of the driver's output to show, in bytes.
+/// The maximum number of bytes of the driver's output in an error message.
 const MAX_OUTPUT_BYTES: u64 = 600;
 
-/// Starts instances of one driver.
+/// Starts and stops instances of one driver, to observe their behaviour.
 pub(super) struct DriverStarter<'a> {
     launcher: Launcher,
     endpoint: &'a Endpoint,
     controller: Option<&'a Endpoint>,
+    /// How long an instance may take until it accepts connections.
     timeout: Duration,
 }
 
@@ -49,7 +61,8 @@ impl<'a> DriverStarter<'a> {
         Ok(Self { launcher, endpoint, controller, timeout: launch.timeout })
     }
 
-    /// Returns what both sockets have said, and how the driver starts and stops.
+    /// Starts the driver, records its responses, and then stops and restarts it. The second value
+    /// is the record of the process, or the reason why the driver did not start.
     pub(super) async fn observe(
         &self,
         options: &ObserveOptions,
@@ -78,7 +91,7 @@ impl<'a> DriverStarter<'a> {
         let crashed = !has_server(endpoint).await;
         let mut exit_status = instance.stop().await;
         if crashed {
-            // It says nothing about how the driver reacts to SIGTERM.
+            // The exit status of a crash says nothing about how the driver reacts to SIGTERM.
             exit_status = Some(ExitStatus::default());
         }
         let left_files = new_files();
@@ -92,6 +105,8 @@ impl<'a> DriverStarter<'a> {
         ))
     }
 
+    /// Starts the driver again after a clean stop, and once more after a kill. The inner error is
+    /// the reason why the first of these starts failed.
     async fn observe_restart(
         &self,
         options: &ObserveOptions,
@@ -103,7 +118,7 @@ impl<'a> DriverStarter<'a> {
         let gentle = ObserveOptions { gentle: true, ..options.clone() };
         let socket = socket::observe(self.endpoint, &gentle, Duration::ZERO).await?;
         let kept_socket = self.keeps_socket().await?;
-        // Its socket stays, as after a crash.
+        // The killed driver leaves its socket file behind, as after a crash.
         instance.kill().await;
         let after_crash = match self.start().await? {
             Ok((instance, took)) => {
@@ -115,7 +130,7 @@ impl<'a> DriverStarter<'a> {
         Ok(Ok(Restart { socket, kept_socket, after_crash }))
     }
 
-    /// Whether a running driver keeps its socket when another instance starts.
+    /// Starts a second instance, and returns whether the running driver keeps its socket.
     async fn keeps_socket(&self) -> io::Result<bool> {
         let inode =
             || fs::symlink_metadata(self.endpoint.path()).ok().map(|metadata| metadata.ino());
@@ -132,7 +147,8 @@ impl<'a> DriverStarter<'a> {
         Ok(inode() == before)
     }
 
-    /// The names of the driver's socket and of the files next to it, except the controller's socket.
+    /// Returns the names of the files in the directory of the driver's socket, except the
+    /// controller's socket.
     fn files_in_socket_directory(&self) -> BTreeSet<String> {
         let directory = self.endpoint.path().parent();
         let entries = directory.into_iter().flat_map(fs::read_dir).flatten().flatten();
@@ -141,6 +157,7 @@ impl<'a> DriverStarter<'a> {
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
+    /// Runs the driver's command, without waiting for the driver to listen.
     fn spawn(&self) -> io::Result<DriverInstance> {
         let log_start = self.launcher.log.end_position();
         let process = Command::from(self.launcher.command(0)?).spawn()?;
@@ -148,12 +165,16 @@ impl<'a> DriverStarter<'a> {
         Ok(DriverInstance { process, group, log_start, connections: Vec::new() })
     }
 
-    /// Starts the driver. Returns how long it took to respond, or why it does not.
+    /// Starts the driver, and waits until its sockets accept connections. Returns the instance and
+    /// the duration of its start.
+    ///
+    /// The inner error says why the driver did not start, and becomes a finding. The outer error is
+    /// a problem of the setup, such as a command that does not exist.
     async fn start(&self) -> io::Result<Result<(DriverInstance, Duration), String>> {
         let ending = Instant::now();
         for socket in &self.launcher.sockets {
             while has_server(socket).await && ending.elapsed() < SOCKET_HANDOVER_TIMEOUT {
-                // The last instance was killed, but has not terminated yet.
+                // The previous instance was killed, but has not terminated yet.
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -162,7 +183,7 @@ impl<'a> DriverStarter<'a> {
         let mut sockets = self.launcher.sockets.iter().peekable();
         while let Some(&socket) = sockets.peek() {
             if let Some(status) = instance.process.try_wait()? {
-                // The shell found no such binary, or may not run it.
+                // With these exit codes, the shell did not find the binary or may not run it.
                 if matches!(status.code(), Some(126 | 127)) {
                     let reason =
                         format!("cannot run the command{}", self.output_for_message(&instance));
@@ -194,7 +215,7 @@ impl<'a> DriverStarter<'a> {
         Ok(Ok((instance, started.elapsed())))
     }
 
-    /// The end of what an instance has written.
+    /// Returns the end of an instance's output, as a suffix for an error message.
     fn output_for_message(&self, instance: &DriverInstance) -> String {
         match self.launcher.log.read_since(instance.log_start, MAX_OUTPUT_BYTES).trim() {
             "" => "; it wrote nothing".to_owned(),
@@ -207,32 +228,36 @@ async fn has_server(socket: &Endpoint) -> bool {
     UnixStream::connect(socket.path()).await.is_ok()
 }
 
-/// A driver in a separate process group, which is killed when this is dropped.
+/// A running driver in its own process group. Dropping the value kills the process group.
 struct DriverInstance {
     process: Child,
     group: Option<Pid>,
+    /// The position in the log at which the output of this instance begins.
     log_start: u64,
-    /// They stay open, since a driver may not survive the loss of a client.
+    /// The connections that showed that the driver listens. They stay open, because a faulty driver
+    /// may exit when a client disconnects.
     connections: Vec<Channel>,
 }
 
 impl DriverInstance {
-    /// Asks the driver to stop. Returns nothing if it keeps running.
+    /// Sends SIGTERM, and returns the exit status. Returns `None` if the driver is still running
+    /// after [`STOP_TIMEOUT`].
     async fn stop(&mut self) -> Option<ExitStatus> {
         self.connections.clear();
         self.signal(Signal::TERM);
         timeout(STOP_TIMEOUT, self.process.wait()).await.ok()?.ok()
     }
 
+    /// Kills the driver's process group, and waits until the shell has exited.
     async fn kill(mut self) {
         self.signal(Signal::KILL);
-        // It can only fail if somebody else has waited for the process.
+        // The wait can only fail if other code has already waited for the process.
         let _ = self.process.wait().await;
     }
 
     fn signal(&self, signal: Signal) {
         if let Some(group) = self.group {
-            // If that fails, the processes are gone already.
+            // If the signal cannot be sent, the processes have already exited.
             let _ = kill_process_group(group, signal);
         }
     }

@@ -1,4 +1,8 @@
-//! Asks one socket.
+//! Makes all calls of an observation on one socket of a driver.
+//!
+//! The calls become more disruptive step by step: each RPC once, then repeated calls, then
+//! cancelled calls and lost connections. If a step breaks the driver, the remaining steps are
+//! skipped, so that one bug causes only one finding.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -18,28 +22,32 @@ use tokio::time::sleep;
 use super::client::{CallTarget, GrpcConnection, RecordingClient};
 use super::{Answers, Call, Failure, NoAnswer, ObserveOptions, Socket};
 
-/// How often to repeat a call, and how long that may take in all.
+/// The maximum number of times that a call is repeated, to find responses that change.
 const REPEATS: u32 = 100;
+/// The approximate time that the repetitions of one RPC may take together.
 const REPEAT_TIME_BUDGET: Duration = Duration::from_millis(400);
 
-/// How long a driver that was already running may say that it is not ready yet.
+/// How long to wait for Probe to return `ready=true`, if the driver was already running.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// From when on a Probe is slow enough to do something else meanwhile.
+/// The duration from which a Probe counts as slow. During a slow Probe, there is enough time to
+/// test another call.
 const SLOW_PROBE: Duration = Duration::from_millis(200);
 
-/// How many callers come at once, and how many are lost.
+/// The number of clients that call Probe at the same time, and the number of clients that
+/// disconnect during a call.
 const CONCURRENT_CALLERS: usize = 8;
 
-/// How long to watch a plugin that lost clients. It may answer once more before it crashes.
+/// How long to keep calling Probe after clients have disconnected. A driver may still respond once
+/// before it crashes.
 const CRASH_WATCH_TIME: Duration = Duration::from_millis(100);
 
-/// A secret that must not appear in errors.
+/// The secret that is sent to the driver, to check that the driver's errors do not contain it.
 pub(crate) const MARKER_SECRET: &str = "csi-identity-verify-secret";
 
 const PROBE: &str = "Identity/Probe";
 
-/// What capabilities of the Controller service promise.
+/// The RPCs that a driver has to implement for each capability of the Controller service.
 const CONTROLLER_RPCS: &[(ControllerRpc, &[&str])] = &[
     (ControllerRpc::CreateDeleteVolume, &["Controller/CreateVolume", "Controller/DeleteVolume"]),
     (
@@ -61,7 +69,7 @@ const CONTROLLER_RPCS: &[(ControllerRpc, &[&str])] = &[
     (ControllerRpc::ListVolumeHealth, &["Controller/ControllerListVolumeHealth"]),
 ];
 
-/// What capabilities of the Node service promise.
+/// The RPCs that a driver has to implement for each capability of the Node service.
 const NODE_RPCS: &[(NodeRpc, &[&str])] = &[
     (NodeRpc::StageUnstageVolume, &["Node/NodeStageVolume", "Node/NodeUnstageVolume"]),
     (NodeRpc::GetVolumeStats, &["Node/NodeGetVolumeStats"]),
@@ -84,6 +92,8 @@ pub(super) async fn observe_sockets(
     Ok((socket, Some(observe(controller, options, ready_within).await?)))
 }
 
+/// Makes all calls on one socket, and returns their results. Waits up to `ready_timeout` for Probe
+/// to return `ready=true`.
 pub(super) async fn observe(
     endpoint: &Endpoint,
     options: &ObserveOptions,
@@ -91,7 +101,8 @@ pub(super) async fn observe(
 ) -> io::Result<Socket> {
     let mut socket = Socket::new(endpoint.path());
     let connect_options = ConnectOptions { timeout: options.timeout, ..Default::default() };
-    // It stays open until the end, since a plugin may not survive the loss of a client.
+    // This channel stays open until the end, because a faulty driver may exit when a client
+    // disconnects.
     let channel = Channel::new(endpoint.clone(), &connect_options);
     match channel.connect().await {
         Ok(()) => {}
@@ -111,7 +122,7 @@ pub(super) async fn observe(
     socket.repeat_calls(&mut client).await;
     socket.lost_connections = client.lost_connections;
     if socket.lost_connections > 0 {
-        // Whatever fails after this has the same cause, also below.
+        // Later calls would fail for the same reason. The early return below has the same purpose.
         return Ok(socket);
     }
     if socket.controller.first().is_ok() {
@@ -138,6 +149,7 @@ pub(super) async fn observe(
 }
 
 impl Socket {
+    /// Returns a record without calls for the socket at this path, with its file permissions.
     pub(crate) fn new(path: &Path) -> Self {
         let mode = |path: &Path| path.metadata().ok().map(|metadata| metadata.mode() & 0o7777);
         Self {
@@ -166,13 +178,14 @@ impl Socket {
         }
     }
 
+    /// Calls each RPC once that describes the driver or shows whether a service exists.
     pub(super) async fn call_each_rpc_once(&mut self, client: &mut RecordingClient<'_>) {
         client.record_empty_call(&mut self.info).await;
         client.record_empty_call(&mut self.capabilities).await;
         client.record_empty_call(&mut self.probe).await;
         let timed_out = |it: &NoAnswer<'_>| matches!(it.failure, Failure::TimedOut(_));
         if self.identity_failures().filter(timed_out).count() == 3 {
-            // It hangs. Each further call would take as long.
+            // The driver hangs, so each further call would also wait for the whole timeout.
             return;
         }
         client.record_empty_call(&mut self.controller).await;
@@ -182,6 +195,7 @@ impl Socket {
         client.record_empty_call(&mut self.snapshot_metadata).await;
     }
 
+    /// Repeats Probe while it returns `ready=false`, until the timeout expires.
     async fn wait_until_ready(&mut self, client: &mut RecordingClient<'_>, limit: Duration) {
         let started = Instant::now();
         let is_starting = |call: &Call<ProbeResponse>| {
@@ -193,6 +207,7 @@ impl Socket {
         }
     }
 
+    /// Repeats the Identity calls and NodeGetInfo, to find responses that change or begin to fail.
     async fn repeat_calls(&mut self, client: &mut RecordingClient<'_>) {
         repeat_call(client, &mut self.info, REPEATS).await;
         repeat_call(client, &mut self.capabilities, REPEATS).await;
@@ -200,7 +215,8 @@ impl Socket {
         repeat_call(client, &mut self.node_info, REPEATS / 10).await;
     }
 
-    /// Asks as clients do that send the socket's path as `:authority`.
+    /// Calls GetPluginInfo with the socket's path as `:authority`, once plain and once
+    /// percent-encoded.
     async fn try_authorities(&mut self, endpoint: &Endpoint) {
         for (answers, authority) in [
             (&mut self.path_authority, Authority::Path),
@@ -217,12 +233,15 @@ impl Socket {
         }
     }
 
+    /// Calls Probe from several clients at the same time.
     async fn probe_concurrently(&mut self, target: CallTarget<'_>) {
-        // A connection each, as separate processes have.
+        // Each caller has its own connection, as separate processes do.
         self.probe_at_once.calls =
             join_all((0..CONCURRENT_CALLERS).map(|_| probe_on_new_connection(target))).await;
     }
 
+    /// Calls Probe while another call is unfinished. If Probe is slow, this also calls
+    /// GetPluginInfo during a Probe.
     async fn call_during_other_calls(&mut self, client: &mut RecordingClient<'_>) {
         if let Ok(connection) = client.connection().await
             && let Ok(_open_call) = connection.start_calls(PROBE, 1, 0).await
@@ -232,7 +251,7 @@ impl Socket {
         if self.probe.fastest() >= Some(SLOW_PROBE) {
             let target = client.target;
             let info = async {
-                // So that the Probe comes first.
+                // This delay lets the Probe reach the driver first.
                 sleep(SLOW_PROBE / 4).await;
                 client.record_empty_call(&mut self.info_during_probe).await;
             };
@@ -240,7 +259,8 @@ impl Socket {
         }
     }
 
-    /// Cancels calls, and then closes connections in the middle of calls.
+    /// Cancels calls, and then closes connections in the middle of calls. After each step, Probe
+    /// shows whether the driver still works.
     async fn abandon_calls(&mut self, client: &mut RecordingClient<'_>) {
         if let Ok(connection) = client.connection().await {
             drop(connection.start_calls(PROBE, CONCURRENT_CALLERS, CONCURRENT_CALLERS).await);
@@ -252,7 +272,8 @@ impl Socket {
         for _ in 0..CONCURRENT_CALLERS {
             if let Ok(mut connection) = GrpcConnection::open(client.target).await {
                 let calls = connection.start_calls(PROBE, 1, 1).await;
-                // First the connection, so that the plugin does not see the calls being cancelled.
+                // The connection is closed first, so that the driver receives no cancellation of
+                // the calls.
                 connection.close().await;
                 drop(calls);
             }
@@ -266,8 +287,8 @@ impl Socket {
         }
     }
 
-    /// Calls the storage RPCs that the plugin declares. Each needs at least one field, so a good
-    /// plugin refuses an empty request, or answers with a list.
+    /// Calls each storage RPC that the driver declares, with an empty request. This changes
+    /// nothing, because a correct driver rejects the request or only returns information.
     async fn call_declared_rpcs(&mut self, client: &mut RecordingClient<'_>) {
         let controller = CONTROLLER_RPCS
             .iter()
@@ -287,7 +308,8 @@ impl Socket {
     }
 }
 
-/// Repeats a call that the plugin knows.
+/// Repeats an implemented RPC up to `times` times. Stops early after a timeout, or when
+/// [`REPEAT_TIME_BUDGET`] is used up.
 async fn repeat_call<T: Message + Default>(
     client: &mut RecordingClient<'_>,
     answers: &mut Answers<T>,
@@ -299,21 +321,23 @@ async fn repeat_call<T: Message + Default>(
     for done in 1..=times {
         client.record_empty_call(answers).await;
         let hangs = answers.failures().any(|it| matches!(it.failure, Failure::TimedOut(_)));
-        // By the fastest call, since a busy machine should not make the plugin look better.
+        // The budget is measured with the fastest call. Otherwise a busy machine would cause fewer
+        // calls, and could hide a bug of the driver.
         if hangs || answers.fastest().unwrap_or_default() * done > REPEAT_TIME_BUDGET {
             return;
         }
     }
 }
 
-/// Calls Probe on a new connection.
+/// Calls Probe on a new connection, and returns the result with its duration.
 async fn probe_on_new_connection(target: CallTarget<'_>) -> Call<ProbeResponse> {
     let started = Instant::now();
     let result = async { GrpcConnection::open(target).await?.call(PROBE, &()).await }.await;
     Call { result, took: started.elapsed() }
 }
 
-/// An emptyDir always has mode 0777, but only its pod can reach it.
+/// Whether a directory is an emptyDir volume. An emptyDir always has mode 0777, which is harmless
+/// because only its pod can reach the directory.
 fn is_empty_dir(directory: &Path) -> bool {
     const EMPTY_DIR_COMPONENT: &str = "/kubernetes.io~empty-dir/";
     let Ok(directory) = directory.canonicalize() else { return false };

@@ -1,17 +1,19 @@
-//! Keeps text from drivers and manifests as text, in each format.
+//! Escapes text from drivers and manifests, so that no report format reads it as markup.
 
 /// Escapes control characters with [`csi_identity::printable`].
-// Unlike a re-export, a function lets the comparison of releases see that this path still exists.
+// This is a function and not a re-export, so that the API comparison of releases can see that this
+// path still exists.
 pub fn printable(text: &str) -> String {
     csi_identity::printable(text)
 }
 
+/// Escapes text for an XML element or attribute.
 pub(super) fn xml(text: &str) -> String {
     let text = printable(text).replace('&', "&amp;").replace('<', "&lt;");
     text.replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// For text within a line.
+/// Escapes text for use inside one line of Markdown.
 pub(super) fn markdown(text: &str) -> String {
     let text = printable(text);
     let mut escaped = String::new();
@@ -28,18 +30,21 @@ pub(super) fn markdown(text: &str) -> String {
     escaped
 }
 
-/// A Markdown block that its content cannot close.
+/// Puts text into a Markdown code block, with a fence that is longer than any run of backticks in
+/// the text.
 pub(super) fn fenced(text: &str) -> String {
     let longest = text.split(|c| c != '`').map(str::len).max().unwrap_or_default();
     let fence = "`".repeat(longest.max(2) + 1);
     format!("{fence}\n{}\n{fence}\n", text.trim_matches('\n'))
 }
 
-/// For the message of a workflow command, whose lines are printable already.
+/// Escapes the message of a GitHub Actions workflow command. The caller must already have escaped
+/// the control characters in each line.
 pub(super) fn github(text: &str) -> String {
     text.trim_end().replace('%', "%25").replace('\n', "%0A")
 }
 
+/// Escapes a property of a GitHub Actions workflow command, such as the file name.
 pub(super) fn github_property(text: &str) -> String {
     github(&printable(text)).replace(':', "%3A").replace(',', "%2C")
 }

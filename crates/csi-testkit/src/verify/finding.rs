@@ -1,30 +1,35 @@
-//! One problem that a rule has found, with everything that a report says about it.
+//! Defines [`Finding`], which is one problem with all the information that a report shows about it.
 
 use csi_manifests::Location;
 
 use super::Rule;
 
-/// One problem that a rule has found.
+/// One problem that a rule has found, with its location and its fix.
+///
+/// [`Annotated::findings`](super::Annotated::findings) returns the findings of a run. A rule can
+/// have several findings, which its [`Row`](super::Row) sums up in one [`Problem`](super::Problem).
+/// See [how to read the result](crate#read-the-result).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The rule, which has the severity.
+    /// The rule that is broken. Its severity is the severity of the finding.
     pub rule: &'static Rule,
     /// The value for `--skip` that accepts this finding: `RULE` or `RULE:CASE`.
     pub case: String,
-    /// What is wrong.
+    /// The description of what is wrong.
     pub message: String,
-    /// Where it is in the manifests.
+    /// The location of the problem in the manifests, if the finding is about manifests.
     pub location: Option<Location>,
-    /// What to do.
+    /// The advice on how to fix the problem.
     pub fix: String,
-    /// The YAML that the fix refers to.
+    /// The YAML to paste into the manifests, if `fix` refers to YAML.
     pub paste: Option<String>,
     /// The last lines of the driver's log before the failure, without secrets.
     pub log: Vec<String>,
 }
 
 impl Finding {
+    /// Returns a finding about a rule as a whole, with the rule's general fix.
     pub(super) fn new(rule: &'static Rule, message: String) -> Self {
         let case = rule.id.to_owned();
         let fix = rule.fix.to_owned();

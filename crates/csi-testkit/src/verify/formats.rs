@@ -1,4 +1,4 @@
-//! Writes a report for people, scripts, CI and tickets.
+//! Formats a report as text, JSON, JUnit XML, Markdown or GitHub Actions annotations.
 
 use std::fmt;
 
@@ -10,23 +10,25 @@ use super::printable;
 use super::{Annotated, Finding, Location, Notes, Problem, Report, Verdict};
 
 impl Report {
-    /// For scripts.
+    /// Returns the report as JSON, for scripts. If the run has notes, use [`Annotated::json`].
     pub fn json(&self) -> Value {
         self.with(&Notes::default()).json()
     }
 
-    /// For CI: a test case for each rule.
+    /// Returns the report as JUnit XML, with a test case for each rule. If the run has notes, use
+    /// [`Annotated::junit`].
     pub fn junit(&self) -> String {
         self.with(&Notes::default()).junit()
     }
 
-    /// For tickets: a section for each finding.
+    /// Returns the report as Markdown, with a section for each finding. If the run has notes, use
+    /// [`Annotated::markdown`].
     pub fn markdown(&self) -> String {
         self.with(&Notes::default()).markdown()
     }
 }
 
-/// The summary, the findings, and what was not tested.
+/// Shows the summary, the findings, and the rules that were not tested.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.with(&Notes::default()).fmt(f)
@@ -53,7 +55,7 @@ impl fmt::Display for Finding {
 }
 
 impl Annotated<'_> {
-    /// For scripts.
+    /// Returns the report as JSON, for scripts.
     pub fn json(&self) -> Value {
         let rules = self.report.rows.iter().map(|row| {
             let rule = row.rule;
@@ -94,21 +96,24 @@ impl Annotated<'_> {
         })
     }
 
-    /// For CI: a test case for each rule, and one with an error if the run is incomplete.
+    /// Returns the report as JUnit XML, with a test case for each rule. An incomplete run adds one
+    /// test case with an error.
     pub fn junit(&self) -> String {
         self.junit_with_appendix("")
     }
 
-    /// For tickets: a section for each finding.
+    /// Returns the report as Markdown, with a section for each finding.
     pub fn markdown(&self) -> String {
         self.markdown_with_appendix("")
     }
 
-    /// For GitHub Actions: an annotation for each finding, and one with the summary.
+    /// Returns the report as workflow commands for GitHub Actions, with one annotation for each
+    /// finding and one for the summary.
     pub fn github(&self) -> String {
         self.github_with_appendix("")
     }
 
+    /// Returns the Markdown report, with `appendix` added to the code block at its end.
     pub(super) fn markdown_with_appendix(&self, appendix: &str) -> String {
         let mut out = format!("**{}**: {}\n", markdown(&self.report.plugin), self.summary());
         out.extend(self.why_incomplete().map(|reason| format!("\n{}\n", markdown(&reason))));
@@ -123,6 +128,7 @@ impl Annotated<'_> {
         if rest.is_empty() { out } else { format!("{out}\n{}", fenced(&rest)) }
     }
 
+    /// Returns the annotations for GitHub Actions, with `appendix` added to the summary.
     pub(super) fn github_with_appendix(&self, appendix: &str) -> String {
         let mut out = String::new();
         for finding in self.findings() {
@@ -147,6 +153,7 @@ impl Annotated<'_> {
         format!("{out}::{level} title=csi-identity verify::{rest}\n")
     }
 
+    /// Returns the JUnit report, with `appendix` added to the output of the test suite.
     pub(super) fn junit_with_appendix(&self, appendix: &str) -> String {
         let test_case = |name: &str, result: &str| {
             format!(
@@ -195,12 +202,16 @@ impl Annotated<'_> {
         )
     }
 
+    /// Returns the text above the findings: the title, the summary, and the reason why the run is
+    /// incomplete.
     fn header(&self) -> String {
         let mut out = format!("{}: {}\n", printable(&self.report.plugin), self.summary());
         out.extend(self.why_incomplete().map(|reason| format!("  {}\n", printable(&reason))));
         out
     }
 
+    /// Returns the text below the findings: a hint about `--skip`, the path of the log, and the
+    /// rules that were not tested.
     fn footer(&self) -> String {
         let mut out = String::new();
         if !self.findings().is_empty() {
@@ -219,6 +230,7 @@ impl Annotated<'_> {
     }
 }
 
+/// Returns the first line of a finding, with its severity, rule ID and message.
 fn headline(finding: &Finding) -> String {
     format!("{} {}: {}", finding.rule.severity, finding.rule.id, finding.message)
 }
@@ -236,6 +248,7 @@ fn labelled_lines(finding: &Finding) -> Vec<(&'static str, String, Option<String
     facts
 }
 
+/// Draws the YAML at a location with its line number and an underline, as a compiler does.
 fn render_snippet(location: &Location) -> String {
     let text = printable(&location.snippet);
     let source = Snippet::source(&text).line_start(location.line);
@@ -244,6 +257,7 @@ fn render_snippet(location: &Location) -> String {
     Vec::from_iter(drawn.lines().filter(|line| line.trim() != "|")).join("\n")
 }
 
+/// Indents each line by `width` spaces, and escapes its control characters.
 fn indented(block: &str, width: usize) -> String {
     block.lines().map(|line| format!("{:width$}{}\n", "", printable(line))).collect()
 }

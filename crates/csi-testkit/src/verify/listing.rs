@@ -3,12 +3,13 @@
 use super::escape::markdown;
 use super::{RULES, Rule, manifests, volumes};
 
-/// Rules by subject.
+/// A selection of rules, grouped by subject, that can be printed as a list or a reference page.
 #[derive(Clone, Debug)]
 pub struct Listing(Vec<(&'static str, Vec<&'static Rule>)>);
 
 impl Listing {
-    /// Selects from the rules for drivers, manifests and volumes.
+    /// Selects the rules for which `is_wanted` returns true, from all rules for drivers, manifests
+    /// and volumes.
     pub fn new(is_wanted: impl Fn(&Rule) -> bool) -> Self {
         let mut subjects =
             Vec::from(RULES.map(|(subject, rules)| (subject, Vec::from_iter(rules))));
@@ -21,12 +22,12 @@ impl Listing {
         Self(subjects)
     }
 
-    /// The selected rules.
+    /// Returns the selected rules.
     pub fn rules(&self) -> impl Iterator<Item = &'static Rule> {
         self.0.iter().flat_map(|(_, rules)| rules).copied()
     }
 
-    /// A line for each rule.
+    /// Returns a list with the ID, severity and title of each selected rule.
     pub fn text(&self) -> String {
         let mut out = String::new();
         for (subject, rules) in &self.0 {
@@ -38,7 +39,7 @@ impl Listing {
         out
     }
 
-    /// A page that explains each rule.
+    /// Returns a Markdown page that explains each selected rule.
     pub fn markdown(&self) -> String {
         let mut out = String::from(
             "# Rules\n\n`csi-identity verify --list --format markdown` generates this page.\n",

@@ -1,7 +1,11 @@
 //! Checks the Kubernetes manifests of a driver, without a cluster.
 //!
-//! What the manifests cannot show is reported as not tested. Each finding has a case, such
-//! as `Deployment/csi-controller/leases`, by which [`Options::skip`] can accept it.
+//! Read the files into [`Manifests`], call [`check_with_notes`], and [read the
+//! result](crate#read-the-result) through [`Report::with`].
+//!
+//! If the manifests do not contain the information that a rule needs, the rule is reported as not
+//! tested. Each finding has a case, such as `Deployment/csi-controller/leases`, with which
+//! [`Options::skip`] can accept the finding.
 //!
 //! ```no_run
 //! # fn test() -> std::io::Result<()> {
@@ -32,7 +36,7 @@ use self::findings::RuleFindings;
 use super::{Notes, Profile, Report, Rule};
 use crate::Observation;
 
-/// Returns all rules for manifests.
+/// Returns all rules for manifests, sorted by ID.
 pub fn rules() -> impl Iterator<Item = &'static Rule> {
     rules::all().map(|check| &check.rule)
 }
@@ -41,26 +45,30 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
 #[derive(Clone, Default)]
 pub struct Manifests {
     input: Input,
+    /// How long parsing the files took. The report includes this time.
     took: Duration,
 }
 
-/// How to check manifests.
+/// The options for [`check_with_notes`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// Rules to leave out, as `CSI-ID-301`, and findings to accept, as `CSI-ID-301:CASE`. Entries for
-    /// the other rules of `verify` have no effect here.
+    /// The rules to skip, such as `CSI-ID-301`, and the findings to accept, such as
+    /// `CSI-ID-301:CASE`. Entries for rules that are not about manifests are ignored.
     pub skip: Vec<String>,
-    /// Set of rules to apply. Only [`Profile::Kubernetes`] has rules for manifests.
+    /// The set of rules to apply. Only [`Profile::Kubernetes`] has rules for manifests.
     pub profile: Profile,
-    /// The parser of the CLI, to check the arguments of our images.
+    /// The command line parser of the `csi-identity` CLI, which checks the arguments of containers
+    /// that run csi-identity.
     #[doc(hidden)]
     pub parser: Option<Parser>,
 }
 
 impl Manifests {
-    /// Adds the objects of one YAML or JSON file. An object replaces an earlier object with the same
-    /// kind, namespace and name.
+    /// Adds the objects in the text of one YAML or JSON file. An object replaces an earlier object
+    /// with the same kind, namespace and name.
+    ///
+    /// If the text comes from a file, prefer [`read_named`](Self::read_named).
     ///
     /// # Errors
     ///
@@ -69,11 +77,12 @@ impl Manifests {
         self.add(None, file)
     }
 
-    /// Like [`read`](Self::read), with the name of the file for the findings.
+    /// Adds the objects of one file like [`read`](Self::read), and records the file's name so that
+    /// findings can show it.
     ///
     /// # Errors
     ///
-    /// As for [`read`](Self::read).
+    /// Fails in the same cases as [`read`](Self::read).
     pub fn read_named(&mut self, name: &str, file: &str) -> io::Result<()> {
         self.add(Some(name), file)
     }
@@ -86,15 +95,15 @@ impl Manifests {
     }
 }
 
-/// Shows no content, because manifests contain Secrets.
+/// Shows only the number of objects, because manifests can contain Secrets.
 impl fmt::Debug for Manifests {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Manifests({} objects)", self.input.objects.len())
     }
 }
 
-/// Checks the manifests. With the observation of a running driver, it also compares the manifests with
-/// the driver's name and capabilities.
+/// Checks the manifests, and returns only the report. Prefer [`check_with_notes`], whose notes add
+/// the location and the exact fix of each finding.
 ///
 /// # Errors
 ///
@@ -107,11 +116,15 @@ pub fn check(
     check_with_notes(manifests, driver, options).map(|(report, _)| report)
 }
 
-/// Like [`check`]. The notes have each finding with its location and fix, for [`Report::with`].
+/// Checks the manifests, and returns the report and its notes. Pass the notes to [`Report::with`]
+/// to [read the result](crate#read-the-result).
+///
+/// If you pass the observation of a running driver, the manifests are also compared with the
+/// driver's name and capabilities.
 ///
 /// # Errors
 ///
-/// As for [`check`].
+/// Fails if the manifests contain no pod of a CSI driver, or if the profile is not Kubernetes.
 pub fn check_with_notes(
     manifests: &Manifests,
     driver: Option<&Observation>,

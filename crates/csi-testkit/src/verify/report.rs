@@ -1,4 +1,5 @@
-//! What a report says in every format: the verdict, the findings, and what was not tested.
+//! Combines a report with its notes into the verdict, the findings, and the list of untested rules.
+//! All formats show this content.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,10 +7,11 @@ use std::path::PathBuf;
 
 use super::{Finding, Problem, Report, Row, Severity};
 
-/// A rule with this result leaves no gap in the check.
+/// The reason in [`Problem::NotTested`] for a rule that applies to no object in the manifests.
+/// Reports do not list such a rule as untested, because nothing was left unchecked.
 pub(super) const NOT_APPLICABLE: &str = "the manifests have nothing that the rule applies to";
 
-/// The result of a whole run.
+/// The result of a whole run, which [`Annotated::verdict`] returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -17,49 +19,62 @@ pub enum Verdict {
     Passed,
     /// A finding fails the driver.
     Failed,
-    /// No finding fails the driver, but the run could not test what it was asked to test.
+    /// No finding fails the driver, but the run could not test what the user requested.
     NotChecked,
     /// The user has stopped the run.
     Stopped,
 }
 
-/// What a run knows beyond the results of its rules.
+/// The information about a run that does not fit into the rows of its [`Report`].
+///
+/// The checks of [manifests](super::manifests) and [volumes](super::volumes) return notes. For the
+/// report of [`verify`](crate::verify()), use `Notes::default()`. Pass the notes to
+/// [`Report::with`] instead of reading their fields, because the fields alone lack some findings.
+/// See [how to read the result](crate#read-the-result).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Notes {
-    /// Why the run has not done all its work.
+    /// The reason why the run did not finish its work, or `None` if the run is complete.
     pub incomplete: Option<Incomplete>,
-    /// The file with the driver's output.
+    /// The path of the file with the driver's output.
     pub log: Option<PathBuf>,
-    /// The cases and the log of the findings, by the ID of their rule.
+    /// The failed cases and the log lines of each failed rule, by rule ID.
     pub details: BTreeMap<&'static str, Detail>,
-    /// The findings of the rules that can have several. [`Annotated::findings`] has all findings.
+    /// The findings of the rules for manifests and volumes, which can have several findings each.
+    /// [`Annotated::findings`] returns the findings of all rules.
     pub findings: Vec<Finding>,
-    /// The ID of such a rule, and the reason for each thing that it could not test.
+    /// The parts that a rule could not test, each as the rule's ID and the reason.
     pub gaps: Vec<(&'static str, String)>,
 }
 
-/// Why a run has not done all its work.
+/// The reason why a run did not finish its work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Incomplete {
-    /// It could not check the driver, for this reason.
+    /// The run could not check the driver, for the given reason.
     NotChecked(String),
-    /// The user has stopped it.
+    /// The user has stopped the run.
     Stopped,
 }
 
-/// More about one finding.
+/// The failed cases and the log lines of one rule, as stored in [`Notes::details`].
+///
+/// Each [`Finding`] has the same information for its own case, so prefer to [read the
+/// findings](crate#read-the-result).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Detail {
-    /// The cases that have failed, as `--only` and `--skip` take them.
+    /// The cases that have failed, in the form that `--only` and `--skip` accept.
     pub cases: Vec<String>,
     /// The last lines of the driver's log before the failure, without secrets.
     pub log: Vec<String>,
 }
 
-/// A report with the notes of its run. It is displayed as text for people.
+/// A [`Report`] together with the [`Notes`] of its run, as returned by [`Report::with`].
+///
+/// This is the type through which to [read a result](crate#read-the-result). It returns the
+/// [`Verdict`] and every [`Finding`], and writes each output format. `Display` formats the result
+/// as text for people.
 #[derive(Clone, Copy, Debug)]
 pub struct Annotated<'a> {
     pub(super) report: &'a Report,
@@ -67,14 +82,15 @@ pub struct Annotated<'a> {
 }
 
 impl Report {
-    /// Adds the notes of the run to each format.
+    /// Combines the report with the notes of its run, so that you can [read the verdict and the
+    /// findings](crate#read-the-result).
     pub fn with<'a>(&'a self, notes: &'a Notes) -> Annotated<'a> {
         Annotated { report: self, notes }
     }
 }
 
 impl Notes {
-    /// Adds findings, and their details.
+    /// Adds findings to the notes, and records their cases in the [`Detail`] of their rule.
     pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
             let first = || Detail { cases: Vec::new(), log: finding.log.clone() };
@@ -89,7 +105,7 @@ impl Notes {
 }
 
 impl Annotated<'_> {
-    /// The result of the whole run.
+    /// Returns the result of the whole run.
     pub fn verdict(&self) -> Verdict {
         if self.notes.incomplete == Some(Incomplete::Stopped) {
             Verdict::Stopped
@@ -102,13 +118,17 @@ impl Annotated<'_> {
         }
     }
 
-    /// Panics with the report unless the driver has passed.
+    /// Asserts that the verdict is [`Verdict::Passed`].
+    ///
+    /// # Panics
+    ///
+    /// Panics with the text of the report for any other verdict.
     #[track_caller]
     pub fn assert_passed(&self) {
         assert!(self.verdict() == Verdict::Passed, "{self}");
     }
 
-    /// All findings. The worst come first.
+    /// Returns all findings, with the most severe findings first.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings: Vec<_> =
             self.report.rows.iter().flat_map(|row| self.findings_of(row)).collect();
@@ -116,6 +136,8 @@ impl Annotated<'_> {
         findings
     }
 
+    /// Returns the findings of one row. If the notes have no findings for a failed row, this builds
+    /// one finding from the row's text.
     pub(super) fn findings_of(&self, row: &Row) -> Vec<Finding> {
         let Err(Problem::Failed(seen)) = &row.result else { return Vec::new() };
         let noted = self.notes.findings.iter().filter(|finding| finding.rule.id == row.rule.id);
@@ -132,7 +154,7 @@ impl Annotated<'_> {
         findings
     }
 
-    /// The IDs of the rules that could not test everything, by the reason.
+    /// Returns the IDs of the rules that were not tested, or only in part, grouped by the reason.
     pub(super) fn gaps(&self) -> BTreeMap<&str, Vec<&'static str>> {
         let mut gaps = BTreeMap::<_, Vec<_>>::new();
         for Row { rule, result } in &self.report.rows {
@@ -148,6 +170,7 @@ impl Annotated<'_> {
         gaps
     }
 
+    /// Returns the reason why the run is incomplete, or `None` if the run is complete.
     pub(super) fn why_incomplete(&self) -> Option<String> {
         let mut rows = self.report.rows.iter();
         match &self.notes.incomplete {
@@ -158,7 +181,7 @@ impl Annotated<'_> {
         }
     }
 
-    /// The verdict, the numbers of findings, and the numbers of the other rules.
+    /// Returns the verdict with its counts, such as `failed (1 MUST, 60 passed, 12 not tested)`.
     pub(super) fn summary(&self) -> String {
         let mut outcomes: Vec<_> =
             self.findings().iter().map(|finding| finding.rule.severity.name()).collect();

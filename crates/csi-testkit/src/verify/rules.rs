@@ -1,4 +1,5 @@
-//! The rules, as tables that say what a good driver does, why, and how to fix one that does not.
+//! Defines [`Rule`], and the helpers with which the rules for a driver's responses are written. The
+//! submodules contain these rules, one file for each subject.
 
 mod capabilities;
 mod identity;
@@ -17,7 +18,8 @@ use tonic::Code;
 use super::Profile;
 use crate::observation::{Answers, Failure, NoAnswer, Observation, Process, Socket};
 
-/// All rules by subject.
+/// The rules for a driver's responses and its process, grouped by subject.
+/// [`Listing`](super::Listing) also has the rules for manifests and volumes.
 pub static RULES: [(&str, &[Rule]); 6] = [
     ("Identity service", identity::RULES),
     ("Capabilities", capabilities::RULES),
@@ -27,70 +29,77 @@ pub static RULES: [(&str, &[Rule]); 6] = [
     ("Socket and process", process::RULES),
 ];
 
-/// A rule for drivers.
+/// One requirement for a driver, with its explanation and its fix.
 #[derive(Debug)]
 pub struct Rule {
-    /// Its name, which never changes: `CSI-ID-010`.
+    /// The ID of the rule, such as `CSI-ID-010`. IDs never change.
     pub id: &'static str,
-    /// What a good driver does.
+    /// The requirement in one sentence, such as "The name is not empty".
     pub title: &'static str,
-    /// How bad it is to break the rule.
+    /// The severity of breaking the rule.
     pub severity: Severity,
-    /// Where the rule comes from.
+    /// The specification or the program from which the requirement comes.
     pub source: &'static str,
-    /// What happens because of a driver that breaks it.
+    /// The consequences if a driver breaks the rule.
     pub reason: &'static str,
-    /// How to fix the driver.
+    /// The general advice on how to fix a driver that breaks the rule.
     pub fix: &'static str,
     pub(super) test: RuleTest,
 }
 
-/// How bad it is to break a rule. The worst comes first.
+/// How bad it is to break a rule. In the sort order, the worst severity comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// The specification, gRPC or protobuf does not allow it.
+    /// The CSI specification, gRPC or protobuf forbids the driver's behaviour.
     Must,
-    /// It is allowed, but causes trouble with callers in these environments.
+    /// The behaviour is allowed, but it causes failures in the listed environments.
     Breaks(&'static [Profile]),
-    /// It works, but something else would be better.
+    /// The behaviour works, but the driver could be improved.
     Advice,
 }
 
-/// Why a rule did not pass.
+/// The reason why a rule did not pass, as stored in its [`Row`](super::Row).
+///
+/// The texts are for people. To get the failures one by one, each as a [`Finding`](super::Finding),
+/// [read the result](crate#read-the-result) through [`Report::with`](super::Report::with).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
-    /// The driver breaks the rule. The text says what was seen.
+    /// The driver breaks the rule. The text describes all failures that the rule has found.
     Failed(String),
     /// The rule could not be tested, for this reason.
     NotTested(String),
 }
 
-/// What a rule looks at.
+/// The function that tests a rule. The variant selects the part of the observation that the
+/// function gets.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RuleTest {
-    /// GetPluginInfo's response on each socket.
+    /// Tests the response of GetPluginInfo on each socket.
     PluginInfo(fn(&GetPluginInfoResponse) -> RuleResult),
-    /// NodeGetInfo's response on the driver's socket.
+    /// Tests the response of NodeGetInfo on the driver's main socket.
     NodeInfo(fn(&NodeGetInfoResponse) -> RuleResult),
-    /// The driver's socket, which is where a kubelet asks.
+    /// Tests the driver's main socket, which is the socket that the kubelet calls.
     NodeSocket(fn(&Socket) -> RuleResult),
-    /// Each socket.
+    /// Tests each socket of the driver separately.
     EachSocket(fn(&Socket) -> RuleResult),
-    /// Start and stop.
+    /// Tests how the driver's process starts and stops.
     Process(fn(&Process) -> RuleResult),
-    /// Everything.
+    /// Tests the whole observation, with all sockets and the process.
     WholeDriver(fn(&Observation) -> RuleResult),
-    /// More than an observation has. The [`Check`] of the rule runs with this flag.
+    /// The rule cannot be tested with an observation. Its test is in a [`RuleCheck`], and runs only
+    /// with this command line flag.
     NeedsFlag(&'static str),
 }
 
-/// A rule whose test takes other input than an observation.
+/// A rule for manifests or volumes, together with its test. The test needs other input than an
+/// observation.
 pub(super) struct RuleCheck<T> {
     pub(super) rule: Rule,
     pub(super) test: T,
 }
 
-/// Declares such rules like all other rules. The public [`Rule`] cannot depend on their input.
+/// Builds a slice of [`RuleCheck`]s from the same syntax that the other rule tables use. The test
+/// is stored next to the rule, because the public type [`Rule`] cannot depend on the test's input.
 macro_rules! checks {
     ($flag:literal, $(Rule {
         id: $id:expr, title: $title:expr, severity: $severity:expr, source: $source:expr,
@@ -107,19 +116,28 @@ macro_rules! checks {
 }
 pub(super) use checks;
 
+/// The reason why a rule is not tested if the driver may have a socket that was not observed.
 const NEEDS_ALL_SOCKETS: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
 
-/// The controller plugin, if it is another one than the node plugin.
+/// Returns the responses from the controller's socket. Returns [`Problem::NotTested`] if the driver
+/// has no separate controller socket.
 fn separate_controller_socket(seen: &Observation) -> Result<&Socket, Problem> {
     let reason =
         if seen.complete { "the same socket has both services" } else { NEEDS_ALL_SOCKETS };
     seen.controller.as_ref().ok_or_else(|| Problem::NotTested(reason.to_owned()))
 }
 
+/// The result of testing one rule.
 type RuleResult = Result<(), Problem>;
 
 impl Rule {
-    /// Judges a driver by this rule.
+    /// Checks the recorded responses of a driver against this rule. To apply all rules, use
+    /// [`verify`](crate::verify()).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Problem::Failed`] if the driver breaks the rule, and [`Problem::NotTested`] if the
+    /// observation lacks the data that the rule needs.
     pub fn check(&self, seen: &Observation) -> Result<(), Problem> {
         let seen = &*without_unused_services(seen);
         match self.test {
@@ -133,6 +151,7 @@ impl Rule {
         }
     }
 
+    /// Whether the rule belongs to a profile.
     pub(super) fn applies(&self, profile: Profile) -> bool {
         match self.severity {
             Severity::Must => true,
@@ -142,8 +161,9 @@ impl Rule {
     }
 }
 
-/// Leaves out the calls that nobody makes if the controller has its own socket: Controller calls to
-/// the node's socket, and Node calls to the controller's socket.
+/// Returns the observation as if each socket had only the services that its callers use. If the
+/// controller has its own socket, nobody sends Controller calls to the node's socket, or Node calls
+/// to the controller's socket.
 fn without_unused_services(seen: &Observation) -> Cow<'_, Observation> {
     fn mark_unimplemented<T>(unused: &mut Answers<T>, used: &Answers<T>) {
         for call in unused.calls.iter_mut().filter(|_| used.is_served() == Some(true)) {
@@ -166,8 +186,12 @@ fn without_unused_services(seen: &Observation) -> Cow<'_, Observation> {
     Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*seen })
 }
 
-/// Stops the test if the only known socket seems to be meant for the `other` service. Some drivers
-/// register both services in each process, and leave the unused service empty.
+/// Skips the rule if `rpc` fails because the only observed socket is meant for another service.
+/// Some drivers register both services in each process, and leave the unused service without an
+/// implementation.
+///
+/// `same_service_rpc` is a second RPC of the service of `rpc`, and `other_service_rpc` is an RPC of
+/// the other service.
 fn skip_if_service_is_unused<A, B, C>(
     seen: &Observation,
     (call, sibling): (&Answers<A>, &Answers<B>),
@@ -183,7 +207,8 @@ fn skip_if_service_is_unused<A, B, C>(
     Ok(())
 }
 
-/// The worst result of all sockets.
+/// Runs a test on each socket. The rule fails if one socket fails, and otherwise passes if one
+/// socket passes.
 fn on_each_socket(seen: &Observation, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
     let mut result = not_tested("no socket");
     for (name, socket) in seen.sockets() {
@@ -196,6 +221,7 @@ fn on_each_socket(seen: &Observation, test: impl Fn(&Socket) -> RuleResult) -> R
     result
 }
 
+/// Runs a test on one socket. Skips the rule if no call could be made on the socket.
 fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
     match &socket.unusable {
         Some(reason) => not_tested(reason),
@@ -203,6 +229,8 @@ fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> RuleResult) -> RuleResul
     }
 }
 
+/// Returns the record of the driver's process. Returns [`Problem::NotTested`] if the driver did not
+/// start, or was not started from a command.
 fn process_record(seen: &Observation) -> Result<&Process, Problem> {
     Err(Problem::NotTested(match &seen.process {
         Some(Ok(process)) => return Ok(process),
@@ -219,8 +247,8 @@ fn not_tested(reason: impl Into<String>) -> RuleResult {
     Err(Problem::NotTested(reason.into()))
 }
 
-/// The result of a rule that a driver breaks if the condition holds. What was seen is formatted
-/// like a message of `println!`.
+/// Returns a failed result if the condition is true, and `Ok(())` otherwise. The remaining
+/// arguments are the message, in the syntax of `format!`.
 macro_rules! fails_if {
     ($condition:expr, $($seen:tt)+) => {
         if $condition { $crate::verify::rules::failed(format!($($seen)+)) } else { Ok(()) }
@@ -228,7 +256,7 @@ macro_rules! fails_if {
 }
 use fails_if;
 
-/// Fails if a call failed in this way.
+/// Fails the rule if `is_forbidden` returns true for one of these failed calls.
 fn expect_no_failure<'a>(
     mut failures: impl Iterator<Item = NoAnswer<'a>>,
     in_this_way: fn(&Failure) -> bool,
@@ -237,7 +265,7 @@ fn expect_no_failure<'a>(
     found.map_or(Ok(()), |it| failed(it.to_string()))
 }
 
-/// Fails if an RPC changed its answer, or the part of it that is given.
+/// Fails the rule if the responses of an RPC differ in the value that `part` extracts.
 fn expect_unchanged<T, K: PartialEq + fmt::Display>(
     answers: &Answers<T>,
     part: fn(&T) -> K,
@@ -249,7 +277,7 @@ fn expect_unchanged<T, K: PartialEq + fmt::Display>(
     })
 }
 
-/// Stops the test if the driver does not implement this RPC.
+/// Skips the rule if the driver does not implement this RPC.
 fn skip_if_unimplemented<T>(answers: &Answers<T>) -> RuleResult {
     match answers.first() {
         Err(reason) if answers.is_served() == Some(false) => Err(reason.into()),
@@ -257,20 +285,21 @@ fn skip_if_unimplemented<T>(answers: &Answers<T>) -> RuleResult {
     }
 }
 
-/// Stops the test if the driver aborted a call. Another rule reports that.
+/// Skips the rule if the driver aborted a call of the Identity service. CSI-ID-008 reports that.
 fn skip_if_call_was_aborted(plugin: &Socket) -> RuleResult {
     let mut failures = plugin.identity_failures();
     let aborted = failures.find(|it| matches!(it.failure, Failure::Lost(_)));
     aborted.map_or(Ok(()), |it| Err(it.into()))
 }
 
-/// Fails if an RPC never returned within this time.
+/// Fails the rule if even the fastest call of an RPC took more than `seconds`.
 fn expect_faster_than<T>(answers: &Answers<T>, seconds: u64) -> RuleResult {
     answers.first()?;
     let fastest = answers.fastest().unwrap_or_default();
     fails_if!(fastest > Duration::from_secs(seconds), "{} took {fastest:.1?}", answers.name())
 }
 
+/// Lets `?` skip a rule if a call that the rule depends on has failed.
 impl From<NoAnswer<'_>> for Problem {
     fn from(reason: NoAnswer<'_>) -> Self {
         Self::NotTested(reason.to_string())

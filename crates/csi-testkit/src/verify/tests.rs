@@ -1,4 +1,4 @@
-//! Each rule, with answers that break it.
+//! Tests each rule for a driver's responses with an observation that breaks the rule.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -66,7 +66,7 @@ fn each_fault_fails_its_own_rule_and_no_other_rule() {
         let failed = rules_with_problem(&seen, |problem| matches!(problem, Problem::Failed(_)));
         assert_eq!(failed, [*id], "{}", Report::new(&seen, Profile::Kubernetes));
     }
-    // A rule with the ID of another one would not be found here.
+    // Every rule needs a fault. This comparison also fails if two rules have the same ID.
     let mut with_fault: Vec<_> = FAULTS.iter().map(|(id, _)| *id).collect();
     let mut rules: Vec<_> = RULES.iter().flat_map(|(_, it)| *it).map(|rule| rule.id).collect();
     with_fault.sort_unstable();
@@ -140,15 +140,16 @@ fn reports_escape_special_characters_in_the_driver_name() {
     assert_eq!(report.json()["passed"], false);
 }
 
-/// The rules with such a problem.
+/// Returns the IDs of the rules that have a problem for which `is_wanted` returns true.
 fn rules_with_problem(seen: &Observation, is_it: fn(&Problem) -> bool) -> Vec<&'static str> {
     let rows = Report::new(seen, Profile::Kubernetes).rows.into_iter();
     rows.filter(|row| row.result.as_ref().is_err_and(is_it)).map(|row| row.rule.id).collect()
 }
 
+/// A function that changes the observation of a correct driver so that it shows one fault.
 type AddFault = fn(&mut Observation);
 
-/// What breaks each rule.
+/// The ID of each rule, with a change to the observation that breaks only that rule.
 const FAULTS: &[(&str, AddFault)] = &[
     ("CSI-ID-001", |seen| fail_calls(&mut seen.plugin.info, Code::Unimplemented, "")),
     ("CSI-ID-002", |seen| fail_calls(&mut seen.plugin.capabilities, Code::Unimplemented, "")),
@@ -314,7 +315,7 @@ const FAULTS: &[(&str, AddFault)] = &[
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// A plugin that has all services on one socket.
+/// Returns the observation of a driver that passes all rules and has all services on one socket.
 pub(crate) fn correct_driver() -> Observation {
     let mut plugin = Socket::new(Path::new("/run/csi/csi.sock"));
     let info = GetPluginInfoResponse {
@@ -387,11 +388,12 @@ pub(crate) fn correct_driver() -> Observation {
     }
 }
 
-/// Lets each call have this result.
+/// Replaces the recorded calls of an RPC with three calls that have this result.
 fn set_results<T: Clone>(answers: &mut Answers<T>, result: Result<T, Failure>) {
     answers.calls = vec![Call { result, took: Duration::ZERO }; 3];
 }
 
+/// Replaces the recorded calls of an RPC with calls that return this gRPC error.
 pub(crate) fn fail_calls<T: Clone>(answers: &mut Answers<T>, code: Code, message: &str) {
     set_results(answers, grpc_error(code, message));
 }
@@ -408,10 +410,12 @@ fn decode_error<T>(reason: &str) -> Result<T, Failure> {
     Err(Failure::NotProtobuf(reason.into()))
 }
 
+/// Sets the duration of every recorded call of an RPC.
 pub(crate) fn set_duration<T>(answers: &mut Answers<T>, took: Duration) {
     answers.calls.iter_mut().for_each(|call| call.took = took);
 }
 
+/// Applies `change` to every successful response of an RPC.
 pub(crate) fn edit_responses<T>(answers: &mut Answers<T>, change: impl Fn(&mut T)) {
     answers.calls.iter_mut().filter_map(|call| call.result.as_mut().ok()).for_each(change);
 }
@@ -449,6 +453,7 @@ fn declare_capability(seen: &mut Observation, capability: Option<Type>) {
     edit_responses(&mut seen.plugin.capabilities, |it| it.capabilities.push(capability));
 }
 
+/// Removes the service with this protobuf number from the driver's declared capabilities.
 pub(crate) fn undeclare_service(seen: &mut Observation, service: i32) {
     let service = Some(Type::Service(Service { r#type: service }));
     edit_responses(&mut seen.plugin.capabilities, |it| {

@@ -1,6 +1,9 @@
-//! Tests the capabilities that a driver declares with real data, also after timeouts and crashes.
+//! Tests the capabilities that a driver declares with real data, including after timeouts and
+//! crashes.
 //!
-//! It plays the sidecars and the kubelet. That needs root, and creates and deletes volumes.
+//! [`verify_volumes`] makes the calls that the sidecars and the kubelet would make. It needs root,
+//! and it creates and deletes volumes. Call [`Report::assert_passed`] on its result, or [read the
+//! findings](crate#read-the-result) with `report.rules.with(&report.notes)`.
 //!
 //! ```no_run
 //! # async fn test(endpoint: csi_identity::Endpoint) -> std::io::Result<()> {
@@ -72,15 +75,15 @@ pub use self::report::Report;
 use super::{Profile, Rule};
 use crate::Launch;
 
-/// All rules that need volumes, sorted by ID.
+/// Returns all rules that need volumes, sorted by ID.
 pub fn rules() -> impl Iterator<Item = &'static Rule> {
     let mut rules: Vec<_> = rules::all().into_iter().map(|check| &check.rule).collect();
     rules.sort_by_key(|rule| rule.id);
     rules.into_iter()
 }
 
-/// The names of the cases of a rule, such as `raw-block`. Without a rule, the names that
-/// [`Options::skip`] and [`Options::only`] take for all rules at once.
+/// Returns the names of a rule's cases, such as `raw-block`. If `rule` is `None`, this returns the
+/// names that [`Options::skip`] and [`Options::only`] accept for all rules at once.
 pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
     let of_rule = |id| rules::all().into_iter().find(|check| check.rule.id == id);
     let cases =
@@ -88,54 +91,63 @@ pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
     cases.iter().map(|case| case.name()).collect()
 }
 
-/// How to use a driver's volumes.
+/// The options for [`verify_volumes`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Shell command that starts the driver, with `CSI_ENDPOINT` and `CSI_CONTROLLER_ENDPOINT` in
-    /// its environment. The driver runs as in a container, with separate processes and mounts. Its
-    /// `HOME` is new at each start, and has links to everything in the real one except `.cache`.
-    /// Without a command, the driver has to be running.
+    /// The shell command that starts the driver. Without a command, the driver must already be
+    /// running.
+    ///
+    /// The command gets `CSI_ENDPOINT` and `CSI_CONTROLLER_ENDPOINT` in its environment. The driver
+    /// runs in its own PID and mount namespaces, as in a container. Each start gets a new `HOME`,
+    /// with symlinks to everything in the real `HOME` except `.cache`.
     pub command: Option<String>,
-    /// Shell command that kills a running driver and starts it again, such as `docker restart -t 0 x`.
-    /// Without this or [`command`](Self::command), the rules about crashes are not tested.
+    /// The shell command that kills a running driver and starts it again, such as
+    /// `docker restart -t 0 x`. The rules about crashes need this option or
+    /// [`command`](Self::command).
     pub restart_command: Option<String>,
-    /// Shell command that prints one line for each volume and snapshot in the storage system. A line
-    /// that is new after the run is a leak.
+    /// The shell command that prints one line for each volume and snapshot in the storage system. A
+    /// line that is new after the run is reported as a leak.
     pub list_command: Option<String>,
-    /// How long the driver may take to start, and the file for its output. A temporary log is kept
-    /// if the run has a finding.
+    /// The timeout for the driver's start, and the file for its output. A temporary log is kept if
+    /// the run has a finding.
     pub launch: Launch,
-    /// The socket of the Controller service, if it has its own.
+    /// The socket of the Controller service, if that service has its own socket.
     pub controller: Option<Endpoint>,
-    /// The ID of a second node, for a driver that rejects an invented one. Nothing is attached to it.
+    /// The ID of a real second node, for a driver that rejects an invented node ID. No volume is
+    /// attached to that node.
     pub other_node_id: Option<String>,
     /// The parameters and secrets of volumes and snapshots.
     pub classes: Classes,
     /// The attributes of an inline volume, if the driver has such volumes.
     pub inline: Option<Vec<(String, String)>>,
-    /// Whether to ask for ReadWriteMany instead of ReadWriteOnce.
+    /// Whether to request the access mode ReadWriteMany instead of ReadWriteOnce.
     pub read_write_many: bool,
-    /// Whether the driver gets the names of PVCs and snapshots, as with the sidecars' flag.
+    /// Whether the driver gets the names of PVCs and snapshots as parameters, as with the sidecars'
+    /// flag `--extra-create-metadata`.
     pub extra_create_metadata: bool,
-    /// The size of each volume in bytes. 128 MiB by default; some volumes grow to twice that.
+    /// The size of each volume in bytes. The default is 128 MiB. Some volumes grow to twice this
+    /// size.
     pub size: u64,
-    /// Where the driver can mount. A temporary directory by default.
+    /// The directory in which the driver mounts the volumes. The default is the directory for
+    /// temporary files.
     pub kubelet_dir: Option<PathBuf>,
-    /// The time limit of each call, and of each access to a volume. Two minutes by default.
+    /// The timeout of each call, and of each access to a volume. The default is two minutes.
     pub timeout: Duration,
-    /// How long a call that fails is retried. Ten seconds by default. Lists and deletions may take
+    /// How long a failed call is retried. The default is ten seconds. Lists and deletions may take
     /// six times as long to show a change.
     pub retry_for: Duration,
     /// The set of rules to apply.
     pub profile: Profile,
-    /// What to leave out: a rule such as `CSI-ID-204`, one of its [cases] such as
-    /// `CSI-ID-243:running-pod`, or a case of all rules such as `raw-block`.
+    /// The tests to skip. Each entry is a rule such as `CSI-ID-204`, one of a rule's [cases] such
+    /// as `CSI-ID-243:running-pod`, or a case of all rules such as `raw-block`.
     pub skip: Vec<String>,
-    /// What to test, in the same form. Everything by default. Plain use and leaks are always
-    /// tested, and are reported if they fail.
+    /// The tests to run, in the same form as [`skip`](Self::skip). An empty list selects all tests.
+    /// The basic use of a volume and the search for leaks also run if they are not listed, and are
+    /// reported if they fail.
     pub only: Vec<String>,
-    /// Gets a few lines before the first volume, and one line after each rule.
+    /// The function that receives progress messages: a few lines before the first volume, and one
+    /// line after each rule. The default writes to standard error.
     pub progress: fn(&str),
 }
 
@@ -159,27 +171,31 @@ impl Default for Options {
             profile: Profile::default(),
             skip: Vec::new(),
             only: Vec::new(),
-            // Ctrl-C may have terminated the reader of a pipe.
+            // A failed write is ignored, because Ctrl-C may have terminated the reader of a pipe.
             progress: |line| _ = writeln!(io::stderr(), "{}", super::printable(line)),
         }
     }
 }
 
-/// Creates, uses, copies and deletes volumes of the driver, and judges what happens to their data.
-/// It changes only what it has created.
+/// Creates, uses, clones and deletes volumes of the driver, and checks that their data is kept. The
+/// run changes only the volumes that it has created.
+///
+/// Call [`Report::assert_passed`] on the result, or [read the findings](crate#read-the-result).
 ///
 /// # Errors
 ///
-/// Fails if the driver, the options or the machine cannot be used at all.
+/// Fails if the driver, the options or the machine cannot be used at all, for example without root.
 pub async fn verify_volumes(plugin: Endpoint, options: Options) -> io::Result<Report> {
     verify_volumes_until(plugin, options, pending()).await
 }
 
-/// Like [`verify_volumes`]. When `stop` completes, it cleans up and reports what it has seen so far.
+/// Runs [`verify_volumes`] until the future `stop` completes. A stopped run deletes its volumes,
+/// and then returns the results so far.
 ///
 /// # Errors
 ///
-/// Also fails with [`io::ErrorKind::Interrupted`] if `stop` completes before the driver is ready.
+/// Fails in the same cases as [`verify_volumes`]. Also fails with [`io::ErrorKind::Interrupted`] if
+/// `stop` completes before the driver is ready.
 pub async fn verify_volumes_until(
     plugin: Endpoint,
     options: Options,
@@ -193,16 +209,19 @@ pub async fn verify_volumes_until(
     run.wait().await
 }
 
-/// A run in the background, for a caller that needs a report even if it cannot wait for the cleanup.
-/// Dropping it stops the run.
+/// A run of [`verify_volumes`] on a background thread. Dropping the value stops the run.
+///
+/// Use this type only if you need a report before the run has finished its cleanup. Otherwise, call
+/// `verify_volumes`.
 pub struct Run {
     journal: Arc<Mutex<RunJournal>>,
     is_stopped: Arc<AtomicBool>,
+    /// Receives the result of the background thread when the run has ended.
     ended: oneshot::Receiver<io::Result<()>>,
 }
 
 impl Run {
-    /// Starts what [`verify_volumes`] does.
+    /// Starts [`verify_volumes`] on a background thread.
     ///
     /// # Errors
     ///
@@ -223,31 +242,33 @@ impl Run {
             Self { journal: Arc::new(Mutex::new(journal)), is_stopped: Arc::default(), ended };
         let journal = Arc::clone(&run.journal);
         let is_stopped = Arc::clone(&run.is_stopped);
-        // A separate thread, because it blocks, and may get other mounts than the process.
+        // The run has its own thread, because it blocks and may enter its own mount namespace.
         thread::Builder::new().name("verify-volumes".into()).spawn(move || {
             let result = runner::run(plugin, options, &journal, is_stopped);
-            // A temporary log is removed with its last user, which must not be this thread.
+            // A temporary log is deleted when its last owner is dropped. This thread must not be
+            // that owner.
             drop(journal);
             let _ = sender.send(result);
         })?;
         Ok(run)
     }
 
-    /// Ends the current rule. The run then deletes its volumes.
+    /// Tells the run to stop. The run abandons its current rule, and then deletes its volumes.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
     }
 
-    /// The results so far. [`Report::left`] has the volumes that exist right now.
+    /// Returns the results so far. [`Report::left`] lists the volumes that exist right now.
     pub fn report(&self) -> Report {
         self.journal.lock().report(self.is_stopped.load(Ordering::SeqCst))
     }
 
-    /// Waits for the end of the run. It can be cancelled and called again, but not after it has returned.
+    /// Waits for the end of the run, and returns its report. You can cancel this method and call it
+    /// again, but you must not call it after it has returned.
     ///
     /// # Errors
     ///
-    /// As for [`verify_volumes_until`].
+    /// Fails in the same cases as [`verify_volumes_until`].
     pub async fn wait(&mut self) -> io::Result<Report> {
         (&mut self.ended).await.map_err(|_| io::Error::other("the check has panicked"))??;
         Ok(self.report())

@@ -1,4 +1,4 @@
-//! The forms in which manifests arrive.
+//! Tests how manifests are read: lists, several files, invalid text and objects of any shape.
 
 use csi_testkit::verify::Profile;
 use csi_testkit::verify::manifests::{Manifests, Options, check, rules};
@@ -71,7 +71,7 @@ fn the_rules_for_manifests_are_sorted_by_id() {
     assert!(ids.is_sorted_by(|one, next| one < next) && ids[0] == "CSI-ID-300", "{ids:?}");
 }
 
-/// Collects the JSON pointer of every value.
+/// Appends the JSON pointers of `value` and of all its nested values to `pointers`.
 fn collect_json_pointers(value: &Value, pointer: String, all: &mut Vec<String>) {
     for (key, child) in value.as_object().into_iter().flatten() {
         collect_json_pointers(child, format!("{pointer}/{}", key.replace('/', "~1")), all);

@@ -1,11 +1,11 @@
-//! Sidecars and pods that the manifests lack.
+//! Tests manifests that lack a sidecar or a pod, and files that are not rendered manifests.
 
 use csi_testkit::verify::manifests::{Manifests, Options, check};
 
 use super::Edit::{self, RemoveKind, RemoveLines, Replace};
 use super::{edited_manifests, expect_findings, expect_not_tested, finding_cases};
 
-/// Turns the registrar into an unrelated container.
+/// The edits that turn the registrar into an unrelated container.
 const NO_REGISTRAR: [Edit; 4] = [
     Replace("name: registrar", "name: logger"),
     Replace("csi-node-driver-registrar", "logger"),
@@ -55,7 +55,7 @@ fn skipping_a_wrong_registration_path_still_reports_a_wrong_mount() {
         Replace("mountPath: /var/lib/kubelet", "mountPath: /kubelet"),
     ]);
     manifests.read(&text).unwrap();
-    // Earlier releases used the second case.
+    // Earlier releases used the second name for this case.
     for case in ["DaemonSet/node/registrar/registration", "DaemonSet/node"] {
         let mut options = Options::default();
         options.skip.push(format!("CSI-ID-313:{case}"));

@@ -1,4 +1,4 @@
-//! Names that refer to nothing, and text that does not reach the cluster.
+//! Tests references to missing objects, and YAML that is lost before it reaches the cluster.
 
 use super::Edit::{self, AddObject, Replace};
 use super::expect_findings;

@@ -1,4 +1,4 @@
-//! RBAC permissions, by version, flag and kind of binding.
+//! Tests the rules about RBAC permissions, with different sidecar versions, flags and bindings.
 
 use super::Edit::{self, AddObject, RemoveKind, RemoveLines, Replace};
 use super::{
@@ -41,7 +41,7 @@ fn the_required_rbac_permissions_depend_on_sidecar_versions_and_flags() {
                 ],
                 PODS_FINDING,
             ),
-            // An informer without watch lists again and again. Newer informers need no list.
+            // Without `watch`, an informer keeps listing. Newer informers do not need `list`.
             (
                 &[Replace("[pods], verbs: [list, watch]", "[pods], verbs: [list]")],
                 "302 Deployment/controller/pods",

@@ -1,4 +1,4 @@
-//! What a finding shows in each format.
+//! Tests what the findings for manifests show in each report format.
 
 use csi_testkit::Report;
 use csi_testkit::verify::Notes;
@@ -10,12 +10,15 @@ use serde_json::{Value, json};
 use super::Edit::{AddObject, RemoveLines, Replace};
 use super::{NO_PROPAGATION, edited_manifests};
 
+/// Checks the manifests in `text` as the file `a,b.yaml`, whose comma tests the escaping of names.
 fn report_and_notes(text: &str) -> (Report, Notes) {
     let mut manifests = Manifests::default();
     manifests.read_named("a,b.yaml", text).unwrap();
     check_with_notes(&manifests, None, &Options::default()).unwrap()
 }
 
+/// Checks the manifests in `text`, and returns the report as text, JSON, JUnit, Markdown and GitHub
+/// annotations.
 fn all_formats(text: &str) -> [String; 5] {
     let (report, notes) = report_and_notes(text);
     let report = report.with(&notes);

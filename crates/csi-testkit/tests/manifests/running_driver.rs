@@ -1,4 +1,4 @@
-//! Manifests compared with the capabilities of a driver.
+//! Tests the rules that compare manifests with the capabilities of a running driver.
 
 use csi_identity::Endpoint;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
@@ -13,6 +13,7 @@ use csi_testkit::{FakePlugin, Fault, Observation, ObserveOptions, observe};
 use super::Edit::{RemoveKind, RemoveLines, Replace};
 use super::{NO_RESIZER, NO_SNAPSHOTTER, WITH_CAPACITY, expect_findings};
 
+/// The Controller capabilities that the correct manifests deploy.
 const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
     Rpc::CreateDeleteVolume,
     Rpc::PublishUnpublishVolume,
@@ -20,7 +21,8 @@ const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
     Rpc::CreateDeleteSnapshot,
 ];
 
-/// Observes a driver with a topology that stages volumes, and gives it these capabilities.
+/// Returns the observation of a fake driver that has a topology, stages volumes, and declares these
+/// Controller capabilities.
 async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();

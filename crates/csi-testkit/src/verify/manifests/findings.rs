@@ -1,4 +1,4 @@
-//! Collects what one rule finds in all objects.
+//! Collects the findings of one rule in all objects, and turns them into a row of the report.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -11,30 +11,40 @@ use crate::verify::report::NOT_APPLICABLE;
 use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
 use csi_manifests::objects::label;
 
-/// What a finding is about. It is displayed as the name that `--skip` takes.
+/// The subject of one finding: its name for `--skip`, its location in the manifests, and its fix.
+/// `Display` shows the name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FindingCase {
+    /// The name of the case, such as `Deployment/controller/leases`.
     name: String,
-    /// The addresses of an object and of its nested fields, outermost first. They are only compared.
+    /// The memory addresses of an object and of its nested fields, outermost first. They identify
+    /// the location of the finding, and are only compared, never dereferenced.
     value_addresses: Vec<*const Value>,
+    /// The location of the finding, if it is known without a search for `value_addresses`.
     location: Option<Location>,
+    /// Whether the report shows only the key at the location, because the value may be a password.
     hides_value: bool,
-    /// The name in earlier releases, which `--skip` still takes.
+    /// The name that the case had in earlier releases, which `--skip` still accepts.
     former_name: Option<String>,
-    /// What to do, if it is not the rule's fix.
+    /// The advice that replaces the rule's general fix.
     advice: Option<String>,
-    /// The YAML that the advice refers to.
+    /// The YAML that the user can paste into the manifests to follow the advice.
     paste: Option<String>,
 }
 
+/// The results that one rule has collected from all objects in the manifests.
 #[derive(Debug, Default)]
 pub(super) struct RuleFindings {
+    /// The case and the message of each failure.
     failed: Vec<(FindingCase, String)>,
+    /// The reasons why the rule could not test some objects.
     gaps: BTreeSet<String>,
+    /// Whether at least one object has passed the rule.
     has_passed: bool,
 }
 
 impl FindingCase {
+    /// Returns the case of a finding about one Kubernetes object.
     pub(super) fn for_object(object: &Value) -> Self {
         Self::named(label(object), None).located_at(object)
     }
@@ -59,39 +69,46 @@ impl FindingCase {
             .located_at(driver.object.or_else(pod).unwrap_or(&Value::Null))
     }
 
+    /// Returns a case with this name, for a finding that is not tied to a parsed object.
     pub(super) fn named(name: String, location: Option<Location>) -> Self {
         Self { name, location, ..Self::default() }
     }
 
-    /// Extends the name.
+    /// Appends `/suffix` to the name of the case.
     pub(super) fn with_suffix(self, part: impl fmt::Display) -> Self {
         Self { name: format!("{}/{part}", self.name), ..self }
     }
 
-    /// Points at a value in the object, if the object has that value.
+    /// Moves the location of the finding to a value inside the object. The location does not change
+    /// if the object lacks the value.
     pub(super) fn located_at(mut self, value: &Value) -> Self {
         self.value_addresses.push(value);
         self
     }
 
-    /// Like `at`, for a value that may be a password.
+    /// Moves the location of the finding to a value that may be a password. The report shows only
+    /// the key.
     pub(super) fn located_at_key(self, value: &Value) -> Self {
         Self { hides_value: true, ..self.located_at(value) }
     }
 
-    /// Points at another object, and keeps the name.
+    /// Moves the location of the finding to another object, and keeps the name of the case.
     pub(super) fn located_in(self, object: &Value) -> Self {
         Self { value_addresses: Vec::new(), ..self }.located_at(object)
     }
 
+    /// Replaces the rule's general fix with this advice and the YAML to paste.
     pub(super) fn with_fix(self, advice: impl Into<String>, paste: impl Into<String>) -> Self {
         Self { paste: Some(paste.into()), ..self.with_advice(advice) }
     }
 
+    /// Replaces the rule's general fix with this advice.
     pub(super) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: Some(advice.into()), ..self }
     }
 
+    /// Sets the name that the case had in earlier releases, so that `--skip` still accepts that
+    /// name.
     pub(super) fn with_former_name(self, name: &str) -> Self {
         Self { former_name: Some(name.to_owned()), ..self }
     }
@@ -99,30 +116,37 @@ impl FindingCase {
 
 impl fmt::Display for FindingCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Commas separate the values of --skip.
+        // The name must not contain commas, because they separate the values of --skip.
         f.write_str(&self.name.replace(',', "_"))
     }
 }
 
 impl RuleFindings {
+    /// Records that an object has passed the rule.
     pub(super) fn pass(&mut self) {
         self.has_passed = true;
     }
 
+    /// Records a finding.
     pub(super) fn fail(&mut self, case: FindingCase, message: impl Into<String>) {
         self.failed.push((case, message.into()));
     }
 
+    /// Records a finding if `is_wrong` is true, and a pass otherwise.
     pub(super) fn fail_if(&mut self, is_wrong: bool, case: FindingCase, message: &str) {
         if is_wrong { self.fail(case, message) } else { self.pass() }
     }
 
+    /// Records why the rule could not test an object.
     pub(super) fn not_tested(&mut self, reason: impl Into<String>) {
         self.gaps.insert(reason.into());
     }
 
-    /// A rule passes only if it could test everything that it applies to. An accepted case without a
-    /// finding is mentioned, because it is misspelled or no longer needed.
+    /// Returns the rule's row for the report, and adds its findings and gaps to `notes`.
+    ///
+    /// Findings whose case is in `accepted` are left out. The rule passes only if it could test
+    /// every object that it applies to. An accepted case without a finding is mentioned, because
+    /// that case is misspelled or no longer needed.
     pub(super) fn into_row(
         mut self,
         rule: &'static Rule,

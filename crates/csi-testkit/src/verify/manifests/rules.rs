@@ -1,4 +1,4 @@
-//! The rules for manifests, by subject.
+//! Lists the rules for manifests. Each submodule has the rules for one subject.
 
 mod arguments;
 mod capabilities;
@@ -16,13 +16,14 @@ use csi_manifests::installation::Installation;
 use super::findings::RuleFindings;
 use crate::verify::{Profile, Severity};
 
+/// The severity of a mistake that breaks the driver in Kubernetes.
 const BREAKS: Severity = Severity::Breaks(&[Profile::Kubernetes]);
 
-/// A rule, and the function that applies it to every object.
+/// A rule for manifests, with the function that applies the rule to every object.
 pub(super) type ManifestCheck =
     crate::verify::rules::RuleCheck<fn(&Installation<'_>, &mut RuleFindings)>;
 
-/// Sorted by ID.
+/// Returns all rules for manifests with their tests, sorted by ID.
 pub(super) fn all() -> impl Iterator<Item = &'static ManifestCheck> {
     let subjects = [
         permissions::RULES,

@@ -1,4 +1,4 @@
-//! Gives the rules for manifests the responses of a running driver.
+//! Gives the rules for manifests access to the name and capabilities of a running driver.
 
 use csi_manifests::declared::RunningDriver;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;

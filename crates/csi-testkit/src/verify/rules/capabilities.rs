@@ -1,4 +1,4 @@
-//! What the driver declares, and whether it is true.
+//! Rules about the capabilities that a driver declares, and whether the driver has them.
 
 use std::collections::BTreeSet;
 
@@ -377,7 +377,8 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
-/// A capability as in csi.proto, `UNKNOWN(0)` if it has no type.
+/// Returns the name that a plugin capability has in csi.proto. An undefined or missing type gives
+/// `UNKNOWN` with its number, such as `UNKNOWN(0)`.
 fn capability_name(capability: &PluginCapability) -> String {
     let (name, number) = match &capability.r#type {
         Some(Type::Service(service)) => (service.r#type().as_str_name(), service.r#type),
@@ -387,7 +388,7 @@ fn capability_name(capability: &PluginCapability) -> String {
     if name == "UNKNOWN" { format!("UNKNOWN({number})") } else { name.to_owned() }
 }
 
-/// Whether the specification does not define the number of a capability.
+/// Whether a plugin capability has a number that the CSI specification does not define.
 fn is_undefined(capability: &PluginCapability) -> bool {
     match &capability.r#type {
         Some(Type::Service(service)) => Service::try_from(service.r#type).is_err(),
@@ -396,13 +397,14 @@ fn is_undefined(capability: &PluginCapability) -> bool {
     }
 }
 
-/// All capabilities, in an order that does not depend on the driver.
+/// Returns the names of all declared capabilities as one sorted list, so that two responses can be
+/// compared.
 fn capability_list(answer: &GetPluginCapabilitiesResponse) -> String {
     let names: BTreeSet<_> = answer.capabilities.iter().map(capability_name).collect();
     format!("[{}]", Vec::from_iter(names).join(", "))
 }
 
-/// Fails if a service is declared, but is on no socket of the driver.
+/// Fails the rule if the driver declares a service, but none of its sockets serves the service.
 fn expect_served_if_declared(
     seen: &Observation,
     service: Service,
@@ -421,7 +423,8 @@ fn expect_served_if_declared(
     fails_if!(true, "{} is declared, but no socket has the service", service.as_str_name())
 }
 
-/// Fails if a service answers, but is not declared.
+/// Fails the rule if the socket implements the RPC in `record`, but does not declare that RPC's
+/// service.
 fn expect_declared_if_served<T>(
     answers: &Answers<T>,
     plugin: &Socket,
@@ -436,6 +439,8 @@ fn expect_declared_if_served<T>(
     fails_if!(!declared, "{rpc} is implemented, but {service} is not declared")
 }
 
+/// Whether the driver's Controller service declares EXPAND_VOLUME. Returns [`Problem::NotTested`]
+/// if that service may be on a socket that was not observed.
 fn controller_can_expand(seen: &Observation) -> Result<bool, Problem> {
     let declares =
         |(_, socket): (_, &Socket)| socket.controller.declares(ControllerRpc::ExpandVolume).ok();

@@ -1,4 +1,5 @@
-//! The three RPCs of the Identity service; name, version and manifest.
+//! Rules about the three RPCs of the Identity service, and about the driver's name, version and
+//! manifest.
 
 use csi_identity::{PluginName, is_semver};
 
@@ -291,6 +292,7 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
+/// Fails the rule if the RPC returns UNIMPLEMENTED. Skips the rule if the call got no response.
 fn expect_implemented<T>(answers: &Answers<T>) -> RuleResult {
     match answers.is_served() {
         Some(true) => Ok(()),
@@ -299,6 +301,7 @@ fn expect_implemented<T>(answers: &Answers<T>) -> RuleResult {
     }
 }
 
+/// Fails the rule if the first call of an implemented RPC returned a gRPC error.
 fn expect_no_error<T>(answers: &Answers<T>) -> RuleResult {
     skip_if_unimplemented(answers)?;
     expect_no_failure(answers.first().err().into_iter(), |failure| {

@@ -1,4 +1,4 @@
-//! What the kubelet needs to register a driver.
+//! Rules about the Node service's responses, which the kubelet needs to register a driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Probe and the time that answers take.
+//! Rules about Probe, and about how long a driver takes to respond.
 
 use std::time::Duration;
 
@@ -149,7 +149,7 @@ pub(super) static RULES: &[Rule] = &[
             let alone = plugin.probe.fastest().unwrap_or_default();
             let slowest =
                 plugin.probe_at_once.calls.iter().map(|call| call.took).max().unwrap_or_default();
-            // Less than this can be the machine.
+            // A delay of less than 100 ms can come from a busy machine.
             let slow = alone > Duration::from_millis(100) && slowest > alone * 4;
             fails_if!(
                 slow,
@@ -198,11 +198,13 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
+/// Whether a call of Probe succeeded and did not return `ready=false`.
 fn is_ready(call: &Call<ProbeResponse>) -> bool {
     call.result.as_ref().is_ok_and(|answer| answer.ready != Some(false))
 }
 
-/// How often the answers changed. A driver that becomes ready changes them once.
+/// Counts how often Probe changed between ready and not ready. A driver that starts and then
+/// becomes ready has one change.
 fn readiness_changes(probe: &Answers<ProbeResponse>) -> usize {
     probe.calls.windows(2).filter(|pair| is_ready(&pair[0]) != is_ready(&pair[1])).count()
 }

@@ -1,4 +1,4 @@
-//! The socket's file, and how the driver starts and stops.
+//! Rules about the socket file, and about how the driver's process starts and stops.
 
 use std::time::Duration;
 
@@ -170,12 +170,15 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
+/// Returns the record of the driver's second start. Returns [`Problem::NotTested`] if that start
+/// failed.
 pub(super) fn restart_record(process: &ProcessRecord) -> Result<&Restart, Problem> {
     let reason = |_| Problem::NotTested("the driver did not start again".to_owned());
     process.restart.as_ref().map_err(reason)
 }
 
-/// Fails if an answer changed with a restart.
+/// Fails the rule if the value that `part` extracts from an RPC's response differs before and after
+/// a restart.
 pub(super) fn expect_same_after_restart<T>(
     before: &Answers<T>,
     after: &Answers<T>,

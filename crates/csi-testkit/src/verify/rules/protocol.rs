@@ -1,4 +1,4 @@
-//! Errors, messages and connections.
+//! Rules about the gRPC protocol: errors, message encoding and connections.
 
 use tonic::Code;
 
@@ -17,7 +17,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The message is all that users see in events and logs.",
         fix: "Say what is wrong: \"pool p0 is offline\".",
         test: EachSocket(|plugin| {
-            // For an RPC that does not exist, the gRPC library answers, often without a message.
+            // The gRPC library itself responds to an unknown RPC, and often sends no message.
             expect_no_failure(
                 plugin.failures(),
                 |failure| matches!(failure, Failure::Error { code, message, .. } if message.is_empty() && *code != Code::Unimplemented),
@@ -185,11 +185,14 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
+/// Whether a response could not be decoded, with `cause` in the decoder's error message. An empty
+/// `cause` matches every decoding error.
 pub(super) fn is_decode_error(failure: &Failure, because: &str) -> bool {
     matches!(failure, Failure::NotProtobuf(message) if message.contains(because))
 }
 
-/// Fails if an RPC that works otherwise does not work here.
+/// Fails the rule if a call in `record`, which was made in a difficult situation, has failed. Skips
+/// the rule if the RPC also fails in `normal_calls`.
 fn expect_still_works<T>(answers: &Answers<T>, otherwise: &Answers<T>) -> RuleResult {
     if let Some(failure) = otherwise.failures().next() {
         return Err(failure.into());

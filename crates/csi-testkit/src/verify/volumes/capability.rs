@@ -1,11 +1,12 @@
-//! The rows of the table of capabilities.
+//! The capabilities that a run tries to prove. Each capability is one row of the report's table.
 
 use std::fmt;
 
 use csi_identity::{ControllerCapability, NodeCapability};
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 
-/// What a driver can declare, and what it claims by accepting a request.
+/// A feature of a driver that a run tries to prove. The driver either declares the feature, or
+/// implies it by accepting a request, as with raw block volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Capability {
     Service(Service),

@@ -1,27 +1,35 @@
-//! The cases in which a rule is tested, and the names by which users select them.
+//! The test cases of the rules with volumes, and the names by which users select them.
 
+/// One variant in which a rule is tested, such as with a filesystem or with a raw block volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TestCase {
     Filesystem,
+    /// The case uses a raw block volume.
     Block,
+    /// The case uses a CSI ephemeral inline volume.
     Inline,
     Snapshot,
+    /// The case restores a snapshot into a new volume.
     Restore,
     RestoreBlock,
     Clone,
     CloneBlock,
+    /// The case kills the driver during NodeStageVolume.
     Stage,
+    /// The case kills the driver during NodePublishVolume.
     Publish,
+    /// The case restarts the driver while a pod uses the volume.
     RunningPod,
     RunningPodBlock,
 }
 
-/// These cases can be selected without a rule, and then stand for every case that they cover.
+/// The cases that `--only` and `--skip` accept without a rule. Each selects all cases that it
+/// [covers](TestCase::covers), in every rule.
 pub(super) const CASE_GROUPS: [TestCase; 4] =
     [TestCase::Block, TestCase::Inline, TestCase::Snapshot, TestCase::Clone];
 
 impl TestCase {
-    /// The name in reports and in `--skip`. It never changes.
+    /// Returns the name of the case in reports and in `--skip`. These names never change.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Filesystem => "filesystem",
@@ -51,7 +59,8 @@ impl TestCase {
         matches!(self, Self::Snapshot | Self::Restore | Self::RestoreBlock)
     }
 
-    /// Whether `other` uses everything that this case uses, so that a bug here shows there too.
+    /// Whether the case `other` uses every feature that this case uses, so that a bug found in this
+    /// case would also fail `other`.
     pub(super) fn covers(self, other: Self) -> bool {
         match self {
             Self::Filesystem => other != Self::Inline,

@@ -1,57 +1,71 @@
-//! Why a step of a rule has ended early.
+//! The errors with which a test case ends early.
+//!
+//! A failed call starts as [`CaseError::CallFailed`], which the caller may retry or accept. If
+//! nobody handles that error, [`CaseError::into_final`] turns it into a violation of the rule, or
+//! into a lack of capacity. Decisions use the fields of these types. Their texts are only for the
+//! report.
 
 use std::panic::Location;
 use std::{fmt, io};
 
 use tonic::Code;
 
+/// The result of a test case, or of one of its steps.
 pub(super) type CaseResult<T = ()> = Result<T, CaseError>;
 
+/// The reason why a test case ends early.
 #[derive(Clone, Debug)]
 pub(super) enum CaseError {
-    /// A call has failed, and can be retried. Without a code, there was no response.
+    /// A call to the driver has failed, and may be retried.
     CallFailed { rpc: String, code: Option<Code>, message: String, text: String },
     /// The driver breaks the rule.
     Failed(RuleViolation),
-    /// The driver or the machine does not let the rule get as far as its question.
+    /// The rule cannot be tested with this driver or on this host, for the given reason.
     NotTested(String),
     /// The storage is full, so the rule cannot be tested. The text is the driver's error.
     NoCapacity(String),
-    /// The user wants the run to end.
+    /// The user has stopped the run.
     Interrupted,
 }
 
+/// The description and the cause of one violation of a rule.
 #[derive(Clone, Debug)]
 pub(super) struct RuleViolation {
-    /// When it happened: empty, or words that end in a colon and a space.
+    /// The situation in which the violation happened, as a prefix for `text`. It is empty or ends
+    /// with a colon and a space.
     situation: String,
-    /// What happened, for the user.
+    /// The description of the violation for the report.
     text: String,
     cause: Box<ViolationCause>,
-    /// The RPC whose response is wrong.
+    /// The name of the RPC whose response is wrong, if the violation is about one response.
     rpc: Option<String>,
-    /// Lost data fails the run, whatever the severity of the rule is.
+    /// Whether a pod has lost data. A loss of data fails the run, whatever the rule's severity is.
     pub(super) is_data_loss: bool,
 }
 
-/// Identifies a bug, so that the report has it once although several rules run into it.
+/// The identity of a bug. Rules that fail with an equal cause have found the same bug, which the
+/// report shows only once.
 #[derive(Clone, Debug, PartialEq)]
 enum ViolationCause {
-    /// A call has failed. `words` has the driver's message, without IDs and numbers.
+    /// A call has failed. `words` has the driver's message without the words that contain digits,
+    /// because IDs and numbers differ between calls.
     Call { rpc: String, code: Option<Code>, words: Vec<String> },
-    /// A pod has got an error from its volume.
+    /// A pod has got this I/O error from its volume.
     Io(io::ErrorKind),
-    /// The check at this place of our code has failed.
+    /// The check at this location in the source code of this crate has failed.
     Check(&'static Location<'static>),
 }
 
 impl CaseError {
+    /// Returns a violation with this description. The caller's source location identifies its
+    /// cause.
     #[track_caller]
     pub(super) fn failed(text: impl Into<String>) -> Self {
         Self::Failed(RuleViolation::new(text.into(), ViolationCause::Check(Location::caller())))
     }
 
-    /// Like [`failed`](Self::failed), for an RPC that returns OK although it has not done its work.
+    /// Returns a violation for an RPC that returns OK although it has not done its work. The
+    /// caller's source location identifies its cause.
     #[track_caller]
     pub(super) fn wrong_response(rpc: &str, response: &str) -> Self {
         let cause = ViolationCause::Check(Location::caller());
@@ -59,17 +73,20 @@ impl CaseError {
         Self::Failed(RuleViolation { rpc: Some(rpc.to_owned()), ..violation })
     }
 
+    /// Returns a violation for a loss of data, which fails the run whatever the rule's severity is.
     #[track_caller]
     pub(super) fn lost_data(text: String) -> Self {
         let violation = RuleViolation::new(text, ViolationCause::Check(Location::caller()));
         Self::Failed(RuleViolation { is_data_loss: true, ..violation })
     }
 
+    /// Returns the gRPC code if the error is a failed call to which the driver responded.
     pub(super) fn code(&self) -> Option<Code> {
         if let Self::CallFailed { code, .. } = self { *code } else { None }
     }
 
-    /// Whether Kubernetes assumes after this error that the call has done nothing.
+    /// Whether the error is a final gRPC error, after which Kubernetes assumes that the call had no
+    /// effect.
     pub(super) fn is_final(&self) -> bool {
         use Code::*;
         self.code().is_some_and(|code| {
@@ -77,7 +94,8 @@ impl CaseError {
         })
     }
 
-    /// Whether other parameters or secrets might have avoided this error.
+    /// Whether the driver has rejected the request, so that other parameters or secrets might have
+    /// avoided the error.
     pub(super) fn is_rejection(&self) -> bool {
         self.is_final()
             && !matches!(self.code(), Some(Code::Unimplemented | Code::ResourceExhausted))
@@ -87,17 +105,18 @@ impl CaseError {
         matches!(self, Self::Failed(RuleViolation { is_data_loss: true, .. }))
     }
 
-    /// Ignores a failure, but not the user's wish to stop.
+    /// Discards the error, unless the error says that the user has stopped the run.
     pub(super) fn unless_interrupted(self) -> CaseResult {
         if let Self::Interrupted = self { Err(self) } else { Ok(()) }
     }
 
-    /// Returns the reason if the rule could not be tested.
+    /// Returns the reason if the error means that the rule could not be tested.
     pub(super) fn why_not_tested(&self) -> Option<String> {
         matches!(self, Self::NotTested(_) | Self::NoCapacity(_)).then(|| self.to_string())
     }
 
-    /// Says in which situation the driver has failed.
+    /// Adds the situation, such as "on a retry", to the message of a violation. A failed call
+    /// becomes a violation first, so it is not retried afterwards.
     pub(super) fn in_situation(self, situation: &str) -> Self {
         match self.into_final() {
             Self::Failed(finding) => {
@@ -108,7 +127,8 @@ impl CaseError {
         }
     }
 
-    /// Turns a failed call, which nobody will retry, into the result of its rule.
+    /// Converts a failed call that will not be retried into the result of its rule.
+    /// RESOURCE_EXHAUSTED becomes [`Self::NoCapacity`], and any other failure becomes a violation.
     pub(super) fn into_final(self) -> Self {
         match self {
             Self::CallFailed { code: Some(Code::ResourceExhausted), text, .. } => {
@@ -138,11 +158,13 @@ impl RuleViolation {
         }
     }
 
+    /// Returns the name of the RPC whose response is wrong, if the violation is about one response.
     pub(super) fn rpc(&self) -> Option<&str> {
         self.rpc.as_deref()
     }
 
-    /// Whether both come from one bug. Data can be lost for many reasons, and looks the same afterwards.
+    /// Whether two violations come from the same bug. A loss of data never counts as a duplicate,
+    /// because different bugs lose data in ways that look the same.
     pub(super) fn has_cause_of(&self, other: &Self) -> bool {
         !self.is_data_loss
             && !other.is_data_loss
@@ -162,7 +184,8 @@ impl fmt::Display for CaseError {
     }
 }
 
-/// An error that a pod gets from its volume.
+/// Converts an I/O error that a pod gets from its volume. A full volume skips the case, and any
+/// other error is a violation.
 impl From<io::Error> for CaseError {
     fn from(error: io::Error) -> Self {
         let text = format!("a pod gets this error from its volume: {error}");
@@ -173,7 +196,8 @@ impl From<io::Error> for CaseError {
     }
 }
 
-/// Fails the rule unless the condition holds. The finding is formatted like a message of `println!`.
+/// Returns a violation from the calling function unless the condition is true. The remaining
+/// arguments are the message, in the syntax of `format!`.
 macro_rules! ensure {
     ($condition:expr, $($seen:tt)+) => {
         if !$condition {
@@ -183,6 +207,7 @@ macro_rules! ensure {
 }
 pub(super) use ensure;
 
+/// Returns the error that skips a case for this reason.
 pub(super) fn not_tested<T>(reason: impl Into<String>) -> CaseResult<T> {
     Err(CaseError::NotTested(reason.into()))
 }

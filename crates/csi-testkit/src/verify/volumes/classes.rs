@@ -17,37 +17,44 @@ use self::key_value_files::{KeyValueFile, StringMap};
 pub(super) use self::settings::RequestSettings;
 use csi_manifests::objects::{self, invalid};
 
-/// The parameters and secrets of volumes and snapshots. By default there are none.
+/// The parameters and secrets that the driver gets for volumes and snapshots. The default value has
+/// none.
 ///
 /// The files may contain objects of other drivers. The objects to use are chosen when the driver
 /// has returned its name.
 #[derive(Clone, Default)]
 pub struct Classes {
-    /// StorageClasses, VolumeSnapshotClasses and CSIDrivers.
+    /// The StorageClasses, VolumeSnapshotClasses and CSIDrivers from all files.
     objects: Vec<Value>,
     secrets: Vec<Secret>,
-    /// The secrets of csi-sanity's file, by RPC.
+    /// The secrets from a secrets file of the test suite csi-sanity, by RPC name.
     secrets_by_rpc: BTreeMap<String, StringMap>,
+    /// The parameters of volumes from a file of plain keys and values.
     parameters: Option<StringMap>,
+    /// The parameters of snapshots from a file of plain keys and values.
     snapshot_parameters: Option<StringMap>,
-    /// The names of the classes to use.
+    /// The names of the classes that the user has selected.
     chosen_names: Vec<String>,
 }
 
+/// A Kubernetes Secret, or a file of plain keys and values that the user has given as secrets.
 #[derive(Clone, PartialEq)]
 struct Secret {
-    /// Empty for a file of keys and values.
+    /// The name of the Secret. It is empty for a file of plain keys and values.
     name: String,
     namespace: String,
-    /// Whether the user has given it as a secret for the driver. Otherwise it may be anybody's.
+    /// Whether the user has explicitly given this Secret for the driver. Otherwise the Secret was
+    /// only found among other objects, and may belong to other software.
     is_explicit: bool,
-    /// Whether Kubernetes or Helm uses its type for something else, such as a certificate.
+    /// Whether the Secret's type shows that Kubernetes or Helm uses it for something else, such as
+    /// a certificate.
     has_other_purpose: bool,
-    /// An error matters only if the driver needs this Secret.
+    /// The decoded keys and values, or the reason why they cannot be decoded. The error is reported
+    /// only if the driver needs this Secret.
     values: Result<StringMap, String>,
 }
 
-/// What a file of plain keys and values stands for.
+/// The meaning of the entries in a file of plain keys and values.
 #[derive(Clone, Copy, PartialEq)]
 enum FilePurpose {
     Secrets,
@@ -64,26 +71,28 @@ impl Classes {
     ///
     /// # Errors
     ///
-    /// Fails if the file is invalid or ambiguous, or has nothing of the above.
+    /// Fails if the file is invalid or ambiguous, or contains none of these objects or formats.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
         self.read_as(text, FilePurpose::Secrets)
     }
 
-    /// Like [`read`](Self::read), but plain keys and values are the parameters of volumes, as in
-    /// csi-sanity's file. The driver gets a Secret from this file only if a class refers to it.
+    /// Reads a file like [`read`](Self::read), but treats plain keys and values as the parameters
+    /// of volumes, as csi-sanity does. The driver gets a Secret from this file only if a class
+    /// refers to the Secret.
     ///
     /// # Errors
     ///
-    /// As for [`read`](Self::read).
+    /// Fails in the same cases as [`read`](Self::read).
     pub fn read_parameters(&mut self, text: &str) -> io::Result<()> {
         self.read_as(text, FilePurpose::Parameters)
     }
 
-    /// Like [`read_parameters`](Self::read_parameters), for the parameters of snapshots.
+    /// Reads a file like [`read_parameters`](Self::read_parameters), but treats plain keys and
+    /// values as the parameters of snapshots.
     ///
     /// # Errors
     ///
-    /// As for [`read`](Self::read).
+    /// Fails in the same cases as [`read`](Self::read).
     pub fn read_snapshot_parameters(&mut self, text: &str) -> io::Result<()> {
         self.read_as(text, FilePurpose::SnapshotParameters)
     }
@@ -93,7 +102,8 @@ impl Classes {
         self.chosen_names.push(name.into());
     }
 
-    /// Replaces each secret in a text by `***`, also in its usual encodings.
+    /// Returns the text with each secret replaced by `***`. This also finds secrets that are
+    /// encoded as JSON, as base64 or for a URL.
     pub fn hide_secrets(&self, text: &str) -> String {
         let maps = self
             .secrets
@@ -108,6 +118,8 @@ impl Classes {
         )
     }
 
+    /// Detects the format of a file, and adds its content. `purpose` says what plain keys and
+    /// values mean.
     fn read_as(&mut self, text: &str, purpose: FilePurpose) -> io::Result<()> {
         let text = text.trim_start_matches('\u{feff}');
         if let Some(values) = key_value_files::read_assignments(text)? {
@@ -127,6 +139,7 @@ impl Classes {
         }
     }
 
+    /// Adds the content of a file of plain keys and values, as secrets or as parameters.
     fn add_values(&mut self, values: StringMap, purpose: FilePurpose) -> io::Result<()> {
         let parameters = match purpose {
             FilePurpose::Parameters => &mut self.parameters,
@@ -151,6 +164,8 @@ impl Classes {
         }
     }
 
+    /// Adds the classes, CSIDrivers and Secrets among these Kubernetes objects. Fails if there are
+    /// none.
     fn add_objects(&mut self, documents: Vec<Value>, purpose: FilePurpose) -> io::Result<()> {
         let is_class = |object: &Value| {
             matches!(text_at(object, "/kind"), "StorageClass" | "VolumeSnapshotClass")
@@ -210,6 +225,7 @@ impl Secret {
     }
 }
 
+/// Returns the keys and values of a Secret object, from its base64 `data` and its `stringData`.
 fn decode_secret_data(secret: &Value) -> Result<StringMap, String> {
     let mut values = string_map(&secret["data"])?;
     for (key, value) in &mut values {
@@ -221,7 +237,8 @@ fn decode_secret_data(secret: &Value) -> Result<StringMap, String> {
     Ok(values)
 }
 
-/// The API server rejects numbers and booleans here too.
+/// Converts a JSON object into a map of strings. Like the API server, this rejects numbers and
+/// booleans as values.
 fn string_map(map: &Value) -> Result<StringMap, String> {
     if !(map.is_object() || map.is_null()) {
         return Err("expected a map of keys and values".to_owned());
@@ -234,7 +251,7 @@ fn string_map(map: &Value) -> Result<StringMap, String> {
     entries.collect()
 }
 
-/// The text at a JSON pointer, or the empty text.
+/// Returns the string at a JSON pointer, or an empty string if there is no string.
 fn text_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

@@ -1,4 +1,8 @@
-//! Runs the driver in separate namespaces, so that a kill terminates its helpers as in a container.
+//! Runs the driver in its own PID and mount namespaces, so that a kill also terminates its child
+//! processes, as in a container.
+//!
+//! A container can be started and killed many times. Each start gets a new `HOME`. The container is
+//! also killed when the value is dropped, and when the thread that started it ends.
 
 use std::fs;
 use std::io;
@@ -14,19 +18,26 @@ use super::Options;
 use crate::home;
 use crate::launcher::{Isolation, Launcher, has_no_server};
 
-/// A process that is stuck in the kernel does not end.
+/// How long to wait for a killed container to terminate. A process that is stuck in the kernel may
+/// never terminate.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The driver from `--command`, running in its own namespaces as in a container.
 pub(super) struct DriverContainer {
     launcher: Launcher,
+    /// How often the container has been started.
     starts: u32,
+    /// The `unshare` process of the last start, which is the parent of the container's first
+    /// process.
     unshare: Option<Child>,
-    /// Whether we have terminated the last container.
+    /// Whether the last container was killed on purpose, as opposed to a driver that exited by
+    /// itself.
     pub(super) was_killed: bool,
 }
 
 impl DriverContainer {
-    /// Returns `None` for a driver that somebody else starts.
+    /// Prepares the container without starting it. Returns `None` if the options have no command,
+    /// because the user starts the driver.
     pub(super) fn new(endpoint: &Endpoint, options: &Options) -> io::Result<Option<Self>> {
         let Options { command: Some(command), controller, launch, .. } = options else {
             return Ok(None);
@@ -36,7 +47,8 @@ impl DriverContainer {
         Ok(Some(Self { launcher, starts: 0, unshare: None, was_killed: false }))
     }
 
-    /// The container terminates with the calling thread.
+    /// Starts a new container, without waiting for the driver. The container terminates when the
+    /// calling thread ends.
     pub(super) fn start(&mut self) -> io::Result<()> {
         self.starts += 1;
         self.was_killed = false;
@@ -51,26 +63,29 @@ impl DriverContainer {
         self.unshare.as_mut().is_some_and(|it| it.try_wait().is_ok_and(|ended| ended.is_none()))
     }
 
-    /// The end of the first process of a namespace ends all others, and is reported only after them.
+    /// Kills the container, and waits until all its processes have terminated. Killing the first
+    /// process of a PID namespace kills all others, and the kernel reports its exit only after
+    /// theirs.
     pub(super) fn kill(&mut self) {
         self.was_killed = true;
         let start = Instant::now();
         while self.is_running() && start.elapsed() < KILL_TIMEOUT {
             let first = self.unshare.iter().flat_map(|it| child_pids(it.id())).next();
             if let Some(first) = first.and_then(|id| Pid::from_raw(id.cast_signed())) {
-                // It may have ended.
+                // The signal fails if the process has already terminated.
                 let _ = kill_process(first, Signal::KILL);
             }
             sleep(Duration::from_millis(2));
         }
     }
 
-    /// A name that the previous container has created in its `HOME`, and that this container lacks.
+    /// Returns a file that the previous container created in its `HOME`, and that the current
+    /// container therefore lacks.
     pub(super) fn file_lost_from_home(&self) -> Option<PathBuf> {
         home::find_new_entry(&self.launcher.home(self.starts.checked_sub(1)?)?)
     }
 
-    /// The command lines of the processes that the command has started.
+    /// Returns the concatenated command lines of all processes in the container.
     pub(super) fn command_lines(&self) -> String {
         let mut open: Vec<_> = self.unshare.iter().map(Child::id).collect();
         let mut all = String::new();
@@ -90,6 +105,7 @@ impl Drop for DriverContainer {
     }
 }
 
+/// Returns the IDs of the direct children of a process.
 fn child_pids(id: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
     let lists = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok());

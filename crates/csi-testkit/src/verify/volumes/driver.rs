@@ -1,4 +1,9 @@
-//! Calls the driver as the sidecars and the kubelet do, and starts and kills it.
+//! Calls the driver with the retries of the sidecars and the kubelet, and starts and kills the
+//! driver.
+//!
+//! When the user stops the run, every call and every wait fails with [`CaseError::Interrupted`], so
+//! that the current case ends quickly. Only the calls of a cleanup still work, because they delete
+//! the case's volumes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -24,36 +29,44 @@ use super::{Options, user_commands};
 use crate::DriverLog;
 use crate::observation::{Failure, call_once};
 
-/// The sidecars' `--retry-interval-start`. They double it after each failure.
+/// The backoff before the first retry of a call, which is the default of the sidecars'
+/// `--retry-interval-start`. The backoff doubles after each failure.
 pub(super) const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How many characters of the driver's text to show from its start, and from its end. The reason
 /// for an error usually comes last.
 const SHOWN: (usize, usize) = (150, 250);
 
-/// How many lines of the log to show with a finding.
+/// The number of lines of the driver's log that a finding shows.
 const LOG_LINES: usize = 4;
 
+/// The driver under test, with its name, its capabilities and the settings for its requests.
 pub(super) struct TestedDriver {
     pub(super) options: Options,
     pub(super) settings: RequestSettings,
     pub(super) info: GetPluginInfoResponse,
     pub(super) node: NodeGetInfoResponse,
+    /// The capabilities that the driver declares.
     pub(super) declared: BTreeSet<Capability>,
-    /// While it is set, each call has this secret too.
+    /// An invented secret that is added to each call while the field is set. A rule searches for
+    /// this secret in the driver's log and errors.
     pub(super) marker_secret: Mutex<Option<String>>,
-    /// The messages of all errors, with their secrets.
+    /// The messages of all errors that the driver has returned, without hiding secrets.
     pub(super) errors: Mutex<String>,
+    /// The container that runs the driver, if the driver is started with `--command`.
     pub(super) container: Option<Mutex<DriverContainer>>,
-    /// The output of the container.
+    /// The log with the driver's output, if the driver is started with `--command`.
     pub(super) log: Option<DriverLog>,
     endpoint: Endpoint,
+    /// Whether the user has stopped the run.
     is_stopped: Arc<AtomicBool>,
+    /// Whether a cleanup is running, whose calls must work even after the user has stopped the run.
     is_cleaning_up: AtomicBool,
 }
 
 impl TestedDriver {
-    /// Starts the driver if that is up to us, and asks for its capabilities.
+    /// Starts the driver if the options have a command, waits until it is ready, and queries its
+    /// name and capabilities.
     pub(super) fn connect(
         endpoint: Endpoint,
         options: Options,
@@ -79,7 +92,8 @@ impl TestedDriver {
             let message = "expected another node in --other-node-id, got the driver's own node";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        // A command that does not work would only leave some rules untested, and the run would pass.
+        // The restart command is tried now. A broken command would otherwise only leave some rules
+        // untested, and the run would pass.
         if driver.options.restart_command.is_some() {
             driver.kill().and_then(|()| driver.start()).map_err(to_io_error)?;
         }
@@ -99,6 +113,8 @@ impl TestedDriver {
         self.call_with_timeout(self.options.timeout, rpc, request)
     }
 
+    /// Calls an RPC once, with this timeout. Controller RPCs go to the controller's socket, if it
+    /// has its own.
     pub(super) fn call_with_timeout<T: Message + Default>(
         &self,
         limit: Duration,
@@ -110,7 +126,8 @@ impl TestedDriver {
         self.call_at(controller.unwrap_or(&self.endpoint), limit, rpc, request)
     }
 
-    /// Retries a failed call with the sidecars' backoff, so only an error that stays is a bug.
+    /// Runs a call, and retries it with the sidecars' backoff while it fails. Only an error that
+    /// persists counts as a bug of the driver.
     pub(super) fn with_retries<T>(&self, mut call: impl FnMut() -> CaseResult<T>) -> CaseResult<T> {
         let start = Instant::now();
         let mut backoff = FIRST_BACKOFF;
@@ -141,12 +158,14 @@ impl TestedDriver {
         }
     }
 
-    /// How long a cloud may take to show a change: one minute by default.
+    /// Returns how long an eventually consistent storage system may take to show a change. The
+    /// default is one minute.
     pub(super) fn consistency_timeout(&self) -> Duration {
         self.options.retry_for.saturating_mul(6).max(Duration::from_secs(3))
     }
 
-    /// Waits for something that a cloud shows with a delay, and returns whether it has happened.
+    /// Polls `has_happened` until it returns true, for at most the [consistency
+    /// timeout](Self::consistency_timeout). Returns whether the condition became true.
     pub(super) fn wait_until(
         &self,
         mut has_happened: impl FnMut() -> CaseResult<bool>,
@@ -164,7 +183,7 @@ impl TestedDriver {
         Ok(true)
     }
 
-    /// Sleeps, unless the user wants the run to end.
+    /// Sleeps for this long. Fails early if the user stops the run.
     pub(super) fn sleep_unless_stopped(&self, time: Duration) -> CaseResult {
         let start = Instant::now();
         while start.elapsed() < time {
@@ -174,7 +193,7 @@ impl TestedDriver {
         Ok(())
     }
 
-    /// The secrets for an RPC such as `NodeStageVolume`.
+    /// Returns the secrets to send with an RPC such as `NodeStageVolume`.
     pub(super) fn secrets(&self, rpc: &str) -> HashMap<String, String> {
         let mut secrets = self.settings.secrets(rpc);
         let marked = self.marker_secret.lock().clone();
@@ -182,13 +201,15 @@ impl TestedDriver {
         secrets
     }
 
-    /// Fails if the user wants the run to end, except while we clean up.
+    /// Returns [`CaseError::Interrupted`] if the user has stopped the run, unless a cleanup is
+    /// running.
     pub(super) fn fail_if_stopped(&self) -> CaseResult {
         let goes_on =
             self.is_cleaning_up.load(Ordering::SeqCst) || !self.is_stopped.load(Ordering::SeqCst);
         if goes_on { Ok(()) } else { Err(CaseError::Interrupted) }
     }
 
+    /// Runs a cleanup function, whose calls work even after the user has stopped the run.
     pub(super) fn during_cleanup<T>(&self, clean: impl FnOnce() -> T) -> T {
         let was_cleaning = self.is_cleaning_up.swap(true, Ordering::SeqCst);
         let result = clean();
@@ -196,11 +217,13 @@ impl TestedDriver {
         result
     }
 
+    /// Whether the run can kill the driver, which needs `--command` or `--restart-command`.
     pub(super) fn can_be_killed(&self) -> bool {
         self.container.is_some() || self.options.restart_command.is_some()
     }
 
-    /// With a restart command, the next process of the driver starts at once.
+    /// Kills the driver. If the user has given a restart command, that command also starts the next
+    /// process of the driver at once.
     pub(super) fn kill(&self) -> CaseResult {
         if let Some(command) = &self.options.restart_command {
             return user_commands::restart(command, &self.endpoint, self.options.timeout).or_else(
@@ -230,14 +253,15 @@ impl TestedDriver {
             loop {
                 let reason = match self.call_at(socket, *timeout, "Identity/Probe", ()) {
                     Ok(ProbeResponse { ready: Some(false) }) => "Probe returns ready=false".into(),
-                    // Another rule is about a socket without the Identity service.
+                    // The rules without volumes report a socket that lacks the Identity service.
                     Ok(_) | Err(CaseError::CallFailed { code: Some(Code::Unimplemented), .. }) => {
                         break;
                     }
                     Err(CaseError::CallFailed { text, .. }) => text,
                     Err(other) => return Err(other),
                 };
-                // Nobody will start a driver that is not ours.
+                // If the socket has no server and this run does not start the driver, a long wait
+                // is useless.
                 let may_come = self.can_be_killed() || UnixStream::connect(socket.path()).is_ok();
                 let limit = if may_come { launch.timeout } else { *retry_for };
                 if start.elapsed() > limit || !self.is_running() {
@@ -251,25 +275,27 @@ impl TestedDriver {
         Ok(())
     }
 
-    /// True for a driver that we have not started.
+    /// Whether the driver's container is running. Always returns true if the driver is not started
+    /// with `--command`.
     pub(super) fn is_running(&self) -> bool {
         self.container.as_ref().is_none_or(|container| container.lock().is_running())
     }
 
+    /// Whether this run has killed the driver's container, and has not started a new container yet.
     pub(super) fn was_killed(&self) -> bool {
         self.container.as_ref().is_some_and(|container| container.lock().was_killed)
     }
 
-    /// The position in the log at which the next line will start.
+    /// Returns the position in the driver's log at which its next output will start.
     pub(super) fn log_end(&self) -> u64 {
         self.log.as_ref().map_or(0, DriverLog::end_position)
     }
 
-    /// The last lines of the log after a position, without secrets.
+    /// Returns the last few lines that the driver has logged after `position`, without secrets.
     pub(super) fn log_lines(&self, position: u64) -> Vec<String> {
         let text =
             self.log.as_ref().map(|log| log.read_since(position, 1 << 20)).unwrap_or_default();
-        // util-linux's unshare writes such a line when its child is killed.
+        // The `unshare` of util-linux logs a line about sigprocmask when its child is killed.
         let lines = text
             .lines()
             .filter(|line| !line.trim().is_empty() && !line.starts_with("unshare: sigprocmask"));
@@ -279,7 +305,8 @@ impl TestedDriver {
         lines
     }
 
-    /// The end of the log, to add to a message.
+    /// Returns the last lines of the driver's log as a suffix for an error message, or an empty
+    /// string if the log is empty.
     pub(super) fn last_output(&self) -> String {
         match self.log_lines(0).join(" ") {
             lines if lines.is_empty() => lines,
@@ -287,14 +314,17 @@ impl TestedDriver {
         }
     }
 
-    /// A path as the driver sees it. Other namespaces get a mount, but no later change of its flags.
+    /// Returns a path through which this process sees `path` as the driver's mount namespace has
+    /// it. The two views can differ, because a mount propagates to other namespaces, but a later
+    /// change of its flags does not.
     pub(super) fn path_in_driver_namespace(&self, path: &Path) -> Option<PathBuf> {
         let root = super::linux::root_of_server(self.endpoint.path())?;
         let inside = PathBuf::from(format!("{root}{}", path.display()));
         inside.exists().then_some(inside)
     }
 
-    /// The driver's text for a report: without secrets, on one line, and not too long.
+    /// Prepares a text of the driver for a report: hides its secrets, puts it on one line, and
+    /// shortens it.
     pub(super) fn text_for_report(&self, text: &str) -> String {
         let text = self.options.classes.hide_secrets(&without_colors(text));
         let text: Vec<char> =
@@ -306,6 +336,7 @@ impl TestedDriver {
         text[..start].iter().chain(&['.'; 3]).chain(&text[text.len() - end..]).collect()
     }
 
+    /// Calls an RPC once on this socket, and converts a failure to [`CaseError::CallFailed`].
     fn call_at<T: Message + Default>(
         &self,
         socket: &Endpoint,
@@ -332,6 +363,7 @@ impl TestedDriver {
         })
     }
 
+    /// Queries and stores the driver's name, its node, and the capabilities of all its services.
     fn query_info_and_capabilities(&mut self) -> CaseResult {
         self.info = self.call("Identity/GetPluginInfo", ())?;
         self.node = self.with_retries(|| self.call("Node/NodeGetInfo", ()))?;
@@ -363,17 +395,18 @@ impl TestedDriver {
         {
             self.declared.insert(rpc.r#type().into());
         }
-        // Unknown includes numbers that CSI has withdrawn. Another rule reports them.
+        // `Unknown` includes the numbers that CSI has removed. CSI-ID-031 reports those numbers.
         self.declared.remove(&ControllerCapability::Unknown.into());
         self.declared.remove(&NodeCapability::Unknown.into());
         self.declared.remove(&Capability::Service(Service::Unknown));
-        // The Controller service has its own rows.
+        // The report has a row for each capability of the Controller service, so the service itself
+        // needs no row.
         self.declared.remove(&Capability::Service(Service::ControllerService));
         Ok(())
     }
 }
 
-/// The error of a run that cannot begin.
+/// Converts an error from before the first case into the error with which the whole run fails.
 pub(super) fn to_io_error(stop: CaseError) -> io::Error {
     match stop {
         CaseError::Interrupted => io::ErrorKind::Interrupted.into(),
@@ -381,6 +414,7 @@ pub(super) fn to_io_error(stop: CaseError) -> io::Error {
     }
 }
 
+/// Removes the ANSI color codes from a text.
 fn without_colors(text: &str) -> String {
     let mut parts = text.split("\x1b[");
     let first = parts.next().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! What one case of a rule has shown.
+//! The record of one finished test case, with the evidence that the case has collected about
+//! capabilities.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,31 +11,35 @@ use super::case::TestCase;
 use super::case_error::{CaseError, CaseResult, RuleViolation};
 use crate::verify::{Rule, Severity};
 
+/// The result of one test case of a rule.
 pub(super) struct CaseRecord {
     pub(super) rule: &'static Rule,
     pub(super) case: TestCase,
     /// Whether the rule has other cases too.
     pub(super) is_one_of_several: bool,
-    /// A case that the user has not selected runs as a precaution, and is reported only if it fails.
+    /// Whether the user has selected this case. An unselected case runs only as a precaution, and
+    /// is reported only if it fails.
     pub(super) is_selected: bool,
     pub(super) result: CaseResult,
-    /// An earlier rule that has failed with the same cause.
+    /// The ID of an earlier rule that has already failed with the same cause.
     pub(super) duplicate_of: Option<&'static str>,
     pub(super) evidence: CaseEvidence,
 }
 
-/// What a case records while it runs.
+/// The information that a case collects while it runs, about capabilities and the driver's log.
 #[derive(Default)]
 pub(super) struct CaseEvidence {
-    /// These capabilities fail with the case.
+    /// The capabilities that the case tests. If the case fails, the failure counts against them.
     pub(super) subjects: BTreeSet<Capability>,
-    /// The capabilities whose effect was seen, or the reason why it could not be seen.
+    /// The result of trying to prove each capability: `Ok` if its effect was observed, or the
+    /// reason why it was not.
     pub(super) effects: BTreeMap<Capability, Result<(), String>>,
-    /// The driver's last lines before the failure.
+    /// The last lines of the driver's log before the failure.
     pub(super) log: Vec<String>,
 }
 
 impl CaseRecord {
+    /// Returns how the driver has broken the rule, or `None` if the case has not failed.
     pub(super) fn violation(&self) -> Option<&RuleViolation> {
         if let Err(CaseError::Failed(finding)) = &self.result { Some(finding) } else { None }
     }
@@ -46,7 +51,9 @@ impl CaseRecord {
             .is_some_and(|finding| finding.is_data_loss || self.rule.severity != Severity::Advice)
     }
 
-    /// Whether the case has failed because of one of its subjects, and not of another subject or rule.
+    /// Whether the failure of this case is blamed on the capability `subject`. A failure is not
+    /// blamed on it if the failed RPC belongs to another tested capability, or if an earlier rule
+    /// has the same failure.
     pub(super) fn counts_against(&self, subject: Capability) -> bool {
         let Some(finding) = self.violation().filter(|_| self.duplicate_of.is_none()) else {
             return false;
@@ -65,7 +72,7 @@ impl CaseRecord {
         }
     }
 
-    /// The value for `--skip` or `--only` that selects this case.
+    /// Returns the value for `--skip` or `--only` that selects this case.
     pub(super) fn selector(&self) -> String {
         match self.is_one_of_several {
             true => format!("{}:{}", self.rule.id, self.case.name()),

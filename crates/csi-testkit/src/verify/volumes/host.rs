@@ -1,4 +1,9 @@
-//! The node: the kubelet's folder, the mounts in it, and the loop devices of our volumes.
+//! Manages the host that acts as the node: the run's kubelet directory, the mounts in that
+//! directory, and the loop devices of the run's volumes.
+//!
+//! The cleanup must never harm the host. It unmounts only below the run's own directory, and
+//! detaches only the loop devices that the run's volumes have used. It deletes the directory only
+//! if nothing is mounted there any more.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,29 +21,38 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::linux;
 
 const MOUNTINFO_PATH: &str = "/proc/thread-self/mountinfo";
+/// How long to wait until the loop devices of deleted volumes are detached.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 const CAP_SYS_RESOURCE: u32 = 24;
 
+/// The host on which the run mounts volumes. Dropping the value removes the run's mounts and its
+/// directory.
 pub(super) struct HostNode {
-    /// A new folder, so all in it is ours.
+    /// The directory that acts as the kubelet's directory. The run has created it, so everything in
+    /// it belongs to the run.
     pub(super) root: PathBuf,
-    /// Whether this thread and its children have other mounts than the process.
+    /// Whether the run's thread and its child processes have their own mount namespace.
     has_mount_namespace: bool,
-    /// Those that were attached at the start.
+    /// The loop devices that were already attached when the run started. The run never detaches
+    /// them.
     preexisting_devices: BTreeSet<LoopDevice>,
+    /// The loop devices that the run's volumes have used.
     own_devices: Mutex<BTreeSet<LoopDevice>>,
 }
 
-/// A loop device with what tells it from a later one of this name.
+/// An attached loop device. Its sequence number and backing file distinguish it from a later device
+/// with the same name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LoopDevice {
     name: String,
-    /// Linux has this from 5.15 on.
+    /// The kernel's `diskseq` number of the device, which exists since Linux 5.15.
     sequence: Option<String>,
+    /// The path of the backing file.
     pub(super) file: PathBuf,
 }
 
-/// A block device, with what tells it from a later device that has its number.
+/// A block device. Its sequence number distinguishes it from a later device with the same device
+/// number.
 #[derive(PartialEq)]
 pub(super) struct BlockDevice {
     sysfs: PathBuf,
@@ -46,8 +60,11 @@ pub(super) struct BlockDevice {
 }
 
 impl HostNode {
-    /// With `is_separate`, the calling thread gets a copy of the mounts. The kernel removes all that is
-    /// mounted there when the thread and its children end, also after a kill.
+    /// Creates the run's directory at `root`.
+    ///
+    /// If `has_mount_namespace` is true, this also moves the calling thread into a new mount
+    /// namespace. The kernel removes all mounts of that namespace when the thread and its children
+    /// end, even after a kill.
     pub(super) fn new(root: PathBuf, has_mount_namespace: bool) -> io::Result<Self> {
         let preexisting_devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
         let preexisting_devices = preexisting_devices
@@ -68,14 +85,15 @@ impl HostNode {
         Ok(host)
     }
 
-    /// The mount points at and below a path, the oldest first.
+    /// Returns the mount points at and below a path, the oldest first. The run's own directory is
+    /// left out.
     pub(super) fn mounts(&self, below: &Path) -> Vec<PathBuf> {
         let mounts = read_mount_table().unwrap_or_default();
         let points = mounts.iter().map(|mount| mount.point.clone());
         points.filter(|point| point.starts_with(below) && *point != self.root).collect()
     }
 
-    /// Returns as soon as something is mounted at this path, or when `is_over`.
+    /// Waits until something is mounted at this path, or until `is_over` returns true.
     pub(super) fn wait_for_mount(&self, path: &Path, is_over: impl Fn() -> bool) {
         let Ok(table) = File::open(MOUNTINFO_PATH) else { return };
         let interval = Timespec::try_from(Duration::from_millis(20)).unwrap_or_default();
@@ -84,19 +102,22 @@ impl HostNode {
         }
     }
 
+    /// Lazily unmounts everything below the run's directory, without calling the driver.
     pub(super) fn unmount_all(&self) {
         let points = self.mounts(&self.root);
-        // Otherwise the unmount of a copy would reach its original, outside of our folder.
+        // Propagation is stopped first. Otherwise, unmounting a bind mount could also unmount its
+        // original, outside the run's directory.
         for point in &points {
             let _ = linux::stop_propagation(point);
         }
         for point in points.iter().rev() {
-            // It may have gone with another one.
+            // The unmount fails if the mount has already vanished together with another mount.
             let _ = linux::unmount_lazily(point);
         }
     }
 
-    /// The loop device that a target shows as a whole.
+    /// Returns the loop device whose whole filesystem is mounted at a target path, or whose device
+    /// file is the target path.
     pub(super) fn loop_device_at(&self, target: &Path) -> Option<LoopDevice> {
         let mounts = read_mount_table().unwrap_or_default();
         let device = match mounts.at(target) {
@@ -110,20 +131,22 @@ impl HostNode {
         LoopDevice::from_sysfs(&fs::canonicalize(linux::sysfs_directory(device?)?).ok()?)
     }
 
-    /// The block device with the filesystem that is mounted at a target.
+    /// Returns the block device with the filesystem that is mounted at a target path.
     pub(super) fn block_device_at(&self, target: &Path) -> Option<BlockDevice> {
         let device = read_mount_table().ok()?.at(target)?.device;
         BlockDevice::from_sysfs(linux::sysfs_directory(device)?)
     }
 
-    /// Call this only for the device of one of our volumes.
+    /// Records a loop device for the cleanup, unless the device was attached before the run. Call
+    /// this only for the device of a volume that the run has created.
     pub(super) fn record_own_device(&self, device: LoopDevice) {
         if !self.preexisting_devices.iter().any(LoopDevice::is_attached_as(&device)) {
             self.own_devices.lock().insert(device);
         }
     }
 
-    /// The kernel delays a detach while another process, such as udev, has the device open.
+    /// Waits up to [`DETACH_TIMEOUT`] until the run's loop devices are detached. The kernel delays
+    /// a detach while another process, such as udev, has the device open.
     pub(super) fn wait_for_detach(&self) {
         let start = Instant::now();
         while self.own_devices.lock().iter().any(LoopDevice::is_still_attached)
@@ -133,7 +156,8 @@ impl HostNode {
         }
     }
 
-    /// Detaches the loop devices of our volumes, and returns the names of those that were attached.
+    /// Detaches the loop devices of the run's volumes, and returns the paths of the devices that
+    /// were still attached.
     pub(super) fn detach_devices(&self) -> Vec<String> {
         let mut own_devices = std::mem::take(&mut *self.own_devices.lock());
         own_devices.retain(LoopDevice::is_still_attached);
@@ -148,7 +172,8 @@ impl HostNode {
 impl Drop for HostNode {
     fn drop(&mut self) {
         self.unmount_all();
-        // Otherwise the files of a volume could be deleted.
+        // The directory is removed only if nothing is mounted in it. Otherwise the files of a
+        // volume could be deleted.
         if read_mount_table().is_ok() && self.mounts(&self.root).is_empty() {
             if self.has_mount_namespace {
                 let _ = linux::unmount_lazily(&self.root);
@@ -159,20 +184,23 @@ impl Drop for HostNode {
 }
 
 impl BlockDevice {
-    /// A detached loop device or network block device stays in sysfs, with a size of zero.
+    /// Reads the block device with this sysfs directory. Returns `None` if its size is zero,
+    /// because a detached loop device or network block device stays in sysfs with that size.
     fn from_sysfs(sysfs: PathBuf) -> Option<Self> {
         let has_size = fs::read_to_string(sysfs.join("size")).ok()?.trim() != "0";
         let sequence = fs::read_to_string(sysfs.join("diskseq")).ok();
         has_size.then_some(Self { sysfs, sequence })
     }
 
+    /// Whether the device is still attached, and has not been replaced by another device.
     pub(super) fn is_present(&self) -> bool {
         Self::from_sysfs(self.sysfs.clone()).as_ref() == Some(self)
     }
 }
 
 impl LoopDevice {
-    /// None unless this folder of sysfs is that of an attached loop device.
+    /// Reads the loop device with this sysfs directory. Returns `None` if the directory does not
+    /// belong to an attached loop device.
     fn from_sysfs(sysfs: &Path) -> Option<Self> {
         let file = fs::read_to_string(sysfs.join("loop/backing_file")).ok()?;
         let sequence = fs::read_to_string(sysfs.join("diskseq")).ok();
@@ -180,7 +208,8 @@ impl LoopDevice {
         Some(Self { name: sysfs.file_name()?.to_str()?.to_owned(), sequence, file })
     }
 
-    /// The kernel shows only the end of a path whose mount has gone with a container.
+    /// Whether `file` is the backing file of this device. Only the ends of the paths are compared,
+    /// because the kernel shows a shortened path if the file's mount has vanished with a container.
     pub(super) fn has_file(&self, file: &Path) -> bool {
         let ends_with = |a: &Path, b: &Path| a.ends_with(b.strip_prefix("/").unwrap_or(b));
         ends_with(&self.file, file) || ends_with(file, &self.file)
@@ -200,7 +229,8 @@ impl LoopDevice {
     }
 }
 
-/// Whether processes here can grow a mounted ext4. Root in a container often cannot.
+/// Whether processes on this host can have CAP_SYS_RESOURCE, which is needed to grow a mounted ext4
+/// filesystem. Root in a container often lacks this capability.
 pub(super) fn can_grow_mounted_ext4() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bits = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
@@ -208,11 +238,13 @@ pub(super) fn can_grow_mounted_ext4() -> bool {
     bits.is_none_or(|bits| bits >> CAP_SYS_RESOURCE & 1 == 1)
 }
 
-/// This thread may have other mounts than its process.
+/// Reads the mount table of the calling thread, which may have another mount namespace than its
+/// process.
 fn read_mount_table() -> io::Result<Mounts> {
     Ok(Mounts::parse(&fs::read(MOUNTINFO_PATH)?))
 }
 
+/// Prefixes an error with the action that has failed.
 fn with_context(what: &str, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {what}: {error}"))
 }

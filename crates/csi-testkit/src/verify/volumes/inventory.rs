@@ -9,40 +9,51 @@ use super::case_error::{CaseError, CaseResult, not_tested};
 use super::driver::TestedDriver;
 use super::user_commands;
 
-/// Where a list comes from. Snapshots come first, because they are deleted first.
+/// The source of a list of volumes or snapshots. Snapshots sort first, because they are deleted
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ListSource {
+    /// The driver's ListSnapshots.
     Snapshots,
+    /// The driver's ListVolumes.
     Volumes,
+    /// The user's `--list-command`.
     Command,
 }
 
-/// An ID, or a line of the user's command.
+/// One entry of a list: the ID of a volume or snapshot, or one line of the output of
+/// `--list-command`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ListEntry {
     pub(super) source: ListSource,
     pub(super) id: String,
 }
 
-/// An entry that was not there before the run.
+/// The information about a list entry that did not exist before the run.
 #[derive(Clone, Debug)]
 pub(super) struct NewEntry {
-    /// Whether it has the random part of our names, so that nobody else can have created it.
+    /// Whether the entry contains this run's random tag, so that nobody else can have created it.
     pub(super) is_from_this_run: bool,
-    /// The number of the case after which it was first listed.
+    /// The index of the test case after which the entry was first listed.
     pub(super) case_index: usize,
 }
 
+/// The volumes and snapshots that the storage system listed before the run, and those that have
+/// appeared since.
 pub(super) struct StorageInventory {
-    /// The part that all our names share.
+    /// The random tag that all names of this run contain.
     tag: String,
+    /// The lists that worked before the run.
     sources: Vec<ListSource>,
+    /// The entries that existed before the run.
     before: BTreeSet<ListEntry>,
+    /// The entries that are in the latest lists, but did not exist before the run.
     pub(super) new_entries: BTreeMap<ListEntry, NewEntry>,
 }
 
 impl StorageInventory {
-    /// Fails only if the user's command does. Other rules report a list call that fails.
+    /// Lists the volumes and snapshots that exist before the run. Fails if `--list-command` fails.
+    /// A list RPC that fails is only left out, because other rules report that failure.
     pub(super) fn take(driver: &TestedDriver, tag: &str) -> CaseResult<Self> {
         let mut inventory = Self {
             tag: tag.to_owned(),
@@ -71,12 +82,13 @@ impl StorageInventory {
         Ok(inventory)
     }
 
+    /// Returns the working lists in which a new volume should appear.
     pub(super) fn sources_of_volumes(&self) -> BTreeSet<ListSource> {
         self.sources.iter().copied().filter(|source| *source != ListSource::Snapshots).collect()
     }
 
-    /// Lists everything again, after the case with this number. One list that fails does not stop
-    /// the others.
+    /// Reads all lists again after the case with this index, and updates the new entries. If one
+    /// list fails, the other lists are still read, and the first error is returned.
     pub(super) fn update(&mut self, driver: &TestedDriver, case_index: usize) -> CaseResult {
         let mut result = Ok(());
         for source in self.sources.clone() {
@@ -94,7 +106,7 @@ impl StorageInventory {
         result
     }
 
-    /// Each entry, and whether it is surely ours.
+    /// Reads one list. Returns each entry, with true if the entry contains this run's tag.
     fn list(
         &self,
         driver: &TestedDriver,

@@ -1,4 +1,5 @@
-//! What a run has found so far. Another thread can turn it into a report at any time.
+//! Records the results of a run as they arrive. Another thread can make a report from them at any
+//! time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,16 +18,20 @@ use super::resources::ResourceLedger;
 use super::rules::{self, BASIC_RULE, LEAK_RULE};
 use crate::verify::{self, Finding, Incomplete, Notes, Problem, Row};
 
+/// The results of a run so far. The run's thread writes them, and any thread can make a report from
+/// them.
 pub(super) struct RunJournal {
     /// The driver's name, version and socket.
     pub(super) driver: String,
+    /// The capabilities that the driver declares.
     pub(super) declared: BTreeSet<Capability>,
-    /// One entry for each case of the plan that has ended.
+    /// The record of each finished case, in the order of the plan.
     pub(super) records: Vec<CaseRecord>,
     pub(super) ledger: Arc<ResourceLedger>,
-    /// What the lists have shown and the ledger does not know.
+    /// A description of each leak, which is a new entry in the storage system's lists that the
+    /// ledger does not have.
     pub(super) leaked: Vec<String>,
-    /// Why the run could not do what the user has asked for.
+    /// The reason why the run could not do a check that the user has requested.
     pub(super) unchecked: Option<String>,
     options: Options,
     started: Instant,
@@ -46,6 +51,7 @@ impl RunJournal {
         }
     }
 
+    /// Builds a report from the cases that have finished so far.
     pub(super) fn report(&self, was_stopped: bool) -> Report {
         let mut notes = Notes::default();
         let mut rows = Vec::new();
@@ -84,7 +90,8 @@ impl RunJournal {
         }
     }
 
-    /// A rule fails if a case fails, and otherwise passes if a case passes. `None` if it has not run.
+    /// Returns the result of the rule with this ID, or `None` if the rule has not run. The rule
+    /// fails if one case fails, and otherwise passes if one case passes.
     pub(super) fn row(&self, id: &str) -> Option<Row> {
         let cases = self.records.iter().filter(|case| case.rule.id == id);
         let first = cases.clone().next()?;
@@ -103,6 +110,8 @@ impl RunJournal {
         Some(Row { rule: first.rule, result })
     }
 
+    /// Returns a finding for each failed case of a rule, except for failures that an earlier rule
+    /// has already reported.
     fn findings(&self, id: &str) -> Vec<Finding> {
         let cases =
             self.records.iter().filter(|case| case.rule.id == id && case.duplicate_of.is_none());
@@ -123,6 +132,7 @@ impl RunJournal {
         cases.filter_map(finding).collect()
     }
 
+    /// Returns the reason why the run did only part of its work, such as a full storage system.
     fn why_incomplete(&self) -> Option<String> {
         let exhausted = self.records.iter().find_map(|case| match &case.result {
             Err(stop @ CaseError::NoCapacity(_)) => Some(format!("{}: {stop}", case.selector())),
@@ -131,7 +141,8 @@ impl RunJournal {
         exhausted.or_else(|| self.unchecked.clone())
     }
 
-    /// A run that has tested no volume says nothing about the driver.
+    /// Returns the reason if the run could test no volume or none of the selected rules. Such a run
+    /// must not pass, because it says nothing about the driver.
     fn why_nothing_was_tested(&self) -> Option<String> {
         let reason = |case: &CaseRecord| case.result.as_ref().err()?.why_not_tested();
         // Inline volumes do not make up for the volumes that the driver declares.

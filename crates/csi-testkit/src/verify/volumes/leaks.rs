@@ -1,4 +1,9 @@
-//! The end of a run: finds what is left, and deletes what is surely ours.
+//! Finds the volumes and snapshots that a run has leaked, and deletes the leaks that surely belong
+//! to the run.
+//!
+//! A leak is an entry that is new in the storage system's lists and that the ledger does not have.
+//! Somebody else may have created such an entry. A leak is therefore deleted only if a list of the
+//! driver shows this run's tag in its ID or volume context.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +16,13 @@ use super::inventory::{ListEntry, ListSource, NewEntry, StorageInventory};
 use super::journal::RunJournal;
 use super::resources::{Testbed, VolumeSpec};
 
+/// The reason why leaks cannot be found if the run has no list of volumes.
 pub(super) const NEEDS_LIST: &str = "the driver does not list its volumes; add --list-command";
 
+/// The list entries that have leaked, each with the case after which it appeared.
 type Leaks = BTreeMap<ListEntry, NewEntry>;
 
+/// The search for leaked volumes and snapshots during one run.
 pub(super) struct LeakSearch<'a> {
     pub(super) testbed: &'a Testbed,
     pub(super) journal: &'a Mutex<RunJournal>,
@@ -22,11 +30,13 @@ pub(super) struct LeakSearch<'a> {
 }
 
 impl LeakSearch<'_> {
-    /// Lists everything again, and returns the leaks. The journal has them too, for a run that is killed.
+    /// Reads all lists again, and returns the leaks. The leaks are also written to the journal, so
+    /// that a report has them even if the run is killed.
     pub(super) fn update(&mut self) -> CaseResult<Leaks> {
         let case_index = self.journal.lock().records.len();
         let updated = self.inventory.update(&self.testbed.driver, case_index);
-        // The ledger reports these, and some of them may belong to somebody else.
+        // The ledger already reports the IDs that it has, and some of these volumes may belong to
+        // somebody else.
         let undeleted = self.testbed.ledger.ids();
         let mut leaks = self.inventory.new_entries.clone();
         leaks.retain(|entry, _| !undeleted.iter().any(|id| entry.mentions(id)));
@@ -34,7 +44,8 @@ impl LeakSearch<'_> {
         updated.map(|()| leaks)
     }
 
-    /// Tests the rule about leaks. With an `obstacle`, it only cleans up.
+    /// Deletes this run's leaks at the end of the run, and returns the result of the rule about
+    /// leaks. If `precondition` is an error, this only cleans up and returns that error.
     pub(super) fn finish(&mut self, obstacle: CaseResult) -> CaseResult {
         let is_current = obstacle.clone().and_then(|()| self.wait_for_lists());
         let leaks = self.testbed.driver.during_cleanup(|| self.find_and_delete_leaks());
@@ -47,7 +58,7 @@ impl LeakSearch<'_> {
         })?;
         obstacle?;
 
-        // A finding already says why its own case has left something.
+        // A leak from a failed case is not reported again, because that case's finding explains it.
         let origin = |leak: &NewEntry| journal.records.get(leak.case_index);
         leaks.retain(|_, leak| !origin(leak).is_some_and(CaseRecord::fails_run));
         if leaks.is_empty() {
@@ -81,8 +92,8 @@ impl LeakSearch<'_> {
         Err(CaseError::failed(seen))
     }
 
-    /// Creates one more volume, and waits until the lists have it. Then a list that lags has every
-    /// leak too, and a list that is always empty is found out.
+    /// Creates one more volume as a marker, and waits until every list shows it. A delayed list
+    /// then shows every earlier leak too, and a list that is always empty is detected.
     fn wait_for_lists(&mut self) -> CaseResult {
         let testbed = self.testbed;
         let mut missing = self.inventory.sources_of_volumes();
@@ -95,7 +106,7 @@ impl LeakSearch<'_> {
             testbed.driver.wait_until(|| {
                 self.update()?;
                 for (entry, newcomer) in &self.inventory.new_entries {
-                    // A command may print neither our names nor the driver's IDs.
+                    // The output of --list-command may have neither the volume's name nor its ID.
                     let is_anonymous =
                         entry.source == ListSource::Command && !newcomer.is_from_this_run;
                     let is_marker = entry.mentions(&marker.id()) || entry.mentions(marker.name());
@@ -117,11 +128,12 @@ impl LeakSearch<'_> {
         not_tested(reason)
     }
 
-    /// Returns what the run has leaked. Afterwards, the journal has the part that is still there.
+    /// Returns all leaks of the run, and deletes the leaks that surely belong to the run.
+    /// Afterwards, the journal lists only the leaks that still exist.
     fn find_and_delete_leaks(&mut self) -> CaseResult<Leaks> {
         let testbed = self.testbed;
         let mut found = Leaks::new();
-        // A cloud lists a deleted volume for a while.
+        // A cloud may list a deleted volume for a while.
         testbed.driver.wait_until(|| {
             found = self.update()?;
             Ok(found.is_empty())
@@ -134,13 +146,14 @@ impl LeakSearch<'_> {
         };
         let mut ours = deletable(&found);
         if !ours.is_empty() {
-            // A source may be deletable only after its restore or clone.
+            // There are two rounds, because a source may be deletable only after its restore or
+            // clone.
             for _ in 0..2 {
                 ours.retain(|entry| {
                     testbed.delete(entry.source == ListSource::Snapshots, &entry.id).is_err()
                 });
             }
-            // If the last list fails, the journal still has the one before.
+            // If the last list fails, the journal keeps the result of the previous list.
             let _ =
                 testbed.driver.wait_until(|| Ok(deletable(&self.update()?).len() <= ours.len()));
         }
@@ -148,6 +161,7 @@ impl LeakSearch<'_> {
     }
 }
 
+/// Returns the line about one leak for the report.
 fn describe_leak((entry, leak): (&ListEntry, &NewEntry)) -> String {
     let doubt =
         if leak.is_from_this_run { "" } else { " (new, but it may belong to somebody else)" };

@@ -1,4 +1,4 @@
-//! Asks the driver which volumes and snapshots exist.
+//! Calls the driver's list and get RPCs, to find out which volumes and snapshots exist.
 
 use csi_identity::ControllerCapability::{ListVolumes, ListVolumesPublishedNodes};
 use csi_proto::csi::v1::*;
@@ -7,11 +7,12 @@ use tonic::Code;
 use super::case_error::{CaseResult, not_tested};
 use super::driver::TestedDriver;
 
-/// More than any test system has. A driver may return the same page forever.
+/// The maximum number of pages to read from one list. No test system has this many pages, but a
+/// faulty driver may return the same page forever.
 const MAX_PAGES: usize = 1000;
 
 impl TestedDriver {
-    /// All volumes, with the nodes that each is attached to.
+    /// Returns all volumes from ListVolumes, each with the nodes that it is attached to.
     pub(super) fn list_volumes(&self) -> CaseResult<Vec<(Volume, Vec<String>)>> {
         collect_pages("ListVolumes", |starting_token| {
             let request = ListVolumesRequest { starting_token, ..Default::default() };
@@ -23,7 +24,8 @@ impl TestedDriver {
         })
     }
 
-    /// The snapshot with this ID, or all snapshots if the ID is empty.
+    /// Returns the snapshots that ListSnapshots finds for this ID, or all snapshots if the ID is
+    /// empty.
     pub(super) fn list_snapshots(&self, id: &str) -> CaseResult<Vec<Snapshot>> {
         collect_pages("ListSnapshots", |starting_token| {
             let request = ListSnapshotsRequest {
@@ -38,10 +40,13 @@ impl TestedDriver {
         })
     }
 
+    /// Whether ListVolumes shows a volume with this ID.
     pub(super) fn is_listed(&self, id: &str) -> CaseResult<bool> {
         Ok(self.list_volumes()?.iter().any(|(volume, _)| volume.volume_id == id))
     }
 
+    /// Whether the driver declares that ListVolumes shows the nodes that each volume is attached
+    /// to.
     pub(super) fn lists_published_nodes(&self) -> bool {
         self.declares(ListVolumes) && self.declares(ListVolumesPublishedNodes)
     }
@@ -61,6 +66,8 @@ impl TestedDriver {
         Ok(response.volume.is_some_and(|volume| volume.volume_id == id))
     }
 
+    /// Returns the snapshot with this ID from GetSnapshot, or `None` if the driver does not find
+    /// it.
     pub(super) fn get_snapshot(&self, id: &str) -> CaseResult<Option<Snapshot>> {
         let request =
             GetSnapshotRequest { snapshot_id: id.to_owned(), secrets: self.secrets("GetSnapshot") };
@@ -70,6 +77,7 @@ impl TestedDriver {
     }
 }
 
+/// Reads all pages of a list RPC. `read_page` takes the starting token of a page.
 fn collect_pages<T>(
     rpc: &str,
     page: impl Fn(String) -> CaseResult<(Vec<T>, String)>,
@@ -87,6 +95,7 @@ fn collect_pages<T>(
     not_tested(format!("{rpc} returns more than {MAX_PAGES} pages"))
 }
 
+/// Replaces the error NOT_FOUND with an empty response.
 fn empty_if_not_found<T: Default>(response: CaseResult<T>) -> CaseResult<T> {
     match response {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(T::default()),

@@ -1,4 +1,4 @@
-//! Takes the place of `linux.rs` on other systems, where rules with volumes can only be listed.
+//! Replaces `linux.rs` on other systems, where the rules with volumes can be listed but not run.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Which cases of which rules a run tries, and how many volumes that takes.
+//! Selects the test cases of a run, and estimates how many volumes they create.
 
 use csi_identity::ControllerCapability::{CloneVolume, CreateDeleteSnapshot, CreateDeleteVolume};
 
@@ -7,9 +7,11 @@ use super::case::TestCase;
 use super::driver::TestedDriver;
 use super::rules::{self, BASIC_RULE, LEAK_RULE, VolumeCheck};
 
+/// One test case that a run will try.
 pub(super) struct PlannedCase {
     pub(super) check: &'static VolumeCheck,
     pub(super) case: TestCase,
+    /// Whether the user has selected this case. An unselected case runs only as a precaution.
     pub(super) is_selected: bool,
 }
 
@@ -19,7 +21,7 @@ impl PlannedCase {
     }
 }
 
-/// The cases in the order in which they run.
+/// Returns the test cases that the options select, in the order in which they run.
 pub(super) fn plan(options: &Options) -> Vec<PlannedCase> {
     let mut plan = Vec::new();
     for check in rules::all() {
@@ -28,7 +30,8 @@ pub(super) fn plan(options: &Options) -> Vec<PlannedCase> {
             let is_in = |list: &[String]| list.iter().any(|item| case.is_selected_by(id, item));
             let is_allowed = check.rule.applies(options.profile) && !is_in(&options.skip);
             let is_selected = is_allowed && (options.only.is_empty() || is_in(&options.only));
-            // If plain use fails, all other findings would be false. And any rule can leak volumes.
+            // Two cases also run if they are not selected. If the basic use of a volume fails, all
+            // other findings would be false. And any rule can leak volumes.
             if is_selected
                 || (id, case) == (BASIC_RULE, TestCase::Filesystem)
                 || (id == LEAK_RULE && is_allowed)
@@ -40,7 +43,7 @@ pub(super) fn plan(options: &Options) -> Vec<PlannedCase> {
     plan
 }
 
-/// About how many volumes and snapshots the cases create together.
+/// Estimates how many volumes and snapshots the planned cases create in total.
 pub(super) fn estimate_resource_count(plan: &[PlannedCase], driver: &TestedDriver) -> u32 {
     let can_run = |PlannedCase { check, case, .. }: &&PlannedCase| {
         driver.declares(CreateDeleteVolume)

@@ -1,4 +1,4 @@
-//! What a pod writes to its volume, and whether it is still there.
+//! Writes test data to a volume as a pod would, and reads it back to detect changes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -13,20 +13,25 @@ use rustix::fs::{FallocateFlags, XattrFlags, fallocate, lgetxattr, setxattr};
 
 use super::linux;
 
-/// The folder with our files. A volume may have others, such as `lost+found`.
+/// The name of the directory with the test files. A volume may also have other directories, such as
+/// `lost+found`.
 const DATA_DIRECTORY: &str = "csi-verify";
 const EXTENDED_ATTRIBUTE: &str = "user.csi-verify";
 const MIB: usize = 1 << 20;
 
-/// The files of a volume by their names, or the start of a device.
+/// A fingerprint of the test data in a volume: the properties of each file, by relative path. A
+/// block device has one entry with an empty path, for its first MiB.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VolumeData(BTreeMap<String, FileProperties>);
 
-/// By the kind of fact, such as `mode`.
+/// The properties of one file, by property name, such as `mode` or `content`.
 type FileProperties = BTreeMap<&'static str, String>;
 
+/// The file property that holds a hash of the content.
 pub(super) const CONTENT: &[&str] = &["content"];
+/// The file properties that a clone or restore must keep: owner, mode and symlink target.
 pub(super) const OWNERSHIP: &[&str] = &["owner", "mode", "link to"];
+/// The file properties that a clone or restore should keep: time, hard links and attributes.
 pub(super) const EXTRA_METADATA: &[&str] = &["time", "hard links", "extended attribute"];
 
 impl VolumeData {
@@ -34,7 +39,8 @@ impl VolumeData {
         self.0.is_empty()
     }
 
-    /// How `found` differs from this in some kinds of facts.
+    /// Describes how the data in `found` differs from this expected data. Only missing files and
+    /// the listed `properties` are compared. Returns `None` if there is no difference.
     pub(super) fn difference(&self, found: &Self, kinds: &[&str]) -> Option<String> {
         let missing = self.0.keys().filter(|name| !found.0.contains_key(*name)).count();
         let mut changes = Vec::new();
@@ -58,7 +64,9 @@ impl VolumeData {
     }
 }
 
-/// Writes random data, over what is there, and syncs it.
+/// Writes and syncs files with random content, and returns the fingerprint of all test data in the
+/// volume. Existing files with these names are overwritten. On a block device, this overwrites the
+/// first MiB instead.
 pub(super) fn write(
     target: &Path,
     name: &str,
@@ -79,14 +87,16 @@ pub(super) fn write(
     read(target)
 }
 
-/// Writes one more file, which takes up space.
+/// Writes a file of this size whose only purpose is to use up space in the volume.
 pub(super) fn add_ballast(target: &Path, bytes: usize) -> io::Result<()> {
     write_random_file(&target.join("csi-verify-ballast"), bytes)?;
     let _ = linux::sync_filesystem(target);
     Ok(())
 }
 
-/// Adds what a database or a checkout has. What the volume refuses is left out.
+/// Adds files with special owners, modes, links, times and extended attributes, as a database or a
+/// Git checkout has. Features that the volume does not support are left out. Returns the new
+/// fingerprint.
 pub(super) fn add_attributes(target: &Path) -> io::Result<VolumeData> {
     let path = |name: &str| target.join(DATA_DIRECTORY).join(name);
     fs::create_dir(path("private"))?;
@@ -106,6 +116,7 @@ pub(super) fn add_attributes(target: &Path) -> io::Result<VolumeData> {
     read(target)
 }
 
+/// Returns the fingerprint of the test data in a mounted volume or a block device.
 pub(super) fn read(target: &Path) -> io::Result<VolumeData> {
     let mut data = VolumeData::default();
     if is_device(target) {
@@ -118,7 +129,8 @@ pub(super) fn read(target: &Path) -> io::Result<VolumeData> {
     Ok(data)
 }
 
-/// What a volume has that was not put there by us or by `mkfs`.
+/// Describes the content of a volume that comes neither from this run nor from `mkfs`. Returns
+/// `None` if the volume has no such content.
 pub(super) fn unrelated_content(target: &Path) -> io::Result<Option<String>> {
     if is_device(target) {
         let mut blkid = Command::new("blkid");
@@ -140,7 +152,8 @@ pub(super) fn unrelated_content(target: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Whether so many more bytes fit. A file system may report the size of its pool, so this tries it.
+/// Whether a volume has free space for this many bytes. This allocates the space to find out,
+/// because a filesystem may report the size of its whole pool.
 pub(super) fn has_space(target: &Path, bytes: u64) -> io::Result<bool> {
     if is_device(target) {
         return Ok(File::open(target)?.seek(SeekFrom::End(0))? >= bytes);
@@ -157,12 +170,13 @@ pub(super) fn has_space(target: &Path, bytes: u64) -> io::Result<bool> {
         }
         allocated => allocated,
     };
-    // Unlike a removal, this frees the space at once on XFS.
+    // On XFS, truncating the file frees the space at once, but removing the file does not.
     file.set_len(0)?;
     fs::remove_file(path)?;
     filled.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
 
+/// Tries to write a file, and returns whether the volume allows that.
 pub(super) fn accepts_writes(target: &Path) -> io::Result<bool> {
     match write_random_file(&target.join("csi-verify-write"), 16) {
         Err(error)
@@ -181,6 +195,8 @@ pub(super) fn is_device(target: &Path) -> bool {
     fs::metadata(target).is_ok_and(|it| it.file_type().is_block_device())
 }
 
+/// Adds the properties of everything in a directory and its subdirectories to `data`. `prefix` is
+/// the directory's relative path.
 fn read_directory(folder: &Path, prefix: &str, data: &mut VolumeData) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
@@ -212,7 +228,8 @@ fn read_directory(folder: &Path, prefix: &str, data: &mut VolumeData) -> io::Res
     Ok(())
 }
 
-/// Object stores cannot change a part of a file, and some cannot even replace a file.
+/// Writes a whole file with random content, and syncs it. Object stores cannot change a part of a
+/// file, and some cannot even replace a file, so this removes the old file if necessary.
 fn write_random_file(path: &Path, bytes: usize) -> io::Result<()> {
     let mut file = File::create(path).or_else(|error| match path.is_file() {
         true => fs::remove_file(path).map_err(|_| error).and_then(|()| File::create(path)),
@@ -222,7 +239,8 @@ fn write_random_file(path: &Path, bytes: usize) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Some file systems in the network cannot sync a folder.
+/// Syncs directories to storage. Errors are ignored, because some network filesystems cannot sync a
+/// directory.
 fn sync_directories(folders: &[&Path]) {
     for folder in folders {
         let _ = File::open(folder).and_then(|it| it.sync_all());

@@ -10,20 +10,25 @@ use super::case_error::CaseError;
 use super::evidence::CaseRecord;
 use crate::verify::Problem;
 
-/// Whether a capability works.
+/// The result of testing whether one capability of the driver works.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Proof {
-    /// Such as `Controller CLONE_VOLUME`.
+    /// The name of the capability, such as `Controller CLONE_VOLUME`.
     pub capability: String,
-    /// A capability is proved if the run has seen its effect, so that a driver which only returns OK
-    /// would not get this result, and if no MUST or BREAKS rule about the capability has failed.
+    /// `Ok` if the capability is proved. Otherwise, the problem names the failed rules, or says why
+    /// the capability was not tested.
+    ///
+    /// A capability is proved if the run has observed its effect, and no MUST or BREAKS rule about
+    /// the capability has failed. A driver that only returns OK does not get this result.
     pub result: Result<(), Problem>,
-    /// The cases that could not be tested, although the capability is proved for other cases.
+    /// The cases that could not be tested, each with its reason. The capability is proved only for
+    /// the other cases.
     pub gaps: Vec<String>,
 }
 
-/// The rules that all have to see the effect of a capability, or the reason why no rule can.
+/// Returns the IDs of the rules that must all observe the effect of a capability to prove it. The
+/// error is the reason why no rule can prove the capability.
 fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'static str> {
     use Capability::{Controller as C, Node as N};
     Ok(match capability {
@@ -57,12 +62,14 @@ fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'st
     })
 }
 
+/// Returns a proof for each capability that the driver declares or that a case has tested.
 pub(super) fn proofs(declared: &BTreeSet<Capability>, evidence: &[CaseRecord]) -> Vec<Proof> {
     let subjects = evidence.iter().flat_map(|case| &case.evidence.subjects);
     let all: BTreeSet<_> = declared.iter().chain(subjects).collect();
     all.into_iter().map(|capability| proof(*capability, evidence)).collect()
 }
 
+/// Decides from the finished cases whether one capability is proved, has failed, or was not tested.
 fn proof(capability: Capability, evidence: &[CaseRecord]) -> Proof {
     let effect = proving_rules(capability).map_err(str::to_owned).and_then(|rules| {
         rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, evidence))
@@ -92,16 +99,17 @@ fn proof(capability: Capability, evidence: &[CaseRecord]) -> Proof {
     Proof { capability: capability.to_string(), result, gaps }
 }
 
-/// Succeeds if a case of the rule has passed and has seen the effect of the capability.
+/// Succeeds if a case of the rule has passed and has observed the effect of the capability. The
+/// error is the reason why no case has.
 fn effect_in_rule(
     capability: Capability,
     rule: &str,
     evidence: &[CaseRecord],
 ) -> Result<(), String> {
     let mut cases: Vec<_> = evidence.iter().filter(|case| case.rule.id == rule).collect();
-    // One rule tests both clones and snapshots.
+    // One rule tests both clones and snapshots, and only its clone cases prove CLONE_VOLUME.
     cases.retain(|case| case.case.is_clone() == (capability == Controller::CloneVolume.into()));
-    // A case that was about the capability has the best reason.
+    // The cases that test the capability come first, because they give the best reason.
     cases.sort_by_key(|case| !case.evidence.subjects.contains(&capability));
     let mut first_reason = None;
     for case in cases {

@@ -1,4 +1,5 @@
-//! The report of a run with volumes: rules, what is proved of each capability, and what is left.
+//! The report of a run with volumes: the result of each rule and capability, and the volumes that
+//! are left.
 
 use std::fmt;
 
@@ -7,40 +8,51 @@ use serde_json::{Value, json};
 use super::proofs::Proof;
 use crate::verify::{self, Annotated, Notes, Problem, Verdict, printable};
 
-/// What a run with volumes has found. It is displayed as text for people.
+/// The result of [`verify_volumes`](super::verify_volumes). `Display` formats it as text for
+/// people.
+///
+/// In a test, call [`assert_passed`](Self::assert_passed). To [read the
+/// findings](crate#read-the-result) in code, call `report.rules.with(&report.notes)`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Report {
     /// The result of each rule.
     pub rules: verify::Report,
-    /// Each capability that the driver declares.
+    /// The result for each capability that the driver declares or that the run has tested.
     pub capabilities: Vec<Proof>,
     /// The volumes and snapshots that are left in the storage system, with their IDs.
     pub left: Vec<String>,
     /// Whether the run was stopped before its end.
     pub was_stopped: bool,
-    /// The driver's log, and whether the run has tested a volume.
+    /// The notes that belong to [`rules`](Self::rules), with the findings and the path of the
+    /// driver's log.
     pub notes: Notes,
 }
 
 impl Report {
-    /// Whether the run has tested volumes, has ended, and has found nothing that fails the driver.
+    /// Whether the run has tested volumes, was not stopped, and has found nothing that fails the
+    /// driver.
     pub fn passed(&self) -> bool {
         self.verdict() == Verdict::Passed
     }
 
-    /// The result of the whole run.
+    /// Returns the result of the whole run.
     pub fn verdict(&self) -> Verdict {
         if self.was_stopped { Verdict::Stopped } else { self.annotated().verdict() }
     }
 
-    /// Panics with the report unless the driver has passed.
+    /// Asserts that the driver has [passed](Self::passed).
+    ///
+    /// # Panics
+    ///
+    /// Panics with the text of the report if the driver has not passed.
     #[track_caller]
     pub fn assert_passed(&self) {
         assert!(self.passed(), "{self}");
     }
 
-    /// For scripts: the report of the rules, with `capabilities`, `left` and `stopped`.
+    /// Returns the report as JSON. It has the fields of [`Annotated::json`], and also
+    /// `capabilities`, `left` and `stopped`.
     pub fn json(&self) -> Value {
         let capabilities = self.capabilities.iter().map(|proof| {
             let (result, seen) = result_and_reason(proof);
@@ -54,17 +66,20 @@ impl Report {
         report
     }
 
-    /// For CI: a test case for each rule, and the rest of the text as the suite's output.
+    /// Returns the report as JUnit XML, with a test case for each rule. The capabilities and the
+    /// remaining volumes are in the output of the test suite.
     pub fn junit(&self) -> String {
         self.annotated().junit_with_appendix(&self.appendix())
     }
 
-    /// For tickets: the findings, and the rest of the text.
+    /// Returns the report as Markdown, with the findings, the remaining volumes and the
+    /// capabilities.
     pub fn markdown(&self) -> String {
         self.annotated().markdown_with_appendix(&self.appendix())
     }
 
-    /// For GitHub Actions: an annotation for each finding, and one with the rest of the text.
+    /// Returns the report as workflow commands for GitHub Actions, with one annotation for each
+    /// finding and one for the rest of the report.
     pub fn github(&self) -> String {
         self.annotated().github_with_appendix(&self.appendix())
     }
@@ -73,6 +88,8 @@ impl Report {
         self.rules.with(&self.notes)
     }
 
+    /// Returns the text that follows the results of the rules: the remaining volumes, and the table
+    /// of capabilities.
     fn appendix(&self) -> String {
         let mut text = String::new();
         if !self.left.is_empty() {
@@ -104,6 +121,8 @@ impl fmt::Display for Report {
     }
 }
 
+/// Returns the word for a capability's result in the report, and the reason if the capability is
+/// not proved.
 fn result_and_reason(proof: &Proof) -> (&'static str, Option<&str>) {
     match &proof.result {
         Ok(()) => ("proved", None),

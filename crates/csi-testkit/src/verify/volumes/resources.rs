@@ -1,4 +1,13 @@
-//! Volumes and snapshots, with the calls, names and paths of the sidecars and the kubelet.
+//! Gives the rules volumes and snapshots to work with, using the calls, names and paths of the
+//! sidecars and the kubelet.
+//!
+//! A [`StorageResource`] starts as only a name. A volume is then created, attached, staged and
+//! published, and the cleanup undoes these steps in reverse order. Pods are identified by small
+//! numbers, and most rules start with pod 0.
+//!
+//! Every resource is in the ledger before the first call, and a step is recorded as to be undone
+//! before its call is made. The cleanup and the report therefore miss nothing, even if a call times
+//! out or the driver is killed.
 
 mod cleanup;
 mod controller;
@@ -26,23 +35,29 @@ use super::evidence::CaseEvidence;
 use super::host::HostNode;
 use super::pod_data::{self, CONTENT, VolumeData};
 
-/// A driver on its node, and all that the running case has created there.
+/// The environment in which the test cases run: the driver, its host, and the volumes and snapshots
+/// of the running case.
 pub(super) struct Testbed {
-    // First, so that its container terminates before the mounts are removed.
+    // This field is dropped first, so that the driver's container terminates before the mounts are
+    // removed.
     pub(super) driver: TestedDriver,
     pub(super) host: HostNode,
-    /// The part that all our names share, such as `verify-1a2b3c4d`.
+    /// The random tag that all names of this run contain, such as `verify-1a2b3c4d`.
     pub(super) tag: String,
     pub(super) ledger: Arc<ResourceLedger>,
-    /// What the running case says about capabilities.
+    /// The evidence about capabilities that the running case has collected.
     pub(super) evidence: Mutex<CaseEvidence>,
+    /// The volumes and snapshots of the running case, which the next cleanup deletes.
     entries: Mutex<Vec<Arc<LedgerEntry>>>,
-    /// The last error of CreateSnapshot, until one call succeeds.
+    /// The result of CreateSnapshot in this run: `None` before the first call, the last error while
+    /// all calls have failed, and `Ok` once any call has succeeded.
     snapshot_result: Mutex<Option<CaseResult>>,
+    /// The counter that makes the names of volumes and files, and the sizes of files, unique.
     counter: AtomicU32,
 }
 
-/// A volume or a snapshot.
+/// A volume or snapshot of a test case, with methods that call the driver for it. The resource may
+/// not be created yet.
 #[derive(Clone)]
 pub(super) struct StorageResource<'a> {
     testbed: &'a Testbed,
@@ -68,7 +83,8 @@ impl Testbed {
         }
     }
 
-    /// Says that the case is about a capability, and ends the case if the driver lacks it.
+    /// Records that the running case tests a capability. Skips the case if the driver does not
+    /// declare the capability.
     pub(super) fn require_capability(
         &self,
         capability: impl Into<Capability> + Copy,
@@ -79,7 +95,8 @@ impl Testbed {
         not_tested(format!("{} is not declared", capability.into()))
     }
 
-    /// Whether the driver declares a capability. If so, the case is about it.
+    /// Records that the running case tests a capability, if the driver declares the capability.
+    /// Returns whether the driver declares it.
     pub(super) fn mark_tested_if_declared(&self, capability: impl Into<Capability> + Copy) -> bool {
         let is_declared = self.driver.declares(capability);
         if is_declared {
@@ -88,24 +105,28 @@ impl Testbed {
         is_declared
     }
 
-    /// Says that the case is about the calls that each volume goes through.
+    /// Records that the running case tests creating, attaching and staging, as far as the driver
+    /// declares these capabilities.
     pub(super) fn mark_lifecycle_tested(&self) {
         self.mark_tested_if_declared(CreateDeleteVolume);
         self.mark_tested_if_declared(PublishUnpublishVolume);
         self.mark_tested_if_declared(StageUnstageVolume);
     }
 
-    /// Says that the case is about a capability, even one that a driver cannot declare.
+    /// Records that the running case tests a capability, whether or not the driver declares the
+    /// capability.
     pub(super) fn mark_tested(&self, capability: Capability) {
         self.evidence.lock().subjects.insert(capability);
     }
 
-    /// Records that the case has seen something which a driver that only returns OK cannot show.
+    /// Records that the case has observed the effect of a capability. Call this only for an effect
+    /// that a driver cannot fake by returning OK.
     pub(super) fn mark_proved(&self, capability: impl Into<Capability>) {
         self.evidence.lock().effects.insert(capability.into(), Ok(()));
     }
 
-    /// Proves a capability if its effect was seen. Otherwise the table shows the reason.
+    /// Records a capability as proved if its effect was observed. Otherwise, this records the
+    /// reason that the report shows for the capability.
     pub(super) fn mark_proved_if(
         &self,
         was_seen: bool,
@@ -116,8 +137,8 @@ impl Testbed {
         self.evidence.lock().effects.insert(capability.into(), effect);
     }
 
-    /// Runs a test that proves a capability or fails it, if the driver declares the capability. A
-    /// later failure of the case is not about this capability.
+    /// Runs a test that proves or fails one capability, if the driver declares the capability. A
+    /// later failure of the same case does not count against this capability.
     pub(super) fn prove_if_declared(
         &self,
         capability: impl Into<Capability> + Copy,
@@ -131,12 +152,13 @@ impl Testbed {
         Ok(())
     }
 
-    /// A volume that is not created yet.
+    /// Returns a new volume with a unique name, without calling the driver yet.
     pub(super) fn new_volume(&self, spec: VolumeSpec) -> StorageResource<'_> {
         self.add(spec, false, None)
     }
 
-    /// A new volume that pod 0 has. `is_block` ends the case if the driver has no such volumes.
+    /// Creates a volume, and mounts it for pod 0. If `is_block` is true, the volume is a raw block
+    /// volume, and the case is skipped if the driver has no such volumes.
     pub(super) fn create_mounted_volume(&self, is_block: bool) -> CaseResult<StorageResource<'_>> {
         if !self.driver.declares(CreateDeleteVolume) {
             return not_tested(
@@ -165,7 +187,8 @@ impl Testbed {
         Ok(volume)
     }
 
-    /// Like `mounted`, with a few files in the volume.
+    /// Creates a volume like [`create_mounted_volume`](Self::create_mounted_volume), and writes
+    /// test data to it. Returns the volume and the fingerprint of its data.
     pub(super) fn create_filled_volume(
         &self,
         is_block: bool,
@@ -174,7 +197,8 @@ impl Testbed {
         volume.write(0).map(|data| (volume, data))
     }
 
-    /// Ends a case if the driver has rejected every snapshot, probably for lack of a class.
+    /// Skips the case if the driver has rejected every snapshot so far, and the likely reason is
+    /// that the user gave no VolumeSnapshotClass.
     pub(super) fn skip_if_snapshot_class_is_missing(&self) -> CaseResult {
         let settings = &self.driver.settings;
         let Some(Err(error)) = &*self.snapshot_result.lock() else { return Ok(()) };
@@ -189,13 +213,15 @@ impl Testbed {
         not_tested(format!("needs a VolumeSnapshotClass in --class, because {error}"))
     }
 
-    /// An ID that no volume or snapshot has.
+    /// Returns an ID that no volume or snapshot has.
     pub(super) fn unknown_id(&self) -> String {
         format!("pvc-{}-0", self.tag)
     }
 
-    /// The names are those of Kubernetes. A driver may take an ID that begins with `csi-` for an
-    /// inline volume, and delete it with its pod.
+    /// Adds a volume or snapshot with a unique name to the ledger and to the running case.
+    ///
+    /// The names have the same prefixes as in Kubernetes. That matters, because a driver may treat
+    /// an ID that begins with `csi-` as an inline volume, and delete the volume with its pod.
     fn add(
         &self,
         spec: VolumeSpec,
@@ -220,7 +246,8 @@ impl Testbed {
         StorageResource { testbed: self, entry }
     }
 
-    /// Does what a pod would. A frozen or dead filesystem never responds, so it has a time limit.
+    /// Runs `access` on the path of a volume, as a pod would. The access has a timeout, because a
+    /// frozen or dead filesystem never responds.
     pub(super) fn access_as_pod<T: Send + 'static>(
         &self,
         path: &Path,
@@ -240,17 +267,20 @@ impl Testbed {
 }
 
 impl<'a> StorageResource<'a> {
-    /// A snapshot of this volume that is not taken yet.
+    /// Returns a new snapshot of this volume, without calling the driver yet.
     pub(super) fn new_snapshot(&self) -> StorageResource<'a> {
         self.testbed.add(self.entry.spec.clone(), true, Some(Arc::clone(&self.entry)))
     }
 
-    /// A clone of this volume or a restore of this snapshot, not created yet, so many times its size.
+    /// Returns a new clone of this volume, or a new restore of this snapshot, without calling the
+    /// driver yet. Its size is `size_factor` times the size of the source.
     pub(super) fn new_copy(&self, times: u64) -> StorageResource<'a> {
         let spec = VolumeSpec { size: Some(self.size() * times), ..self.entry.spec.clone() };
         self.testbed.add(spec, false, Some(Arc::clone(&self.entry)))
     }
 
+    /// Returns the ID from the driver's last response, or an empty string before the resource is
+    /// created. The ID of an inline volume is its name.
     pub(super) fn id(&self) -> String {
         let state = self.entry.state.lock();
         match self.entry.is_snapshot {
@@ -264,28 +294,32 @@ impl<'a> StorageResource<'a> {
         &self.entry.name
     }
 
-    /// Whether the backend may give its ID to somebody else after a deletion, as it may with the
-    /// number of a LUN. It does not with our names or with long random numbers.
+    /// Whether the storage system may give this ID to somebody else's volume after a deletion, as
+    /// with the number of a LUN. An ID with eight hex digits in a row, such as this run's tag,
+    /// counts as unique.
     pub(super) fn id_can_be_reused(&self) -> bool {
         !self.id().split(|c: char| !c.is_ascii_hexdigit()).any(|digits| digits.len() >= 8)
     }
 
-    /// From now on, the report lists all deleted volumes, or all deleted snapshots, as left.
+    /// Records that the driver's deletions have no effect. The report then lists all volumes
+    /// deleted so far as left, or all snapshots if this resource is a snapshot.
     pub(super) fn distrust_deletions(&self) {
         self.testbed.ledger.distrust_deletions(self.entry.is_snapshot);
     }
 
-    /// All IDs that the driver has returned for this name.
+    /// Returns all IDs that the driver has returned for this resource's name, except the IDs that
+    /// are deleted.
     pub(super) fn ids(&self) -> Vec<String> {
         self.entry.state.lock().ids.iter().cloned().collect()
     }
 
-    /// The last response to CreateVolume.
+    /// Returns the volume from the driver's last response to CreateVolume.
     pub(super) fn csi_volume(&self) -> Volume {
         self.entry.state.lock().volume.clone()
     }
 
-    /// The size that it has got, or else the one that it asks for.
+    /// Returns the size in bytes, which is the requested size or the larger size that the driver
+    /// has returned. A snapshot has the size of its volume.
     pub(super) fn size(&self) -> u64 {
         let wanted = self.entry.spec.size.unwrap_or(self.testbed.driver.options.size);
         match self.source().filter(|_| self.entry.is_snapshot) {
@@ -294,16 +328,19 @@ impl<'a> StorageResource<'a> {
         }
     }
 
-    /// Writes a few files, or overwrites them.
+    /// Writes or overwrites a few files as this pod, and returns the fingerprint of the volume's
+    /// data.
     pub(super) fn write(&self, pod: u8) -> CaseResult<VolumeData> {
-        // Within one second, rsync would skip a file that keeps its size.
+        // Each write has another file size, because rsync skips a file whose size and time in
+        // seconds are unchanged.
         let each = (64 << 10) + self.testbed.counter.fetch_add(1, Ordering::SeqCst) as usize;
         self.testbed.access_as_pod(&self.target_path(pod), move |path| {
             pod_data::write(path, "file", 4, each)
         })
     }
 
-    /// Writes a few new files, which even an object store allows.
+    /// Writes a few new files as this pod, and returns the fingerprint of the volume's data. Unlike
+    /// overwriting, this works even on an object store.
     pub(super) fn add_files(&self, pod: u8) -> CaseResult<VolumeData> {
         let name = format!("new-{}", self.testbed.counter.fetch_add(1, Ordering::SeqCst));
         self.testbed.access_as_pod(&self.target_path(pod), move |path| {
@@ -311,19 +348,21 @@ impl<'a> StorageResource<'a> {
         })
     }
 
-    /// Fails with a loss of data unless a pod finds this content.
+    /// Reads the volume as this pod, and reports a loss of data unless the content matches `data`.
     pub(super) fn expect_data(&self, pod: u8, data: &VolumeData, situation: &str) -> CaseResult {
         let found = self.read(pod).map_err(|stop| stop.in_situation(situation))?;
         let difference = data.difference(&found, CONTENT);
         difference.map_or(Ok(()), |text| Err(CaseError::lost_data(text).in_situation(situation)))
     }
 
+    /// Reads the volume as this pod, and returns the fingerprint of its data.
     pub(super) fn read(&self, pod: u8) -> CaseResult<VolumeData> {
         self.testbed.access_as_pod(&self.target_path(pod), pod_data::read)
     }
 
-    /// Creates the volume and gives it to pod 0 without retries, to see whether the driver says that
-    /// it has no such volumes. Other errors will show again in a retry.
+    /// Tries once to create the volume and to mount it for pod 0. Returns the driver's error if the
+    /// error means that the driver does not support this kind of volume. Other failed calls return
+    /// `None`, because a retry will show them again.
     pub(super) fn find_refusal(&self) -> CaseResult<Option<String>> {
         let created = self.create();
         let is_clear = |error: &CaseError| match error.code() {
@@ -333,7 +372,7 @@ impl<'a> StorageResource<'a> {
         };
         let steps = created.clone().and_then(|()| self.attach()).and_then(|()| self.stage());
         match steps.and_then(|()| self.publish(0, false)) {
-            // Without the name, a report can group equal reasons.
+            // The volume's name is replaced, so that a report can group equal reasons.
             Err(error) if is_clear(&error) => {
                 Ok(Some(error.to_string().replace(&self.entry.name, "NAME")))
             }
@@ -342,6 +381,7 @@ impl<'a> StorageResource<'a> {
         }
     }
 
+    /// Returns the volume or snapshot from which this resource is made.
     fn source(&self) -> Option<StorageResource<'a>> {
         self.entry.source.clone().map(|entry| StorageResource { testbed: self.testbed, entry })
     }

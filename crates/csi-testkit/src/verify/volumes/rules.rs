@@ -1,4 +1,5 @@
-//! The rules that need volumes. Each is a few steps, done for one or more cases.
+//! Lists the rules that need volumes, and defines their shared steps. Each submodule has the rules
+//! for one subject. A rule is one function, which runs once for each of the rule's cases.
 
 mod attachments;
 mod clones_and_restores;
@@ -22,34 +23,43 @@ use super::resources::{StorageResource, Testbed, VolumeSpec};
 use crate::verify::Profile::{Kubernetes, Nomad};
 use crate::verify::{Rule, Severity};
 
-/// The rule about plain use. It runs first, and its first case is [`Case::Files`].
+/// The ID of the rule about the basic use of a volume. This rule runs first, and its first case is
+/// [`TestCase::Filesystem`].
 pub(super) const BASIC_RULE: &str = "CSI-ID-200";
-/// The rule about leaks. It runs last.
+/// The ID of the rule about leaks. This rule runs last.
 pub(super) const LEAK_RULE: &str = "CSI-ID-250";
 
-/// If a case of these rules fails, no other rule tries a case that it covers. Such a case would
-/// fail for the same reason, or would leave one more volume that cannot be deleted.
+/// The IDs of the rules that all other rules depend on. If one of their cases fails, other rules
+/// skip every case that the failed case covers. Such a case would fail for the same reason, or
+/// would leave one more volume that cannot be deleted.
 pub(super) const PREREQUISITE_RULES: [&str; 5] =
     [BASIC_RULE, "CSI-ID-209", "CSI-ID-201", "CSI-ID-220", "CSI-ID-225"];
 
+/// The severity of a bug that breaks the driver in Kubernetes and Nomad.
 const BREAKS: Severity = Severity::Breaks(&[Kubernetes, Nomad]);
+/// The reason why a rule about growth is not tested for a volume that does not enforce its size.
 const NO_SIZE_LIMIT: &str = "the volume has no size limit";
 const EXT4_MAGIC: u32 = 0xef53;
 
+/// A rule for volumes, together with its test.
 pub(super) type VolumeCheck = crate::verify::rules::RuleCheck<VolumeTest>;
 
-/// How a rule is tested.
+/// The test function of a rule, with its cases and its requirements.
 pub(super) struct VolumeTest {
+    /// The function that runs one case of the rule.
     pub(super) run: fn(&Testbed, TestCase) -> CaseResult,
     pub(super) cases: &'static [TestCase],
-    /// More rules that are foundations for this one.
+    /// The IDs of the rules that have to pass before this rule, in addition to
+    /// [`PREREQUISITE_RULES`].
     pub(super) relies_on: &'static [&'static str],
-    /// About how many volumes and snapshots one case creates.
+    /// The approximate number of volumes and snapshots that one case creates.
     pub(super) creates: u32,
+    /// Whether the test kills the driver, which needs `--command` or `--restart-command`.
     pub(super) kills_driver: bool,
 }
 
-/// All rules in the order in which they run: by their IDs, but after those that they rely on.
+/// Returns all rules for volumes in the order in which they run. The prerequisite rules come first.
+/// The other rules are sorted by ID, but each comes after the rules that it relies on.
 pub(super) fn all() -> Vec<&'static VolumeCheck> {
     let tables = [
         lifecycle::RULES,
@@ -70,7 +80,8 @@ pub(super) fn all() -> Vec<&'static VolumeCheck> {
     all
 }
 
-/// The rule as it is reported after a loss of data, which is never only ADVICE.
+/// Returns the form of a rule that is reported after a loss of data. An ADVICE rule is raised to
+/// BREAKS, and other rules are unchanged.
 pub(super) fn raised_for_data_loss(rule: &'static Rule) -> &'static Rule {
     static RAISED: LazyLock<Vec<Rule>> = LazyLock::new(|| {
         let advice = all().into_iter().filter(|check| check.rule.severity == Severity::Advice);
@@ -82,7 +93,7 @@ pub(super) fn raised_for_data_loss(rule: &'static Rule) -> &'static Rule {
 }
 
 impl VolumeTest {
-    /// One case, which creates one volume.
+    /// Returns a test with the single case `filesystem`, which creates one volume.
     const fn new(run: fn(&Testbed, TestCase) -> CaseResult) -> Self {
         Self {
             run,
@@ -110,13 +121,14 @@ impl VolumeTest {
     }
 }
 
-/// Ends a case about a restore or clone that the driver does not declare.
+/// Skips the case unless the driver declares the capability that the case needs: CLONE_VOLUME for a
+/// clone, and CREATE_DELETE_SNAPSHOT otherwise.
 fn require_clone_or_snapshot(testbed: &Testbed, case: TestCase) -> CaseResult {
     testbed.require_capability(if case.is_clone() { CloneVolume } else { CreateDeleteSnapshot })
 }
 
-/// Creates a snapshot, restore or clone of a volume that pod 0 has. A driver may refuse that while the
-/// volume is in use.
+/// Creates a snapshot, restore or clone while pod 0 uses the volume `source`. If the driver refuses
+/// because the volume is in use, this unmounts the volume, retries, and mounts the volume again.
 fn create_from_source(source: &StorageResource, new: &StorageResource) -> CaseResult {
     match new.create() {
         Err(refusal) if refusal.code() == Some(Code::FailedPrecondition) => {
@@ -129,7 +141,8 @@ fn create_from_source(source: &StorageResource, new: &StorageResource) -> CaseRe
     }
 }
 
-/// What a restore or clone is made from: a new snapshot, or the volume itself.
+/// Returns the source for a restore or clone of a volume. That is the volume itself for a clone,
+/// and a newly created snapshot otherwise.
 fn copy_source<'a>(
     volume: &StorageResource<'a>,
     case: TestCase,
@@ -141,7 +154,7 @@ fn copy_source<'a>(
     create_from_source(volume, &snapshot).map(|()| snapshot)
 }
 
-/// A restore or clone of a volume that pod 0 has. It is not mounted.
+/// Creates a restore or clone of a volume that pod 0 uses. The new volume is not mounted.
 fn create_copy<'a>(
     volume: &StorageResource<'a>,
     case: TestCase,
@@ -150,6 +163,7 @@ fn create_copy<'a>(
     create_from_source(volume, &copy).map(|()| copy)
 }
 
+/// Returns a new inline volume, without calling the driver yet. Skips the case without `--inline`.
 fn new_inline_volume(testbed: &Testbed) -> CaseResult<StorageResource<'_>> {
     if testbed.driver.options.inline.is_none() {
         return not_tested("needs --inline, for a driver with inline volumes");
@@ -158,15 +172,16 @@ fn new_inline_volume(testbed: &Testbed) -> CaseResult<StorageResource<'_>> {
     Ok(testbed.new_volume(VolumeSpec { is_inline: true, ..VolumeSpec::default() }))
 }
 
-/// Whether pod 0 can store more than a volume of this size could. After a doubling, a filesystem has
-/// that much, even with its journal.
+/// Whether pod 0 can store 30% more than `size` bytes in the volume. A filesystem whose size was
+/// doubled has that much free space, even with its journal.
 fn holds_more_than(testbed: &Testbed, volume: &StorageResource, size: u64) -> CaseResult<bool> {
     testbed.access_as_pod(&volume.target_path(0), move |path| has_space(path, size / 10 * 13))
 }
 
-/// Whether more space would prove anything. Ends the rule if the machine cannot give it.
+/// Whether the volume enforces its size, so that additional free space would prove an expansion.
+/// Skips the case if the volume is too large to fill, or if this host cannot grow its filesystem.
 fn has_size_limit(testbed: &Testbed, volume: &StorageResource, case: TestCase) -> CaseResult<bool> {
-    // It may be the size of the pool, and a test for more would fill that.
+    // Such a large size may be the size of the whole pool, which the test would then fill.
     if volume.size() > (8 * testbed.driver.options.size).max(2 << 30) {
         return not_tested("the volume is much larger than --volume-size");
     }

@@ -22,6 +22,8 @@ use super::plan::{PlannedCase, estimate_resource_count, plan};
 use super::resources::Testbed;
 use super::rules::{BASIC_RULE, LEAK_RULE, PREREQUISITE_RULES};
 
+/// Starts the driver, runs all planned cases, and writes their results to the journal. Fails only
+/// if the run cannot begin.
 pub(super) fn run(
     endpoint: Endpoint,
     options: Options,
@@ -66,7 +68,7 @@ pub(super) fn run(
             (driver.options.progress)(&line);
         }
     }
-    // The user may accept leaks, and still needs their list.
+    // If the user has skipped the rule about leaks, the leaks are still listed and deleted.
     if !plan.iter().any(|planned| planned.check.rule.id == LEAK_RULE) {
         let has_volumes = journal.lock().records.first().is_some_and(|base| base.result.is_ok());
         let _ = search.finish(if has_volumes { driver.fail_if_stopped() } else { not_tested("") });
@@ -74,6 +76,8 @@ pub(super) fn run(
     Ok(())
 }
 
+/// Tells the user what the run will create, which classes and secrets it uses, and whether it can
+/// find leaks.
 fn print_plan(testbed: &Testbed, plan: &[PlannedCase], inventory: &StorageInventory) {
     let TestedDriver { options, info, settings, .. } = &testbed.driver;
     (options.progress)(&format!(
@@ -89,6 +93,7 @@ fn print_plan(testbed: &Testbed, plan: &[PlannedCase], inventory: &StorageInvent
     }
 }
 
+/// Runs one test case and its cleanup, and returns the record of the case.
 fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
     let LeakSearch { testbed, journal, .. } = *search;
     let PlannedCase { check, case, is_selected } = *planned;
@@ -114,7 +119,8 @@ fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
             }
             (tested, _) => tested,
         };
-        // The list at the end has retries. This one only tells which case has leaked.
+        // An error is ignored, because the search at the end has retries. This update only finds
+        // out which case has leaked.
         let _ = search.update();
     }
     let mut evidence = CaseRecord {
@@ -133,7 +139,8 @@ fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
     evidence
 }
 
-/// Ends a case that cannot run, or that would only show an earlier finding again.
+/// Skips a case that cannot run with these options, or that would only repeat the failure of an
+/// `earlier` case.
 fn check_preconditions(
     testbed: &Testbed,
     planned: &PlannedCase,
@@ -144,7 +151,7 @@ fn check_preconditions(
         let id = evidence.rule.id;
         let is_named = check.test.relies_on.contains(&id);
         let is_needed = is_named || PREREQUISITE_RULES.contains(&id);
-        // The rule about leaks is about the cases of all other rules.
+        // The rule about leaks depends on every case of the rules that it names.
         if !(evidence.case.covers(case) || (is_named && check.rule.id == LEAK_RULE)) {
             continue;
         }
@@ -168,7 +175,7 @@ fn check_preconditions(
     if case.uses_snapshot() { testbed.skip_if_snapshot_class_is_missing() } else { Ok(()) }
 }
 
-/// Another rule that already fails the run for the same cause.
+/// Returns the ID of another rule that already fails the run with the same cause as the `new` case.
 fn earlier_rule_with_same_cause(new: &CaseRecord, earlier: &[CaseRecord]) -> Option<&'static str> {
     let finding = new.violation()?;
     let mut reported = earlier.iter().filter(|old| old.fails_run() && old.duplicate_of.is_none());

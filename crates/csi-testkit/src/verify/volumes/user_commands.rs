@@ -1,4 +1,4 @@
-//! Runs the user's commands that list the backend and restart the driver.
+//! Runs the user's `--list-command` and `--restart-command`.
 
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -12,16 +12,17 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::DriverLog;
 
-/// Returns the output of a command that lists volumes.
+/// Runs the user's command that lists volumes, and returns its output.
 pub(super) fn list(command: &str, limit: Duration) -> io::Result<String> {
-    // grep exits with 1 if there is no volume.
+    // A command that ends in grep exits with 1 if there is no volume.
     run_shell(command, limit, Some(1))
 }
 
-/// Returns the standard output of a shell command, or fails with its standard error. The exit code
-/// `if_empty` is a success if the command prints nothing at all.
+/// Runs a shell command, and returns its standard output. The error contains its standard error.
+/// The exit code `empty_exit_code` counts as a success if the command prints nothing at all.
 fn run_shell(command: &str, limit: Duration, empty_exit_code: Option<i32>) -> io::Result<String> {
-    // With pipes, we would wait for a daemon that the command has started.
+    // The output goes to files. With pipes, reading would wait for any daemon that the command has
+    // started.
     let stdout = DriverLog::temporary()?;
     let stderr = DriverLog::temporary()?;
     let mut shell = Command::new("/bin/sh");
@@ -30,7 +31,7 @@ fn run_shell(command: &str, limit: Duration, empty_exit_code: Option<i32>) -> io
         .stdin(Stdio::null())
         .stdout(stdout.writer()?)
         .stderr(stderr.writer()?);
-    // Ctrl-C must not reach the command, because the cleanup needs it.
+    // Ctrl-C must not reach the command, because the cleanup still needs the command's result.
     let mut shell = shell.process_group(0).spawn()?;
     let start = Instant::now();
     while start.elapsed() < limit {

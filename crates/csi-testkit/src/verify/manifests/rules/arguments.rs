@@ -1,4 +1,4 @@
-//! Whether each sidecar accepts its command line, and works in a current cluster.
+//! Rules about whether each sidecar accepts its command line, and works in a current cluster.
 
 use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
@@ -13,7 +13,7 @@ use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
 use csi_manifests::workload::Container;
 
-/// Flags that upstream removed before the oldest known versions.
+/// The flags that the upstream sidecars removed before the oldest versions in the table of flags.
 const REMOVED_FLAGS: [&str; 5] = [
     "connection-timeout",
     "csiTimeout",
@@ -88,12 +88,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// Whether the name of a flag differs from a known flag only by a typing error.
+/// Whether `word` differs from the name of a known flag only by a typing error.
 fn is_misspelling(word: &str, of: &str) -> bool {
     word != of
         && strsim::osa_distance(&word.to_lowercase(), &of.to_lowercase()) <= (of.len() / 6).min(2)
 }
 
+/// Checks the arguments of a container that runs csi-identity, as the agent or under a sidecar's
+/// name. The CLI's own parser checks them.
 fn check_csi_identity_arguments(
     case: &FindingCase,
     container: &Container<'_>,
@@ -116,6 +118,8 @@ fn check_csi_identity_arguments(
         if !argument.contains(HIDDEN) && !argument.contains("${") {
             shown.push(argument.clone());
         } else if !argument.starts_with('-') {
+            // The hidden argument may be the value of the previous flag, which is then left out
+            // too.
             shown.pop_if(|flag| flag.starts_with('-') && !flag.contains('='));
         }
     }
@@ -138,6 +142,7 @@ fn check_csi_identity_arguments(
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
 }
 
+/// Checks the flags and feature gates of an upstream sidecar against the table of known flags.
 fn check_upstream_arguments(
     case: &FindingCase,
     container: &Container<'_>,
@@ -216,7 +221,8 @@ fn check_upstream_arguments(
         let is_meant =
             |gate: &Flag| (gate.name == name && !may_have_more) || is_misspelling(name, gate.name);
         let problem = match Flag::gate(job, name) {
-            // The sidecars also accept the gates of Kubernetes' libraries, which the table does not list.
+            // The sidecars also accept the gates of Kubernetes' libraries, which the table does not
+            // list.
             None if !Job::all()
                 .flat_map(Flag::of)
                 .filter(|flag| flag.kind == "gate")
@@ -236,6 +242,8 @@ fn check_upstream_arguments(
     }
 }
 
+/// Reports each environment variable that a flag of the sidecar requires, but that the container
+/// does not define.
 fn check_required_variables(
     case: &FindingCase,
     container: &Container<'_>,

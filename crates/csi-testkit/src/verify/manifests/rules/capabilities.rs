@@ -1,4 +1,4 @@
-//! Whether the manifests fit the name and capabilities of a running driver.
+//! Rules that compare the manifests with the name and capabilities of a running driver.
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 
@@ -134,7 +134,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// Returns the running driver, or notes why it cannot be compared.
+/// Returns the driver in the manifests that has the name of the running driver. If there is none,
+/// this records why the rule is not tested.
 fn running_driver<'a>(
     all: &'a Installation<'a>,
     findings: &mut RuleFindings,
@@ -148,9 +149,12 @@ fn running_driver<'a>(
     driver
 }
 
+/// Reports each capability that the driver declares, but for which the manifests lack the sidecar
+/// or the flag.
 fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut RuleFindings) {
     let declares = |rpc| driver.declared.controller(rpc);
-    // CSI-ID-342, CSI-ID-343 and CSI-ID-333 report what the manifests offer and cannot do.
+    // If a class or the CSIDriver offers the feature, CSI-ID-342, CSI-ID-343 or CSI-ID-333 reports
+    // the missing part instead.
     let offers_expansion =
         driver.classes("StorageClass").any(|class| class["allowVolumeExpansion"] == true);
     for (job, capability, is_declared, is_offered) in [

@@ -1,4 +1,5 @@
-//! Whether the sidecars accept the driver's classes, and can do what the classes offer.
+//! Rules about whether the sidecars accept the driver's StorageClasses and VolumeSnapshotClasses,
+//! and can provide the features that these classes offer.
 
 use serde_json::Value;
 
@@ -11,10 +12,11 @@ use csi_manifests::objects::{label, text};
 use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 use csi_manifests::sidecar::{Job, Origin};
 
-/// A kind of class, and the parameters that its sidecar knows.
+/// A kind of class, StorageClass or VolumeSnapshotClass, with the sidecar that reads such classes.
 struct ClassKind {
     name: &'static str,
     job: Job,
+    /// The parameters with the prefix `csi.storage.k8s.io/` that the sidecar knows.
     reserved: Reserved,
 }
 
@@ -92,7 +94,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Use the name that GetPluginInfo returns in the CSIDriver and in each class.",
         test: |all, findings| {
             let drivers: Vec<_> = all.drivers().filter(|driver| driver.object.is_some()).collect();
-            // The objects of a whole cluster have many classes that belong to no CSIDriver.
+            // With several CSIDrivers, the input may be a whole cluster, which has many classes
+            // that belong to no CSIDriver.
             let [driver] = drivers[..] else { return };
             for (kind, field) in
                 [("StorageClass", "provisioner"), ("VolumeSnapshotClass", "driver")]
@@ -116,6 +119,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
+/// Calls `check` for each StorageClass and VolumeSnapshotClass of each driver. If the manifests
+/// name no driver, the classes are recorded as not tested.
 fn for_each_class(
     all: &Installation<'_>,
     findings: &mut RuleFindings,
@@ -138,6 +143,7 @@ fn for_each_class(
     }
 }
 
+/// Reports a class whose driver has no provisioner or snapshotter to handle the class.
 fn check_class_has_sidecar(
     driver: Driver<'_>,
     kind: &ClassKind,
@@ -153,6 +159,7 @@ fn check_class_has_sidecar(
     }
 }
 
+/// Returns the keys of a class's parameters, as the API server would store them.
 fn parameter_keys(class: &Value) -> impl Iterator<Item = &str> {
     // The API server removes null from a custom resource, but reads it as "" in a StorageClass.
     let keeps_null = class["kind"] == "StorageClass";
@@ -160,6 +167,8 @@ fn parameter_keys(class: &Value) -> impl Iterator<Item = &str> {
     parameters.filter(move |(_, value)| keeps_null || !value.is_null()).map(|(key, _)| key.as_str())
 }
 
+/// Reports each parameter with the prefix `csi.storage.k8s.io/` that the sidecar does not know.
+/// Also reports a filesystem type that is set twice.
 fn check_reserved_parameters(
     driver: Driver<'_>,
     kind: &ClassKind,
@@ -203,13 +212,14 @@ fn check_reserved_parameters(
     }
 }
 
+/// Reports a class that gives only the name or only the namespace of a Secret.
 fn check_secret_parameters(
     _: Driver<'_>,
     kind: &ClassKind,
     class: &Value,
     findings: &mut RuleFindings,
 ) {
-    // CSI-ID-340 reports a misspelled half of a pair.
+    // CSI-ID-340 reports a misspelled parameter, which may be the missing name or namespace.
     let mut reserved = parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED));
     if reserved.any(|parameter| kind.reserved.known_since(parameter).is_none()) {
         return findings.not_tested(format!("{} has an unknown parameter", label(class)));

@@ -1,4 +1,4 @@
-//! Whether the sidecars can run side by side, and whether liveness probes reach them.
+//! Rules about leader election, port conflicts between sidecars, and liveness probes.
 
 use std::collections::HashMap;
 
@@ -157,17 +157,18 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 
 const LOCALHOST: [&str; 4] = ["localhost", "127.0.0.1", "[::1]", "::1"];
 
-/// The HTTP server of a sidecar.
+/// The HTTP server that a sidecar runs for health checks or metrics.
 struct HttpListener<'a> {
     workload: &'a Workload<'a>,
     container: &'a Container<'a>,
     sidecar: &'a Sidecar,
-    /// Empty for all addresses.
+    /// The host part of the listen address. It is empty if the server listens on all addresses.
     host: &'a str,
     port: u16,
 }
 
 impl HttpListener<'_> {
+    /// Returns the case of a finding about this port, located at the argument that sets the port.
     fn case(&self) -> FindingCase {
         let case = FindingCase::for_object(self.workload.object)
             .with_suffix(self.port)
@@ -176,13 +177,16 @@ impl HttpListener<'_> {
             .located_at(self.container.argument("http-endpoint"))
     }
 
+    /// Whether two listeners would conflict in one network namespace, because they use the same
+    /// port and address.
     fn overlaps(&self, other: &Self) -> bool {
         self.port == other.port
             && (self.host == other.host || self.host.is_empty() || other.host.is_empty())
     }
 }
 
-/// Whether a DaemonSet selects the nodes of a controller pod. Taints are not considered.
+/// Whether a DaemonSet with `hostNetwork` runs on every node that the pods of another workload can
+/// run on. Returns false if the other workload is a DaemonSet too. Taints are ignored.
 fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
     let mut selector = daemon_set.pod["nodeSelector"].as_object().into_iter().flatten();
     other.object["kind"] != "DaemonSet"
@@ -193,7 +197,8 @@ fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
             .all(|(key, value)| *value == "linux" || other.pod["nodeSelector"][key] == *value)
 }
 
-/// The scheduler keeps two pods apart only if they declare a port, or have an anti-affinity.
+/// Reports a Deployment whose own pods can need the same host port on one node, as during an
+/// update. The scheduler keeps two pods apart only if they declare a port or have an anti-affinity.
 fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let strategy = &workload.object["spec"]["strategy"];
     let surge = &strategy["rollingUpdate"]["maxSurge"];
@@ -223,6 +228,7 @@ fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut Rul
     }
 }
 
+/// Returns the HTTP listeners of all workloads, grouped by port.
 fn listeners_by_port<'a>(all: &'a Installation<'a>) -> HashMap<u16, Vec<HttpListener<'a>>> {
     let mut by_port = HashMap::<_, Vec<_>>::new();
     for listener in all.workloads.iter().flat_map(http_listeners) {
@@ -231,11 +237,12 @@ fn listeners_by_port<'a>(all: &'a Installation<'a>) -> HashMap<u16, Vec<HttpList
     by_port
 }
 
+/// Returns the reason why a rule is not tested for a workload whose flags are partly hidden.
 fn hidden_flags_reason(workload: &Workload<'_>) -> String {
     format!("the manifests do not show all flags of {}", workload.label)
 }
 
-/// Returns `HOST:PORT`, or only the port.
+/// Returns the address on which a sidecar serves HTTP, as `HOST:PORT` or as only the port.
 fn listen_address(sidecar: &Sidecar) -> Setting<'_> {
     let flag = |name| sidecar.flags.get(name);
     let address = flag("http-endpoint").or(flag("health-port"));
@@ -247,6 +254,7 @@ fn listen_address(sidecar: &Sidecar) -> Setting<'_> {
     }
 }
 
+/// Returns the HTTP listeners of a workload's sidecars, as far as the manifests show their ports.
 fn http_listeners<'a>(workload: &'a Workload<'a>) -> Vec<HttpListener<'a>> {
     let listener = |(container, sidecar)| {
         let address = listen_address(sidecar).given()?;
@@ -258,7 +266,8 @@ fn http_listeners<'a>(workload: &'a Workload<'a>) -> Vec<HttpListener<'a>> {
     workload.sidecars().filter_map(listener).collect()
 }
 
-/// Returns the port of an HTTP probe. The kubelet looks for a name only in the probe's container.
+/// Returns the port number of an HTTP probe. Like the kubelet, this resolves a port name only in
+/// the probe's own container.
 fn probe_port(container: &Container<'_>, request: &Value) -> Option<u16> {
     let mut ports = entries(&container.spec["ports"]).iter();
     let number = match &request["port"] {
@@ -268,6 +277,7 @@ fn probe_port(container: &Container<'_>, request: &Value) -> Option<u16> {
     number.as_u64()?.try_into().ok()
 }
 
+/// Reports a container's liveness probe if the probe is meant for a sidecar but cannot reach it.
 fn check_probe_reaches_sidecar(
     workload: &Workload<'_>,
     container: &Container<'_>,
@@ -284,7 +294,7 @@ fn check_probe_reaches_sidecar(
             None => findings.pass(),
         };
     }
-    // A driver may serve any port, also one that the manifests do not mention.
+    // A driver may listen on any port, even a port that the manifests do not mention.
     let is_sidecar = container.sidecar.as_ref().is_some_and(|sidecar| {
         sidecar.origin != Origin::BuiltIn
             || ["/livez", "/healthz"].contains(&text(&request["path"]))
@@ -305,7 +315,8 @@ fn check_probe_reaches_sidecar(
     }
 }
 
-/// Returns why a probe fails although sidecars listen on its port.
+/// Returns the reason why a probe fails although sidecars listen on its port, or `None` if the
+/// probe works.
 fn why_probe_fails(
     workload: &Workload<'_>,
     request: &Value,
@@ -333,6 +344,8 @@ fn why_probe_fails(
     }
 }
 
+/// Finds a liveness probe that never runs or that restarts a healthy driver, or a livenessprobe
+/// sidecar that no probe calls. Returns the case and the message of the finding.
 fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> {
     let listeners = http_listeners(workload);
     for container in &workload.containers {
@@ -372,7 +385,8 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
     })
 }
 
-/// Finds a probe that has the port of another pod's livenessprobe, in place of its own pod's port.
+/// Finds a driver's probe that uses the port of the livenessprobe sidecar in another pod, instead
+/// of the port in its own pod. Returns the case and the message of the finding.
 fn find_probe_with_port_of_other_pod(
     workload: &Workload<'_>,
     by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
@@ -393,6 +407,7 @@ fn find_probe_with_port_of_other_pod(
     ))
 }
 
+/// Returns the `httpGet` of a container's liveness probe, or null if the container has none.
 fn liveness_http_get<'a>(container: &Container<'a>) -> &'a Value {
     &container.spec["livenessProbe"]["httpGet"]
 }
@@ -409,7 +424,8 @@ fn find_unused_liveness_sidecar<'a>(workload: &'a Workload<'a>) -> Option<HttpLi
     })
 }
 
-/// Finds a driver whose probe has a port that no argument or variable in the pod has.
+/// Finds a driver container whose probe uses a port that no sidecar, argument or variable in the
+/// pod has. Returns the container and the port.
 fn find_probe_with_unknown_port<'a>(
     workload: &'a Workload<'a>,
 ) -> Option<(&'a Container<'a>, u16)> {

@@ -1,4 +1,4 @@
-//! Whether the CSIDriver object fits the rest of the manifests.
+//! Rules about whether the CSIDriver object matches the rest of the manifests.
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
@@ -13,6 +13,7 @@ use csi_manifests::objects::{entries, label, name, text};
 use csi_manifests::paths::{Place, mounts};
 use csi_manifests::sidecar::{Job, Origin};
 
+/// The `fsGroupPolicy` of a CSIDriver that does not set the field.
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
 const SHARED_FILESYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "smb", "lustre", "glusterfs"];
 
@@ -169,13 +170,16 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// Returns `None` if the manifests have no provisioner, or hide its flags.
+/// Whether a provisioner of the driver publishes CSIStorageCapacity objects. Returns `None` if the
+/// manifests have no provisioner, or do not show its flags.
 fn any_provisioner_publishes_capacity(driver: Driver<'_>) -> Option<bool> {
     let answers =
         driver.doing(Job::Provisioner).map(|(_, _, sidecar)| sidecar.publishes_capacity());
     answers.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
+/// Returns the reason why the kubelet ignores a pod's `fsGroup` for the driver's volumes, or `None`
+/// if the manifests show no such problem.
 fn why_fs_group_is_ignored(all: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
     let applies_it_itself = driver.declared.node(NodeRpc::VolumeMountGroup) == Some(true);
     let policy = driver.spec("fsGroupPolicy");
@@ -186,7 +190,7 @@ fn why_fs_group_is_ignored(all: &Installation<'_>, driver: Driver<'_>) -> Option
     let mut provisioners = driver.doing(Job::Provisioner).peekable();
     let has_no_default = provisioners.peek().is_some()
         && provisioners.all(|(_, _, sidecar)| {
-            // Before version 2, the default is ext4.
+            // Before version 2 of the provisioner, the default filesystem type is ext4.
             sidecar.origin != Origin::Other
                 && sidecar.flags.get("default-fstype") == Setting::Absent
         });

@@ -1,4 +1,4 @@
-//! Whether the mounts that a driver makes reach the kubelet and the pods.
+//! Rules about whether the mounts that a driver makes propagate to the kubelet and the pods.
 
 use std::path::Path;
 
@@ -97,16 +97,21 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// How a directory of the host is mounted in the driver.
+/// Whether the mounts that a driver makes in a directory of the host propagate to the host.
 enum MountPropagation<'a> {
+    /// The directory is mounted with `mountPropagation: Bidirectional`.
     Bidirectional,
-    /// Not Bidirectional, but perhaps on purpose: the driver may mount in the namespace of the host.
+    /// The container's mount is not Bidirectional, but that may be intended, because the driver may
+    /// mount in the host's namespace.
     MaybeIntended(&'a Container<'a>),
+    /// The container's mount has no propagation, so the driver's mounts stay in the container.
     Private(&'a Container<'a>),
     /// The driver does not mount the directory, or cannot make mounts there.
     Unknown,
 }
 
+/// Returns the case of a finding about the driver's volumeMount of `directory`, with the advice to
+/// make the mount Bidirectional.
 fn case_with_propagation_fix<'a>(
     workload: &Workload<'a>,
     driver: &Container<'a>,
@@ -123,6 +128,8 @@ fn case_with_propagation_fix<'a>(
     case.with_fix("Set this field in the volumeMount:", "mountPropagation: Bidirectional")
 }
 
+/// Reports each Bidirectional mount of a container that is inside another Bidirectional mount of
+/// the same host directory.
 fn check_no_nested_bidirectional_mounts<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
@@ -149,6 +156,7 @@ fn check_no_nested_bidirectional_mounts<'a>(
     }
 }
 
+/// Calls `check` for each workload that has a registrar, with the kubelet's directory on the host.
 fn for_each_node_pod(
     all: &Installation<'_>,
     findings: &mut RuleFindings,
@@ -166,6 +174,7 @@ fn for_each_node_pod(
     }
 }
 
+/// Returns how a workload's driver containers mount a directory of the host.
 fn mount_propagation<'a>(workload: &'a Workload<'a>, directory: &Path) -> MountPropagation<'a> {
     let directory = Place::Host(directory.to_owned());
     let mut found = MountPropagation::Unknown;

@@ -1,4 +1,5 @@
-//! Whether the objects and their fields reach the cluster. This does not validate their schemas.
+//! Rules about objects and fields that are lost or rejected before they reach the cluster. These
+//! rules do not validate schemas.
 
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, label, text};
 use csi_manifests::workload::Workload;
 
-/// The kinds that the rules read, by their current `apiVersion`.
+/// The current `apiVersion` of each kind that the rules read.
 const KINDS_BY_API_VERSION: [(&str, &[&str]); 5] = [
     ("v1", &["ServiceAccount", "ConfigMap", "Secret"]),
     ("apps/v1", &["DaemonSet", "Deployment", "StatefulSet"]),
@@ -19,7 +20,8 @@ const KINDS_BY_API_VERSION: [(&str, &[&str]); 5] = [
     ("snapshot.storage.k8s.io/v1", &["VolumeSnapshotClass"]),
 ];
 
-/// Fields that templates insert, by the parent that they belong to.
+/// The fields that templates often insert with the wrong indentation, grouped by the parent that
+/// they belong in.
 const FIELDS_BY_PARENT: [(&str, &[&str]); 7] = [
     (
         "the pod's spec",
@@ -87,6 +89,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
+/// Reports the parts of the YAML that have no effect. `wants_overrides` selects between parts that
+/// a later definition overrides, which may be intended, and all other parts.
 fn report_ignored_yaml(all: &Installation<'_>, findings: &mut RuleFindings, wants_overrides: bool) {
     findings.pass();
     for loss in all.losses.iter().filter(|loss| loss.is_override == wants_overrides) {
@@ -97,8 +101,12 @@ fn report_ignored_yaml(all: &Installation<'_>, findings: &mut RuleFindings, want
     }
 }
 
+/// Reports each field of a workload that is in the wrong parent, such as `tolerations` outside the
+/// pod's spec.
 fn check_fields_are_in_their_parent(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let pod = workload.pod;
+    // Each map has its description from FIELDS_BY_PARENT, or "" if none of those fields belong in
+    // the map.
     let mut maps = vec![("the pod's spec", pod), ("", &pod["securityContext"])];
     if workload.object["kind"] != "Pod" {
         let spec = &workload.object["spec"];
@@ -125,6 +133,8 @@ fn check_fields_are_in_their_parent(workload: &Workload<'_>, findings: &mut Rule
     }
 }
 
+/// Reports a Secret or ConfigMap whose keys are next to an empty `data` or `stringData`, instead of
+/// inside it.
 fn check_keys_are_indented(object: &Value, findings: &mut RuleFindings) {
     let known =
         ["apiVersion", "kind", "metadata", "type", "immutable", "data", "stringData", "binaryData"];
@@ -141,6 +151,7 @@ fn check_keys_are_indented(object: &Value, findings: &mut RuleFindings) {
     }
 }
 
+/// Reports an object whose `apiVersion` has never existed for its kind.
 fn check_api_version(object: &Value, findings: &mut RuleFindings) {
     let kind = text(&object["kind"]);
     let Some((current, _)) = KINDS_BY_API_VERSION.iter().find(|(_, kinds)| kinds.contains(&kind))

@@ -1,4 +1,5 @@
-//! Whether the service account of each sidecar has the RBAC permissions that the sidecar needs.
+//! Rules about whether the service account of each sidecar has the RBAC permissions that the
+//! sidecar needs.
 
 use std::collections::BTreeMap;
 
@@ -62,29 +63,37 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
+/// The reason why the RBAC permissions of a pod cannot be checked one by one.
 enum AccountError {
+    /// The pod cannot use its service account, or the account has no binding. The text is the
+    /// finding of CSI-ID-300.
     Misconfigured(String),
+    /// The manifests do not show the pod's permissions, for the given reason.
     Unknown(String),
 }
 
+/// How bad a missing permission is. CSI-ID-301 reports `Breaks`, and CSI-ID-302 reports `Advice`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GapSeverity {
     Advice,
     Breaks,
 }
 
-/// A verb that a container lacks, or may lack.
+/// An RBAC verb on one resource that a container needs, but lacks or may lack.
 struct PermissionGap<'a> {
     container: &'a str,
     verb: &'static str,
     scope: Scope,
+    /// The condition under which the container needs the permission.
     when: When,
     level: GapSeverity,
-    /// Why the manifests cannot show whether the verb is granted.
+    /// The reason why the manifests cannot show whether the verb is granted. This is `None` if the
+    /// verb is surely missing.
     doubt: Option<String>,
 }
 
-/// Finds the permissions of a pod, if they can be judged one by one.
+/// Returns the service account of a pod with its RBAC bindings. Fails if the account is unusable,
+/// or if the manifests do not show its permissions.
 fn resolve_service_account<'a>(
     all: &'a Installation<'a>,
     workload: &Workload<'_>,
@@ -109,7 +118,8 @@ fn resolve_service_account<'a>(
     if account.is_bound_in_cluster {
         return Ok(account);
     }
-    // Without the role that was meant, or without any binding, RBAC is probably managed elsewhere.
+    // One typical permission identifies the ClusterRole that is meant for this controller. If the
+    // manifests lack that role, or have no bindings at all, RBAC is probably managed elsewhere.
     let (verb, resource) = match controller.jobs.first() {
         Some(Job::Attacher) => ("patch", "volumeattachments.storage.k8s.io/status"),
         Some(Job::Resizer) => ("patch", "persistentvolumeclaims/status"),
@@ -136,11 +146,13 @@ fn resolve_service_account<'a>(
     }
 }
 
+/// Returns the error for a workload whose RBAC roles are managed outside the manifests.
 fn roles_not_in_manifests(workload: &Workload<'_>) -> AccountError {
     AccountError::Unknown(format!("the manifests do not contain the roles of {}", workload.label))
 }
 
-/// Reports each resource once for a pod, however many verbs and containers it concerns.
+/// Reports the missing RBAC permissions of this severity. Each pod gets one finding for each
+/// resource, however many verbs and containers are affected.
 fn report_missing_permissions(
     all: &Installation<'_>,
     findings: &mut RuleFindings,
@@ -169,7 +181,8 @@ fn report_missing_permissions(
     }
 }
 
-/// Points at the role that should grant the verbs.
+/// Returns the case of a finding about missing permissions, with the RBAC rule to paste. The case
+/// is located at the role that should grant the verbs.
 fn case_with_fix(
     all: &Installation<'_>,
     workload: &Workload<'_>,
@@ -207,7 +220,8 @@ fn case_with_fix(
     }
 }
 
-/// Returns what a pod lacks, by resource.
+/// Returns the RBAC permissions that a pod's sidecars lack, grouped by resource. Records in
+/// `findings` which sidecars could be tested.
 fn gaps_by_resource<'a>(
     all: &Installation<'a>,
     workload: &Workload<'a>,
@@ -248,6 +262,8 @@ fn gaps_by_resource<'a>(
     gaps
 }
 
+/// Returns the gap if the account lacks one verb of a needed permission, or `None` if the verb is
+/// granted.
 fn find_gap<'a>(
     all: &Installation<'_>,
     account: &Account<'_>,
@@ -287,7 +303,7 @@ fn find_gap<'a>(
     })
 }
 
-/// Such as "list, watch on pods (for csi-resizer)".
+/// Describes missing permissions for a message, such as "list, watch on pods (for csi-resizer)".
 fn describe_gaps(resource: &str, gaps: &[&PermissionGap<'_>]) -> String {
     let verbs = join_unique(gaps.iter().map(|gap| gap.verb.to_owned()));
     let containers = join_unique(gaps.iter().map(|gap| gap.container.to_owned()));
@@ -304,7 +320,7 @@ fn describe_gaps(resource: &str, gaps: &[&PermissionGap<'_>]) -> String {
     format!("{verbs} on {resource}{places} (for {containers}{condition})")
 }
 
-/// Joins words without repeating one.
+/// Joins words with commas, and leaves out duplicates.
 fn join_unique(words: impl Iterator<Item = String>) -> String {
     let mut unique = Vec::new();
     for word in words {

@@ -1,4 +1,4 @@
-//! Whether the names in pods and bindings refer to something.
+//! Rules about whether the objects that pods and bindings refer to by name exist.
 
 use std::collections::{HashMap, HashSet};
 use std::ptr;
@@ -40,28 +40,34 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// A name in one object that stands for another object.
+/// A name in one object that refers to another object, such as a pod's `serviceAccountName`.
 struct ObjectReference<'a> {
+    /// The object that contains the reference.
     from: &'a Value,
+    /// The kind of the object that is referred to.
     kind: &'a str,
     name: &'a Value,
     namespace: Option<&'a str>,
-    /// The key in a ConfigMap or Secret, or null.
+    /// The key that is referred to in a ConfigMap or Secret, or null if the reference has no key.
     key: &'a Value,
+    /// Whether the object may be missing, because the reference is optional or Kubernetes provides
+    /// the object.
     is_optional: bool,
 }
 
-/// What the input shows about a reference that leads to no object.
+/// What the manifests show about an object that is referred to but missing.
 enum MissingTarget<'a> {
     /// The input is an export of a cluster, so the object does not exist.
     NotInCluster,
-    /// The input has this unused object, which does the job of the missing object.
+    /// The input has this unused object, which was probably meant instead of the missing object.
     Replaced(&'a Value),
     /// The object may be created elsewhere.
     Unproven,
 }
 
-/// Reports the references that surely break something, or else all others.
+/// Reports references to missing objects. If `wants_certain` is true, this reports only the
+/// references that surely break something (CSI-ID-303). Otherwise it reports all others
+/// (CSI-ID-304).
 fn report_broken_references(all: &Installation<'_>, findings: &mut RuleFindings, wants_sure: bool) {
     findings.pass();
     let mut references = Vec::new();
@@ -73,7 +79,8 @@ fn report_broken_references(all: &Installation<'_>, findings: &mut RuleFindings,
         Vec::from_iter(all.objects.named(to.kind, text(to.name), to.namespace))
     };
     let used: HashSet<_> = references.iter().flat_map(targets).map(ptr::from_ref).collect();
-    // A cluster has many objects that nothing uses.
+    // Exported objects do not count as unused, because a cluster has many objects that nothing
+    // uses.
     let unused = ["ServiceAccount", "ClusterRole", "Role", "ConfigMap", "Secret"]
         .into_iter()
         .flat_map(|kind| all.objects.of_kind(kind));
@@ -123,7 +130,8 @@ fn report_broken_references(all: &Installation<'_>, findings: &mut RuleFindings,
     }
 }
 
-/// Returns the addresses of the workloads and bindings, without the other software in a cluster's export.
+/// Returns the memory addresses of the workloads and bindings that belong to CSI drivers. This
+/// leaves out the other software in an export of a cluster.
 fn driver_object_addresses(all: &Installation<'_>) -> HashSet<*const Value> {
     let workloads = all.own_workloads().map(|workload| workload.object);
     let rendered = all.objects.bindings().filter(|binding| !is_exported(binding));
@@ -133,6 +141,7 @@ fn driver_object_addresses(all: &Installation<'_>) -> HashSet<*const Value> {
     workloads.chain(rendered).chain(exported).map(ptr::from_ref).collect()
 }
 
+/// Reports a reference to a key that the ConfigMap or Secret in `target` lacks.
 fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &mut RuleFindings) {
     let maps = ["data", "stringData", "binaryData"].map(|field| &target[field]);
     let lacks_key = key.is_string() && maps.iter().all(|map| map.get(text(key)).is_none());
@@ -142,6 +151,8 @@ fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &m
     }
 }
 
+/// Decides what the manifests show about the missing object of a reference. `unused` has the
+/// objects that nothing refers to.
 fn explain_missing_target<'a>(
     all: &Installation<'_>,
     missing: &ObjectReference<'_>,
@@ -154,7 +165,9 @@ fn explain_missing_target<'a>(
     replacement.map_or(MissingTarget::Unproven, |object| MissingTarget::Replaced(object))
 }
 
-/// Whether a missing object of this kind is suspicious. Users often create ConfigMaps and Secrets themselves.
+/// Whether the manifests are expected to contain the objects of this kind that they refer to. Users
+/// often create ConfigMaps and Secrets themselves, so these are expected only if the manifests have
+/// an unused object of the kind.
 fn is_expected_in_input(all: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
     match kind {
         "ConfigMap" | "Secret" => unused.iter().any(|object| object["kind"] == kind),
@@ -162,7 +175,9 @@ fn is_expected_in_input(all: &Installation<'_>, kind: &str, unused: &[&Value]) -
     }
 }
 
-/// Finds the references at any depth, so that Jobs and custom resources count as users too.
+/// Appends all references in `value`, which is the content of `field` in the object `from`, to
+/// `found`. The search covers every depth, so that it also finds the references in Jobs and custom
+/// resources.
 fn collect_references<'a>(
     from: &'a Value,
     field: &str,
@@ -201,8 +216,11 @@ fn collect_references<'a>(
     }
 }
 
-/// Whether an unused object has the name of the missing object, but another namespace or kind of role, or is
-/// a service account that was created for no pod, while the pod's own account has no permissions.
+/// Whether an unused object was probably meant as the target of a broken reference. That is assumed
+/// in two cases:
+///
+/// - The object has the right name, but another namespace or the other kind of role.
+/// - The object is a service account that no pod uses, while the pod's own account has no bindings.
 fn is_meant_to_replace(
     all: &Installation<'_>,
     missing: &ObjectReference<'_>,
@@ -223,7 +241,8 @@ fn is_meant_to_replace(
         && !is_bound(wanted)
 }
 
-/// Charts also offer ClusterRoles to their users, so these count only if a pod of the driver has none.
+/// Reports the roles that no binding refers to. Charts also offer ClusterRoles to their users, so
+/// an unbound ClusterRole is reported only if a pod of the driver has no ClusterRole.
 fn report_unbound_roles(all: &Installation<'_>, unused: &[&Value], findings: &mut RuleFindings) {
     let lacks_role = all.workloads.iter().any(|workload| {
         let account = workload.service_account();
@@ -247,7 +266,8 @@ fn report_unbound_roles(all: &Installation<'_>, unused: &[&Value], findings: &mu
     }
 }
 
-/// Reports a binding that misses the pods only by their name, or only by their namespace.
+/// Reports a binding whose subject is a missing service account that differs from a pod's account
+/// only in its name, or only in its namespace.
 fn check_binding_subjects(all: &Installation<'_>, findings: &mut RuleFindings) {
     let mut homes = HashMap::<_, Vec<_>>::new();
     for workload in all.own_workloads() {
@@ -279,7 +299,8 @@ fn check_binding_subjects(all: &Installation<'_>, findings: &mut RuleFindings) {
     }
 }
 
-/// The kubelet passes `$(NAME)` on as it is, if the container does not define the variable.
+/// Reports each `$(NAME)` in a flag whose variable the container does not define. The kubelet
+/// passes such a reference to the program unchanged.
 fn check_variables_are_defined(workload: &Workload<'_>, findings: &mut RuleFindings) {
     for container in &workload.containers {
         // CSI-ID-310 reports the address of the socket.

@@ -1,4 +1,4 @@
-//! Whether the sidecars and the kubelet find the driver's socket.
+//! Rules about whether the sidecars and the kubelet can find the driver's socket.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -114,6 +114,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
+/// Returns each container that registers a driver with the kubelet, with its workload.
 fn registrars<'a>(
     all: &'a Installation<'a>,
 ) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
@@ -124,14 +125,15 @@ fn registrars<'a>(
     })
 }
 
-/// Reports the node pods that nothing registers, and notes each driver whose node pod is not in the input.
+/// Reports each node pod that has no registrar. A driver whose node pod is not in the manifests is
+/// recorded as not tested.
 fn report_missing_registrars(all: &Installation<'_>, findings: &mut RuleFindings) {
     let mut names: Vec<_> = all.drivers().map(|driver| Some(driver.name)).collect();
     if names.is_empty() {
         names.push(None);
     }
     for name in &names {
-        // A pod whose driver is unknown may belong to each driver.
+        // A pod whose driver is unknown may belong to any driver.
         let may_belong = |workload: &Workload<'_>| {
             let owner = all.driver_of(workload).name;
             owner.is_empty() || Some(owner) == *name
@@ -161,7 +163,8 @@ fn report_missing_registrars(all: &Installation<'_>, findings: &mut RuleFindings
     }
 }
 
-/// Whether a workload runs on every node, and has a directory below the kubelet's `plugins`.
+/// Whether a workload is the node plugin of a CSI driver. A node plugin is a DaemonSet with a
+/// hostPath below the kubelet's `plugins` directory, and with a sidecar or a Bidirectional mount.
 fn is_node_plugin(workload: &Workload<'_>) -> bool {
     let has_socket_directory = workload.host_paths().any(|path| {
         let mut parts = path.split(['/', '\\']).filter(|part| !part.is_empty());
@@ -174,6 +177,7 @@ fn is_node_plugin(workload: &Workload<'_>) -> bool {
     workload.object["kind"] == "DaemonSet" && has_socket_directory && is_of_csi
 }
 
+/// Reports a node pod without a registrar, unless its driver may register itself.
 fn report_unregistered(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let may_register = workload.drivers().any(|driver| {
         let has_registry = mounts(workload, driver).iter().any(|mount| match &mount.source {
@@ -192,6 +196,7 @@ fn report_unregistered(workload: &Workload<'_>, findings: &mut RuleFindings) {
     findings.fail(case.with_advice(advice), "no container of the node pod runs a registrar");
 }
 
+/// Returns the reason why the paths of a workload cannot be checked.
 fn hidden_paths_reason(workload: &Workload<'_>) -> String {
     match workload.is_for_windows() {
         true => "paths on Windows are not checked".to_owned(),
@@ -199,7 +204,8 @@ fn hidden_paths_reason(workload: &Workload<'_>) -> String {
     }
 }
 
-/// If all sidecars miss the socket, the mistake is probably in the driver, and is reported once.
+/// Reports each sidecar of a workload that does not connect to the driver's socket. If all sidecars
+/// use the same wrong socket, the mistake is probably in the driver, and is reported only once.
 fn check_sidecars_reach_driver(
     all: &Installation<'_>,
     workload: &Workload<'_>,
@@ -238,7 +244,8 @@ fn check_sidecars_reach_driver(
     }
 }
 
-/// Returns the path of the driver's socket in the container, and where that is stored.
+/// Returns the path to which a sidecar connects inside its container, and the volume or host path
+/// that this path leads to.
 fn sidecar_socket<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
@@ -259,6 +266,8 @@ fn sidecar_socket<'a>(
     }
 }
 
+/// Checks that a sidecar connects to a socket on which a driver listens. Returns
+/// [`Problem::NotTested`] if the manifests do not show where the driver listens.
 fn expect_sidecar_reaches_driver<'a>(
     all: &Installation<'a>,
     workload: &Workload<'a>,
@@ -314,7 +323,8 @@ fn expect_sidecar_reaches_driver<'a>(
     }
 }
 
-/// Returns the places that any argument or variable of a driver leads to.
+/// Returns every location at which a workload's drivers might listen. Any path in a driver's
+/// arguments or variables counts.
 fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = Place> {
     workload.drivers().flat_map(move |driver| {
         let paths = driver.tokens().filter(|token| token.contains('/')).map(clean);
@@ -325,7 +335,9 @@ fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = Place> {
     })
 }
 
-/// One endpoint cannot describe sockets in several of the driver's volumes, so it is only a pattern.
+/// Whether a driver's endpoint seems to be only a pattern for several sockets. That is assumed if
+/// the sidecars use the same file name in different volumes, and no sidecar uses the endpoint
+/// itself.
 fn serves_several_sockets<'a>(workload: &Workload<'a>, driver: &Container<'a>) -> bool {
     let sockets = workload
         .sidecars()
@@ -337,7 +349,8 @@ fn serves_several_sockets<'a>(workload: &Workload<'a>, driver: &Container<'a>) -
     places.len() > files.len() && !is_used
 }
 
-/// Returns the socket that a driver is told to listen on, if it uses one of the usual names.
+/// Returns the path of the socket on which a driver is configured to listen. Returns `None` unless
+/// a usual flag or `CSI_ENDPOINT` gives the complete path.
 fn configured_endpoint(driver: &Container<'_>) -> Option<PathBuf> {
     let address = match &driver.sidecar {
         Some(sidecar) if sidecar.origin == Origin::BuiltIn => driver.socket(sidecar)?,
@@ -345,7 +358,7 @@ fn configured_endpoint(driver: &Container<'_>) -> Option<PathBuf> {
         None => {
             let flags = driver.flags();
             let flag = flags.get("csi-endpoint").or(flags.get("endpoint"));
-            // A script may put the path together.
+            // A shell script may build the path at run time.
             let is_script = driver.tokens().any(|token| token == "-c");
             let address =
                 flag.or(driver.variable("CSI_ENDPOINT")).given().filter(|_| !is_script)?;
@@ -392,6 +405,8 @@ fn registration_paths<'a>(
     }
 }
 
+/// Locates a case at the registrar's `--kubelet-registration-path`, and adds the correct argument
+/// as its fix.
 fn with_registration_path_fix(
     case: FindingCase,
     registrar: &Container<'_>,
@@ -412,14 +427,16 @@ fn wrong_path_message(given: &Path, real: &Path) -> String {
     )
 }
 
-/// Returns the part of a path from a directory such as `plugins` on.
+/// Returns the end of a path, starting at its first directory whose name ends in `plugins`. Returns
+/// the whole path if it has no such directory.
 fn relative_to_kubelet_dir(path: &Path) -> PathBuf {
     let below: PathBuf =
         path.iter().skip_while(|part| !part.to_string_lossy().ends_with("plugins")).collect();
     if below.as_os_str().is_empty() { path.to_owned() } else { below }
 }
 
-/// The kubelet sends paths of the host, so a driver needs its directories at the same paths.
+/// Reports a driver that mounts the kubelet's directories at other paths than on the host. The
+/// paths must be equal, because the kubelet sends host paths in its requests.
 fn check_kubelet_dir_is_mounted(
     workload: &Workload<'_>,
     kubelet: &Path,

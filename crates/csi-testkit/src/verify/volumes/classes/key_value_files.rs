@@ -1,4 +1,5 @@
-//! Files that are not Kubernetes objects: csi-sanity's parameters and secrets, and `KEY=VALUE` lines.
+//! Parses the files that are not Kubernetes objects: csi-sanity's parameters and secrets, and
+//! `KEY=VALUE` lines.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -7,10 +8,12 @@ use serde_json::Value;
 
 use csi_manifests::objects::invalid;
 
+/// The keys and values of parameters or of a secret.
 pub(super) type StringMap = HashMap<String, String>;
 
-/// Each RPC with secrets, and the word by which a class refers to its Secret. csi-sanity's file has
-/// the key `RPCSecret`.
+/// Each RPC that takes secrets, with the word that a class uses for its Secret, as in
+/// `provisioner-secret-name`. csi-sanity's file instead uses the RPC's name, as in
+/// `CreateVolumeSecret`.
 pub(super) const RPCS_WITH_SECRETS: [(&str, &str); 12] = [
     ("CreateVolume", "provisioner"),
     ("DeleteVolume", "provisioner"),
@@ -26,16 +29,21 @@ pub(super) const RPCS_WITH_SECRETS: [(&str, &str); 12] = [
     ("GetSnapshot", "snapshotter-list"),
 ];
 
-/// csi-sanity's file also has secrets for these RPCs, which no rule calls.
+/// The RPCs for which csi-sanity's file also has secrets, although the rules do not use these
+/// secrets.
 const UNUSED_RPCS_WITH_SECRETS: [&str; 2] =
     ["ControllerValidateVolumeCapabilities", "ControllerModifyVolume"];
 
+/// The content of a YAML or JSON file that is not a Kubernetes object.
 pub(super) enum KeyValueFile {
+    /// One flat map of keys and values.
     Values(StringMap),
+    /// The secrets of csi-sanity's file, by RPC name.
     ByRpc(BTreeMap<String, StringMap>),
 }
 
-/// Reads lines of `KEY=VALUE`. Returns `None` if the first line is not one.
+/// Parses a file of `KEY=VALUE` lines. Returns `None` if the first line that is not empty or a
+/// comment has another form.
 pub(super) fn read_assignments(text: &str) -> io::Result<Option<StringMap>> {
     let mut values = StringMap::new();
     for (line, number) in text.lines().map(str::trim_start).zip(1..) {
@@ -63,7 +71,7 @@ pub(super) fn read_assignments(text: &str) -> io::Result<Option<StringMap>> {
     Ok(Some(values).filter(|values| !values.is_empty()))
 }
 
-/// Reads a file with a single map that is not a Kubernetes object. Returns `None` for other files.
+/// Parses a file with a single map that is not a Kubernetes object. Returns `None` for other files.
 pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<KeyValueFile>> {
     let [Value::Object(map)] = documents else { return Ok(None) };
     // Some drivers have a parameter such as `kind: Managed`.
@@ -81,7 +89,8 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
             || UNUSED_RPCS_WITH_SECRETS.contains(&name)
     };
     let is_for_rpc = |key: &String| key.strip_suffix("Secret").is_some_and(is_rpc);
-    // Parsing it again as text keeps `0640` and `1.10` as they are written, as csi-sanity does.
+    // The file is parsed again into strings, which keeps `0640` and `1.10` as they are written, as
+    // csi-sanity does.
     let unreadable = |_| invalid("expected one document, each key once, and text as each value");
     if !map.keys().any(is_for_rpc) {
         if let Some((key, _)) = map.iter().find(|(_, value)| value.is_object() || value.is_array())
@@ -106,6 +115,7 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
     Ok(Some(KeyValueFile::ByRpc(secrets_by_rpc.collect())))
 }
 
+/// Replaces each null value of a map with an empty string.
 fn with_empty_defaults(values: HashMap<String, Option<String>>) -> StringMap {
     values.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect()
 }

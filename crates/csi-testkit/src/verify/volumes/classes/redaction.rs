@@ -1,4 +1,4 @@
-//! Removes secrets from the driver's text.
+//! Removes secrets from the driver's error messages and log lines.
 
 use std::cmp::Reverse;
 
@@ -8,7 +8,11 @@ use serde_json::Value;
 
 const HIDDEN: &str = "***";
 
-/// Secrets also hold settings, such as `lun: "0"`. Hiding those would garble every message.
+/// Returns the text with the values of these secrets replaced by `***`.
+///
+/// Secrets also contain settings such as `lun: "0"`, and hiding those would garble every message. A
+/// very short or common value is therefore hidden only if its key looks like a credential, and only
+/// where the value is a whole word.
 pub(super) fn hide<'a>(
     text: &str,
     secrets: impl Iterator<Item = (&'a String, &'a String)>,
@@ -36,16 +40,18 @@ pub(super) fn hide<'a>(
     as_word.iter().fold(text, |text, secret| hide_word(&text, secret))
 }
 
+/// Whether a key looks like the name of a password, key or token.
 pub(super) fn is_credential(key: &str) -> bool {
     let key = key.to_lowercase();
     ["pass", "pwd", "pin", "key", "secret", "token"].iter().any(|word| key.contains(word))
 }
 
-/// Whether a value is likely to appear in a message by chance.
+/// Whether a value is so short or so common that a message may contain it by chance.
 fn may_appear_by_chance(value: &str) -> bool {
     value.chars().count() < 4 || ["true", "false"].contains(&value)
 }
 
+/// Replaces `word` with `***` wherever it is not a part of a longer word.
 fn hide_word(text: &str, word: &str) -> String {
     let mut hidden = String::new();
     let mut copied = 0;
@@ -62,6 +68,8 @@ fn hide_word(text: &str, word: &str) -> String {
     hidden + &text[copied..]
 }
 
+/// Returns the forms in which a driver may print a secret: unchanged, escaped by Rust, by JSON and
+/// by Go's JSON encoder, percent-encoded, and in base64.
 fn encodings(secret: &str) -> [String; 6] {
     let json = Value::from(secret).to_string();
     let json = json[1..json.len() - 1].to_owned();

@@ -10,7 +10,7 @@ use super::{Classes, Secret, string_map, text_at};
 use csi_manifests::objects::invalid;
 use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 
-/// The fields of both kinds of classes.
+/// The top-level fields that a StorageClass or a VolumeSnapshotClass can have.
 const CLASS_FIELDS: [&str; 12] = [
     "apiVersion",
     "kind",
@@ -26,23 +26,25 @@ const CLASS_FIELDS: [&str; 12] = [
     "deletionPolicy",
 ];
 
-/// What the driver gets in its requests.
+/// The parameters, mount options and secrets that the driver gets in its requests.
 #[derive(Default)]
 pub(in super::super) struct RequestSettings {
     pub(in super::super) parameters: StringMap,
     pub(in super::super) snapshot_parameters: StringMap,
+    /// Whether the user has given a VolumeSnapshotClass or parameters for snapshots.
     pub(in super::super) has_snapshot_class: bool,
     pub(in super::super) fs_type: String,
     pub(in super::super) mount_options: Vec<String>,
-    /// The CSIDriver's `podInfoOnMount`.
+    /// Whether the CSIDriver sets `podInfoOnMount`.
     pub(in super::super) has_pod_info: bool,
-    /// Tells the user which objects are used, and which are not.
+    /// The progress messages that tell the user which objects are used and which are not.
     pub(in super::super) remarks: Vec<String>,
-    /// By RPC.
+    /// The secrets to send, by RPC name.
     secrets: BTreeMap<&'static str, StringMap>,
 }
 
-/// How a class refers to a Secret. Both parts may have placeholders such as `${pvc.name}`.
+/// The name and namespace by which a class refers to a Secret. Both may have placeholders such as
+/// `${pvc.name}`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SecretReference<'a> {
     name: &'a str,
@@ -50,12 +52,15 @@ struct SecretReference<'a> {
 }
 
 impl RequestSettings {
+    /// Returns the secrets to send with an RPC such as `CreateVolume`.
     pub(in super::super) fn secrets(&self, rpc: &str) -> StringMap {
         self.secrets.get(rpc).cloned().unwrap_or_default()
     }
 }
 
 impl Classes {
+    /// Selects the classes and secrets of the driver with this name, and returns the settings for
+    /// its requests.
     pub(in super::super) fn for_driver(&self, driver: &str) -> io::Result<RequestSettings> {
         let mut settings = RequestSettings::default();
         let storage = self.select_class("StorageClass", driver, &mut settings.remarks)?;
@@ -98,6 +103,8 @@ impl Classes {
         Ok(settings)
     }
 
+    /// Returns the driver's class of this kind, or `None` if the files have none. Fails if the
+    /// choice is ambiguous, or if the class seems to misspell the driver's name.
     fn select_class(
         &self,
         kind: &str,
@@ -112,7 +119,8 @@ impl Classes {
         if ours.iter().any(is_chosen) {
             ours.retain(is_chosen);
         }
-        // A cluster may have snapshots only for its other drivers. Otherwise the name is misspelt.
+        // A VolumeSnapshotClass may belong to another driver that has a StorageClass. Any other
+        // class with a different driver name is probably misspelled.
         let is_explained = |class: &&&Value| {
             let mut siblings =
                 self.objects.iter().filter(|other| text_at(other, "/kind") == "StorageClass");
@@ -137,7 +145,8 @@ impl Classes {
         }
     }
 
-    /// If the classes refer to no Secret at all, each RPC gets all that the user has given as secrets.
+    /// Stores in `settings` which secrets each RPC gets. If the classes refer to no Secret at all,
+    /// each RPC gets all secrets that the user has explicitly given.
     fn assign_secrets(
         &self,
         references: &[(&'static str, Option<SecretReference>)],
@@ -188,11 +197,14 @@ impl Classes {
         Ok(())
     }
 
+    /// Returns the Secrets that the user has explicitly given for the driver.
     fn explicit_secrets(&self) -> impl Iterator<Item = &Secret> {
         self.secrets.iter().filter(|secret| secret.is_explicit)
     }
 
-    /// Several results are parts of one secret: files of plain keys and values, or equal objects.
+    /// Returns the Secret that a class refers to, or the only Secret that can replace it. Several
+    /// results are parts of one Secret, from files of plain keys and values or from objects with
+    /// the same name.
     fn find_secrets(
         &self,
         wanted: SecretReference,
@@ -210,7 +222,8 @@ impl Classes {
             |secret: &Secret| is_literal && !["", wanted.namespace].contains(&&*secret.namespace);
         candidates.retain(|secret| secret.is_explicit || !is_elsewhere(secret));
         if candidates.is_empty() {
-            // Another Secret can stand in only if it is clear for which one.
+            // A Secret with another name can replace the missing Secret only if no second Secret is
+            // missing.
             let is_given = |name: &str| self.secrets.iter().any(|secret| secret.name == name);
             let missing: BTreeSet<_> =
                 all.iter().map(|other| other.name).filter(|name| !is_given(name)).collect();
@@ -246,6 +259,7 @@ impl Classes {
 }
 
 impl Secret {
+    /// Returns the name of the Secret for messages.
     fn label(&self) -> String {
         match (&*self.namespace, &*self.name) {
             (_, "") => "the plain keys and values".to_owned(),
@@ -254,7 +268,7 @@ impl Secret {
         }
     }
 
-    /// Whether a name with placeholders can stand for this Secret.
+    /// Whether this Secret's name matches a name with placeholders, such as `${pvc.name}-login`.
     fn matches_template(&self, template: &str) -> bool {
         let Some((prefix, rest)) = template.split_once("${") else { return false };
         let suffix = rest.rsplit('}').next().unwrap_or_default();
@@ -262,6 +276,8 @@ impl Secret {
     }
 }
 
+/// Returns the parameters of a class, or the plain parameters if there is no class. Fails if both
+/// are given, or if the sidecars would reject the class.
 fn class_parameters(
     class: Option<&Value>,
     plain: &Option<StringMap>,
@@ -288,7 +304,9 @@ fn class_parameters(
     }
 }
 
-/// The sidecars keep their own parameters from the driver. csi-sanity sends a plain file as it is.
+/// Returns the parameters that are sent to the driver. Like the sidecars, this removes the
+/// `csi.storage.k8s.io/` parameters of a class. Like csi-sanity, it leaves the parameters of a
+/// plain file unchanged.
 fn parameters_for_driver(
     mut parameters: StringMap,
     is_class: bool,
@@ -310,7 +328,8 @@ fn mount_options(class: Option<&Value>) -> io::Result<Vec<String>> {
     Ok(options.unwrap_or_default())
 }
 
-/// The Secret for one purpose, under its current or its deprecated keys, or else the Secret for all.
+/// Returns the Secret that a class's parameters name for one purpose, such as `node-stage`. This
+/// tries the current keys, then the deprecated keys, and then the keys of the default Secret.
 fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<SecretReference<'a>> {
     let capitalized = |word: &str| word[..1].to_uppercase() + &word[1..];
     let old = format!("csi{}Secret", purpose.split('-').map(capitalized).collect::<String>());
@@ -328,6 +347,8 @@ fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<Secr
     })
 }
 
+/// Merges the keys and values of several Secrets. Fails if a Secret cannot be decoded, or if a key
+/// has two different values.
 fn merge_secrets(secrets: &[&Secret]) -> io::Result<StringMap> {
     let mut all = StringMap::new();
     for secret in secrets {
@@ -349,6 +370,7 @@ fn name_of(object: &Value) -> &str {
     text_at(object, "/metadata/name")
 }
 
+/// Returns the name of the driver that a StorageClass or VolumeSnapshotClass is for.
 fn driver_of(class: &Value) -> &str {
     text_at(
         class,

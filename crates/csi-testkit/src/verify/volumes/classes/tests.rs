@@ -1,9 +1,11 @@
+//! Tests how files with classes, parameters and secrets are read, and how secrets are hidden.
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::*;
 
+/// The CSIDriver, StorageClass and Secrets of the driver `disk.acme.io`, as a user would save them.
 const DRIVER_OBJECTS: &str = r#"
 kind: CSIDriver
 metadata: {name: disk.acme.io}
@@ -29,7 +31,7 @@ stringData: {key: two}
 ---
 "#;
 
-/// What else a chart or a cluster has.
+/// The objects of other software that a chart or a cluster also contains.
 const UNRELATED_OBJECTS: &str = r#"
 kind: Deployment
 metadata: {labels: {app: a, app: b}}
@@ -42,6 +44,8 @@ metadata: {labels: {app: a, app: b}}
 ---
 "#;
 
+/// Returns the YAML of a StorageClass for the driver. `~` in `parameters` stands for
+/// `csi.storage.k8s.io/`.
 fn storage_class_yaml(name: &str, parameters: &str) -> String {
     let parameters = parameters.replace('~', "csi.storage.k8s.io/");
     format!(
@@ -49,11 +53,13 @@ fn storage_class_yaml(name: &str, parameters: &str) -> String {
     )
 }
 
+/// Returns the YAML of a Secret that has this value under the key `key`.
 fn secret_yaml(name: &str, value: &str) -> String {
     format!("kind: Secret\nmetadata: {{name: {name}}}\nstringData: {{key: {value}}}\n---\n")
 }
 
-/// As with `--class` and `--secrets`. An empty text stands for a missing flag.
+/// Reads two files as the flags `--class` and `--secrets` do, and returns the driver's settings. An
+/// empty text stands for a missing flag.
 fn read_settings(class: &str, secrets: &str) -> Result<RequestSettings, String> {
     let mut classes = Classes::default();
     let mut read = || {

@@ -1,4 +1,5 @@
-//! Removes all that a case has created, as Kubernetes would, and by force where that fails.
+//! Removes everything that a test case has created. The cleanup makes the calls that Kubernetes
+//! would make, and unmounts by force if those calls fail.
 
 use std::mem::take;
 
@@ -6,7 +7,10 @@ use super::{StorageResource, Testbed};
 use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure};
 
 impl Testbed {
-    /// Returns the first step that has failed. It also runs after the user has stopped the run.
+    /// Unmounts and deletes all volumes and snapshots of the running case. All steps run even if
+    /// one fails or the user has stopped the run, and the first error is returned.
+    ///
+    /// A volume that may belong to somebody else is unmounted, but not deleted.
     pub(in super::super) fn clean_up(&self) -> CaseResult {
         let entries = take(&mut *self.entries.lock()).into_iter();
         // A restore or clone comes after its source, and has to be deleted before it.
@@ -29,7 +33,8 @@ impl Testbed {
                 resources.iter().map(StorageResource::delete_even_without_id).collect();
             self.host.wait_for_detach();
             let devices = self.host.detach_devices();
-            // A device may have been in the way, or a clone that the driver deletes last.
+            // Failed deletions are tried again. A loop device may have blocked a deletion, or the
+            // driver may have needed a clone to be deleted first.
             for (resource, deleted) in resources.iter().zip(&mut deleted) {
                 let is_deleted = resource.ids().iter().all(|id| resource.delete_id(id).is_ok());
                 if is_deleted
@@ -45,12 +50,14 @@ impl Testbed {
         })
     }
 
+    /// Fails if the driver has exited by itself.
     fn expect_running(&self) -> CaseResult {
-        // After a stop, the driver may be between two containers.
+        // If the user stops the run during a restart, the driver was killed and not started again.
         ensure!(self.driver.is_running() || self.driver.was_killed(), "the driver has exited");
         Ok(())
     }
 
+    /// Fails if a mount is left in the run's directory.
     fn expect_no_mounts(&self) -> CaseResult {
         let mounts = self.host.mounts(&self.host.root);
         let Some(first) = mounts.first() else { return Ok(()) };
@@ -60,8 +67,10 @@ impl Testbed {
 }
 
 impl StorageResource<'_> {
+    /// Deletes the volume or snapshot. If a create call has ended without a result, this repeats
+    /// that call first.
     fn delete_even_without_id(&self) -> CaseResult {
-        // Only a retry returns the ID.
+        // Only a successful retry returns the ID that the deletion needs.
         if self.entry.state.lock().may_exist_without_id {
             self.create_with_retries()?;
         }

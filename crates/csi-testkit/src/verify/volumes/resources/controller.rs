@@ -1,5 +1,5 @@
-//! The calls of the provisioner, snapshotter, attacher and resizer. Each is made once, unless it says
-//! otherwise.
+//! Makes the Controller calls of the provisioner, snapshotter, attacher and resizer. A method calls
+//! the driver only once, unless its documentation mentions retries.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure};
 use crate::verify::volumes::driver::FIRST_BACKOFF;
 
 impl Testbed {
-    /// Deletes a volume or snapshot. Call this only for an ID that is surely ours.
+    /// Calls DeleteVolume or DeleteSnapshot. Call this only for an ID that surely belongs to this
+    /// run.
     pub(in super::super) fn delete(&self, is_snapshot: bool, id: &str) -> CaseResult {
         let driver = &self.driver;
         if is_snapshot {
@@ -37,7 +38,7 @@ impl Testbed {
 }
 
 impl StorageResource<'_> {
-    /// Like `provide`, unless an earlier call has succeeded.
+    /// Creates the volume or snapshot with retries, unless the last create call has succeeded.
     pub(in super::super) fn ensure_created(&self) -> CaseResult {
         let state = self.entry.state.lock();
         let exists = !state.ids.is_empty() && state.failed_at.is_none();
@@ -45,7 +46,8 @@ impl StorageResource<'_> {
         if exists { Ok(()) } else { self.create_with_retries() }
     }
 
-    /// Creates the volume or takes the snapshot, with retries.
+    /// Creates the volume or snapshot with retries. If the last create call has just failed, this
+    /// first waits for the rest of the backoff.
     pub(in super::super) fn create_with_retries(&self) -> CaseResult {
         let failed_at = self.entry.state.lock().failed_at;
         let backoff = failed_at.map(|time| FIRST_BACKOFF.saturating_sub(time.elapsed()));
@@ -53,10 +55,13 @@ impl StorageResource<'_> {
         self.testbed.driver.with_retries(|| self.create())
     }
 
+    /// Calls CreateVolume or CreateSnapshot once, with the default timeout.
     pub(in super::super) fn create(&self) -> CaseResult {
         self.create_with_timeout(self.testbed.driver.options.timeout)
     }
 
+    /// Calls CreateVolume or CreateSnapshot once, with this timeout. If the outcome of the call is
+    /// unknown, this records that the resource may exist.
     pub(in super::super) fn create_with_timeout(&self, limit: Duration) -> CaseResult {
         self.entry.state.lock().running_creates += 1;
         let created = if self.entry.is_snapshot {
@@ -73,12 +78,14 @@ impl StorageResource<'_> {
         created
     }
 
-    /// Says that the driver cannot have created it, because its source does not exist.
+    /// Records that the resource cannot exist, so that the cleanup does not try to create it again.
+    /// Call this if the resource's source is deleted.
     pub(in super::super) fn mark_as_not_created(&self) {
         self.entry.state.lock().may_exist_without_id = false;
     }
 
-    /// Deletes it with retries, under each ID that it has had.
+    /// Deletes the volume or snapshot with retries, under each ID that the driver has returned for
+    /// it.
     pub(in super::super) fn delete(&self) -> CaseResult {
         for id in self.ids() {
             self.testbed.driver.with_retries(|| self.delete_id(&id))?;
@@ -86,6 +93,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
+    /// Calls the delete RPC once for one of this resource's IDs, and records the deletion.
     pub(in super::super) fn delete_id(&self, id: &str) -> CaseResult {
         self.testbed.delete(self.entry.is_snapshot, id)?;
         let mut state = self.entry.state.lock();
@@ -94,7 +102,8 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Does nothing for a driver that does not attach.
+    /// Attaches the volume to the driver's node with ControllerPublishVolume. Does nothing for an
+    /// inline volume, or if the driver does not attach volumes.
     pub(in super::super) fn attach(&self) -> CaseResult {
         let driver = &self.testbed.driver;
         if !driver.declares(PublishUnpublishVolume) || self.entry.spec.is_inline {
@@ -115,6 +124,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
+    /// Calls ControllerUnpublishVolume for this node ID, without changing the recorded state.
     pub(in super::super) fn detach_from(&self, node_id: &str) -> CaseResult {
         let driver = &self.testbed.driver;
         let request = ControllerUnpublishVolumeRequest {
@@ -126,6 +136,7 @@ impl StorageResource<'_> {
         driver.call("Controller/ControllerUnpublishVolume", request)
     }
 
+    /// Detaches the volume from the driver's node, if the driver attaches volumes.
     pub(in super::super) fn detach(&self) -> CaseResult {
         let driver = &self.testbed.driver;
         if driver.declares(PublishUnpublishVolume) {
@@ -136,7 +147,8 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Whether ValidateVolumeCapabilities knows an ID.
+    /// Whether ValidateVolumeCapabilities finds a volume with this ID, which means that it does not
+    /// return NOT_FOUND.
     pub(in super::super) fn is_found_by_validate(&self, id: &str) -> CaseResult<bool> {
         let driver = &self.testbed.driver;
         let request = ValidateVolumeCapabilitiesRequest {
@@ -152,7 +164,8 @@ impl StorageResource<'_> {
         }
     }
 
-    /// Returns whether the node has to expand it too.
+    /// Calls ControllerExpandVolume with this size. Returns whether the volume also needs
+    /// NodeExpandVolume.
     pub(in super::super) fn expand_in_controller(&self, size: u64) -> CaseResult<bool> {
         let (driver, required_bytes) = (&self.testbed.driver, size.cast_signed());
         let request = ControllerExpandVolumeRequest {
@@ -168,7 +181,10 @@ impl StorageResource<'_> {
         Ok(response.node_expansion_required)
     }
 
-    /// ReadWriteOnce is another mode for a service that declares `knows_pods`.
+    /// Returns the access type and access mode for a request about this volume.
+    ///
+    /// `multi_writer` is the capability SINGLE_NODE_MULTI_WRITER of the service that gets the
+    /// request. As in Kubernetes, that capability decides which CSI mode stands for ReadWriteOnce.
     pub(super) fn volume_capability(&self, knows_pods: Capability) -> VolumeCapability {
         let (driver, spec) = (&self.testbed.driver, &self.entry.spec);
         let mode = match driver.declares(knows_pods) {
@@ -196,7 +212,8 @@ impl StorageResource<'_> {
         self.volume_capability(ControllerCapability::SingleNodeMultiWriter.into())
     }
 
-    /// As with the sidecars' `--extra-create-metadata`.
+    /// Adds the parameters that the sidecars add with `--extra-create-metadata`, if the options
+    /// request them. The two kinds are `pvc` and `pv`, or their equivalents for snapshots.
     fn with_create_metadata(
         &self,
         mut parameters: HashMap<String, String>,
@@ -214,6 +231,7 @@ impl StorageResource<'_> {
         parameters
     }
 
+    /// Calls CreateVolume once, and records the volume that the driver returns.
     fn call_create_volume(&self, limit: Duration) -> CaseResult {
         let (driver, entry) = (&self.testbed.driver, &self.entry);
         let source = self.source().map(|source| match source.entry.is_snapshot {
@@ -247,6 +265,8 @@ impl StorageResource<'_> {
         Ok(())
     }
 
+    /// Calls CreateSnapshot once, and records the snapshot that the driver returns. A snapshot that
+    /// is not ready yet counts as a failed call.
     fn call_create_snapshot(&self, limit: Duration) -> CaseResult {
         let driver = &self.testbed.driver;
         let request = CreateSnapshotRequest {
@@ -275,7 +295,7 @@ impl StorageResource<'_> {
         if is_ready {
             return Ok(());
         }
-        // The snapshotter repeats the call until then, as after ABORTED.
+        // The snapshotter repeats the call until the snapshot is ready, as it does after ABORTED.
         Err(CaseError::CallFailed {
             rpc: "CreateSnapshot".to_owned(),
             code: Some(Code::Aborted),

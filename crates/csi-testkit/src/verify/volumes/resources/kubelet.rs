@@ -1,4 +1,5 @@
-//! The calls of the kubelet, with its paths. Pods have numbers.
+//! Makes the Node calls of the kubelet, with the kubelet's paths. Each pod is identified by a
+//! number.
 
 use std::collections::HashMap;
 use std::fs;
@@ -11,15 +12,18 @@ use super::StorageResource;
 use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure, not_tested};
 use crate::verify::volumes::pod_data::{VolumeData, is_device, unrelated_content};
 
+/// The directory for staging paths and raw block devices, relative to the kubelet's directory.
 const PLUGINS: &str = "plugins/kubernetes.io/csi";
 
 impl StorageResource<'_> {
-    /// Makes the calls that a pod still needs to start, with retries.
+    /// Attaches, stages and publishes the volume for a pod, with retries. Steps that have already
+    /// succeeded are skipped.
     pub(in super::super) fn mount(&self, pod: u8) -> CaseResult {
         self.mount_as(pod, false)
     }
 
-    /// Like `mount` for a kubelet that has restarted, and has forgotten which calls have succeeded.
+    /// Stages and publishes the volume again, as a restarted kubelet does that has forgotten its
+    /// earlier calls.
     pub(in super::super) fn mount_again(&self, pod: u8, is_read_only: bool) -> CaseResult {
         let mut state = self.entry.state.lock();
         state.is_staged = false;
@@ -28,6 +32,8 @@ impl StorageResource<'_> {
         self.mount_as(pod, is_read_only)
     }
 
+    /// Makes the calls that a pod's volume still needs, with retries. Then checks that the volume
+    /// has appeared at the target path, and that it belongs to this run.
     pub(in super::super) fn mount_as(&self, pod: u8, is_read_only: bool) -> CaseResult {
         let driver = &self.testbed.driver;
         let target = self.target_path(pod);
@@ -56,7 +62,11 @@ impl StorageResource<'_> {
         if self.entry.spec.is_inline { Ok(()) } else { self.expect_own_volume(&target) }
     }
 
-    /// A faulty driver can give us the volume or the device of somebody else, which we must not change.
+    /// Checks that the mounted volume belongs to this run, because a faulty driver can return
+    /// somebody else's volume or device, which must not be changed.
+    ///
+    /// A new volume must have no content at its first mount, and a loop device must keep its
+    /// backing file in later mounts.
     fn expect_own_volume(&self, target: &Path) -> CaseResult {
         let (host, state) = (&self.testbed.host, || self.entry.state.lock());
         let (device, was_inspected) = (host.loop_device_at(target), state().was_inspected);
@@ -81,14 +91,16 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Terminates all its pods and detaches it from the node, with retries.
+    /// Unpublishes the volume for all pods, unstages it and detaches it from the node, with
+    /// retries.
     pub(in super::super) fn unmount(&self) -> CaseResult {
         self.unmount_on_node()?;
         let needs_detach = self.entry.state.lock().needs_detach;
         if needs_detach { self.testbed.driver.with_retries(|| self.detach()) } else { Ok(()) }
     }
 
-    /// Like `unmount`, but the volume stays attached.
+    /// Unpublishes the volume for all pods and unstages it, with retries. The volume stays
+    /// attached.
     pub(in super::super) fn unmount_on_node(&self) -> CaseResult {
         let driver = &self.testbed.driver;
         let state = || self.entry.state.lock();
@@ -104,7 +116,8 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Removes the mounts of all volumes, and forgets those of this volume.
+    /// Removes the mounts of all volumes without calling the driver, and records that this volume
+    /// is no longer staged or published.
     pub(in super::super) fn unmount_by_force(&self) {
         self.testbed.host.unmount_all();
         let mut state = self.entry.state.lock();
@@ -112,8 +125,8 @@ impl StorageResource<'_> {
         state.published_pods.clear();
     }
 
-    /// Tries once to mount a deleted volume for reading, and returns what a pod finds in it. Call this
-    /// only if no other volume can have got its ID.
+    /// Tries once to mount a deleted volume read-only, and returns the data that a pod finds in it.
+    /// Call this only if the storage system cannot have given the ID to another volume.
     pub(in super::super) fn read_deleted(&self) -> CaseResult<VolumeData> {
         let mounted =
             self.attach().and_then(|()| self.stage()).and_then(|()| self.publish(0, true));
@@ -143,13 +156,15 @@ impl StorageResource<'_> {
         found
     }
 
-    /// Does nothing for a driver that does not stage.
+    /// Calls NodeStageVolume once. Does nothing for an inline volume, or if the driver does not
+    /// stage volumes.
     pub(in super::super) fn stage(&self) -> CaseResult {
         let (Some(path), driver) = (self.staging_path(), &self.testbed.driver) else {
             return Ok(());
         };
         self.entry.state.lock().needs_unstage = true;
-        // It fails for a dead mount, and the kubelet goes on.
+        // Creating the directory fails if a dead mount is there. The kubelet ignores that error
+        // too.
         let _ = fs::create_dir_all(&path);
         let request = NodeStageVolumeRequest {
             volume_id: self.id(),
@@ -164,6 +179,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
+    /// Calls NodePublishVolume once for a pod.
     pub(in super::super) fn publish(&self, pod: u8, readonly: bool) -> CaseResult {
         let (driver, target) = (&self.testbed.driver, self.target_path(pod));
         self.entry.state.lock().pods_to_unpublish.insert(pod);
@@ -183,6 +199,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
+    /// Calls NodeUnpublishVolume once for a pod.
     pub(in super::super) fn unpublish(&self, pod: u8) -> CaseResult {
         self.entry.state.lock().published_pods.remove(&pod);
         let request = NodeUnpublishVolumeRequest {
@@ -194,6 +211,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
+    /// Calls NodeUnstageVolume once. Does nothing if the volume has no staging path.
     pub(in super::super) fn unstage(&self) -> CaseResult {
         let Some(path) = self.staging_path() else { return Ok(()) };
         self.entry.state.lock().is_staged = false;
@@ -206,7 +224,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// For the volume of pod 0.
+    /// Calls NodeExpandVolume once, with the target path of pod 0.
     pub(in super::super) fn expand_on_node(&self, size: u64) -> CaseResult {
         let request = NodeExpandVolumeRequest {
             volume_id: self.id(),
@@ -222,6 +240,7 @@ impl StorageResource<'_> {
         self.testbed.driver.call("Node/NodeExpandVolume", request)
     }
 
+    /// Returns the path at which the volume is published for a pod.
     pub(in super::super) fn target_path(&self, pod: u8) -> PathBuf {
         let (root, name, pod) = (&self.testbed.host.root, &self.entry.name, self.pod_uid(pod));
         match self.entry.spec.is_block {
@@ -230,7 +249,8 @@ impl StorageResource<'_> {
         }
     }
 
-    /// The kubelet has a hash of the ID where this has the name.
+    /// Returns the path at which the volume is staged, or `None` if the volume is never staged. The
+    /// path has the volume's name where a real kubelet uses a hash of the ID.
     pub(in super::super) fn staging_path(&self) -> Option<PathBuf> {
         let (driver, name, spec) = (&self.testbed.driver, &self.entry.name, &self.entry.spec);
         let path = match spec.is_block {
@@ -250,6 +270,7 @@ impl StorageResource<'_> {
         (text(Some(self.target_path(0))), text(self.staging_path()))
     }
 
+    /// Fails if something is still mounted at `path` after `rpc` has returned OK.
     fn expect_no_mount(&self, path: &Path, call: &str) -> CaseResult {
         if !self.testbed.host.mounts(path).is_empty() {
             return Err(CaseError::wrong_response(call, "OK, but leaves a mount"));
@@ -257,7 +278,8 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// The kubelet says who the pod is only if the CSIDriver asks for it, as those for inline volumes do.
+    /// Returns the volume context for NodePublishVolume. Like the kubelet, this adds information
+    /// about the pod only for an inline volume, or if the CSIDriver sets `podInfoOnMount`.
     fn volume_context_for_pod(&self, pod: u8) -> HashMap<String, String> {
         let driver = &self.testbed.driver;
         let is_inline = self.entry.spec.is_inline;
@@ -278,6 +300,7 @@ impl StorageResource<'_> {
         self.csi_volume().volume_context.into_iter().chain(attributes).chain(facts).collect()
     }
 
+    /// Returns a UID for a pod that is unique to this volume and pod number.
     fn pod_uid(&self, pod: u8) -> String {
         let number = self.entry.name.rsplit('-').next().unwrap_or_default();
         format!("00000000-0000-4000-8000-{number:0>10}{pod:02}")

@@ -1,4 +1,5 @@
-//! Everything that a run has asked the driver to create, so that a report can list what is left.
+//! Records every volume and snapshot that a run has asked the driver to create, so that a report
+//! can list the resources that are left.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -9,59 +10,80 @@ use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_proto::csi::v1::{Snapshot, Volume};
 use parking_lot::Mutex;
 
+/// The list of all volumes and snapshots of a run. Entries are never removed.
 #[derive(Default)]
 pub(in super::super) struct ResourceLedger(Mutex<Vec<Arc<LedgerEntry>>>);
 
-/// What a PVC asks for.
+/// The properties that a test case requests for a volume, as a PVC would.
 #[derive(Clone, Default)]
 pub(in super::super) struct VolumeSpec {
     pub(in super::super) is_block: bool,
     pub(in super::super) is_inline: bool,
-    /// None for the size of the options.
+    /// The size in bytes, or `None` for the size from the run's options.
     pub(in super::super) size: Option<u64>,
-    /// None for ReadWriteOnce.
+    /// The CSI access mode, or `None` for the run's default, which is ReadWriteOnce or
+    /// ReadWriteMany.
     pub(in super::super) mode: Option<Mode>,
-    /// One more than the StorageClass has.
+    /// A mount option in addition to the mount options of the StorageClass.
     pub(in super::super) mount_option: Option<&'static str>,
 }
 
+/// The record of one volume or snapshot in the ledger.
 pub(super) struct LedgerEntry {
     pub(super) name: String,
     pub(super) spec: VolumeSpec,
     pub(super) is_snapshot: bool,
+    /// The volume or snapshot from which this resource is made.
     pub(super) source: Option<Arc<LedgerEntry>>,
     pub(super) state: Mutex<ResourceState>,
 }
 
+/// The progress of one volume or snapshot: what the driver has returned, and which steps must be
+/// undone.
 #[derive(Default)]
 pub(super) struct ResourceState {
-    /// The last response for a volume, or for a snapshot.
+    /// The volume from the last response to CreateVolume.
     pub(super) volume: Volume,
+    /// The snapshot from the last response to CreateSnapshot.
     pub(super) snapshot: Snapshot,
-    /// Each ID that the driver has returned, and that is not deleted.
+    /// The IDs that the driver has returned and that are not deleted yet. A correct driver returns
+    /// only one ID.
     pub(super) ids: BTreeSet<String>,
     /// The IDs for which a deletion has returned OK.
     pub(super) deleted: BTreeSet<String>,
-    /// Whether the driver's deletions are known to have no effect.
+    /// Whether the driver's deletions are known to have no effect, so that deleted IDs count as
+    /// left.
     pub(super) is_deletion_ineffective: bool,
-    /// The number of calls that are creating it right now.
+    /// The number of create calls for this resource that are running right now.
     pub(super) running_creates: u32,
-    /// Whether a call may have created something without returning its ID.
+    /// Whether a create call may have created the resource without returning its ID, as after a
+    /// timeout.
     pub(super) may_exist_without_id: bool,
-    /// When the last call to create it has failed.
+    /// The time at which the last create call failed, or `None` if that call succeeded.
     pub(super) failed_at: Option<Instant>,
-    /// Whether a pod has had it, and the file of its loop device then.
+    /// Whether the first mount of the volume has passed the check for unrelated content.
     pub(super) was_inspected: bool,
+    /// The backing file of the volume's loop device at its first mount, if the volume has a loop
+    /// device.
     pub(super) loop_file: Option<PathBuf>,
-    /// The driver has returned a volume that has content. It may belong to somebody else.
+    /// Whether the new volume already had content. Such a volume may belong to somebody else, and
+    /// is never deleted.
     pub(super) has_unrelated_content: bool,
-    /// What has to be undone. They are set from the first call on, whatever it returns.
+    /// Whether the cleanup has to detach the volume. This is set before the attach call, whatever
+    /// that call returns.
     pub(super) needs_detach: bool,
+    /// Whether the cleanup has to unstage the volume. This is set before the stage call, whatever
+    /// that call returns.
     pub(super) needs_unstage: bool,
+    /// The pods for which the cleanup has to unpublish the volume. A pod is added before the
+    /// publish call, whatever that call returns.
     pub(super) pods_to_unpublish: BTreeSet<u8>,
-    /// What has succeeded, and need not be called again.
+    /// The publish context from ControllerPublishVolume, or `None` if the volume is not attached.
     pub(super) publish_context: Option<HashMap<String, String>>,
+    /// Whether NodeStageVolume has succeeded, so that the next mount can skip that call.
     pub(super) is_staged: bool,
+    /// The pods for which NodePublishVolume has succeeded, so that the next mount can skip that
+    /// call.
     pub(super) published_pods: BTreeSet<u8>,
 }
 
@@ -72,25 +94,27 @@ impl ResourceLedger {
         entry
     }
 
-    /// The IDs that are not deleted.
+    /// Returns the IDs of all volumes and snapshots that are not deleted.
     pub(in super::super) fn ids(&self) -> BTreeSet<String> {
         self.0.lock().iter().flat_map(|entry| entry.state.lock().remaining_ids()).collect()
     }
 
-    /// From now on, the deleted volumes or snapshots are considered to be left.
+    /// Marks the deletions of all volumes so far as ineffective, so that the report lists these
+    /// volumes as left. If `of_snapshots` is true, this marks the snapshots instead.
     pub(super) fn distrust_deletions(&self, of_snapshots: bool) {
         for entry in self.0.lock().iter().filter(|entry| entry.is_snapshot == of_snapshots) {
             entry.state.lock().is_deletion_ineffective = true;
         }
     }
 
-    /// A line for each volume and snapshot that exists or may exist.
+    /// Returns a line for the report about each volume and snapshot that exists or may exist.
     pub(in super::super) fn left(&self) -> Vec<String> {
         self.0.lock().iter().flat_map(|entry| entry.left()).collect()
     }
 }
 
 impl LedgerEntry {
+    /// Returns the lines for the report if this resource exists or may exist.
     fn left(&self) -> Vec<String> {
         let state = self.state.lock();
         let kind = if self.is_snapshot { "snapshot" } else { "volume" };
@@ -106,6 +130,7 @@ impl LedgerEntry {
 }
 
 impl ResourceState {
+    /// Returns the IDs that still exist in the storage system, as far as the run knows.
     fn remaining_ids(&self) -> Vec<String> {
         self.ids
             .iter()

@@ -1,4 +1,4 @@
-//! ControllerPublishVolume and ControllerUnpublishVolume.
+//! Rules about ControllerPublishVolume and ControllerUnpublishVolume.
 
 use csi_identity::ControllerCapability::PublishUnpublishVolume;
 
@@ -32,6 +32,8 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
+/// Tests that ControllerUnpublishVolume removes the node from ListVolumes, or removes the volume's
+/// block device from the node.
 fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(PublishUnpublishVolume)?;
     let driver = &testbed.driver;
@@ -40,7 +42,8 @@ fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
     let was_listed = driver.lists_published_nodes() && driver.wait_until(is_listed)?;
     let disk = testbed.host.block_device_at(&volume.target_path(0));
     volume.unmount_on_node()?;
-    // NodeUnstageVolume removes the device of iSCSI, which then says nothing about the detach.
+    // With iSCSI, NodeUnstageVolume already removes the device, which then says nothing about the
+    // detach.
     let disk = disk.filter(|disk| disk.is_present());
     volume.unmount()?;
     let is_detached = match (was_listed, disk) {
@@ -52,7 +55,7 @@ fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
             }
             true
         }
-        // The device may also stay for a good reason: many volumes can share it.
+        // A device that remains is not a failure, because many volumes can share one device.
         (false, Some(disk)) => {
             !disk.is_present()
                 || driver
@@ -66,6 +69,7 @@ fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
     if is_detached { Ok(()) } else { Err(CaseError::NotTested(reason.into())) }
 }
 
+/// Tests that a volume keeps working on its node after ControllerUnpublishVolume for another node.
 fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(PublishUnpublishVolume)?;
     let driver = &testbed.driver;
@@ -80,7 +84,7 @@ fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
     let detached = volume.detach_from(&other);
     let still_works = || {
         let data = volume.add_files(0)?;
-        // A mount may outlive its attachment, so the kubelet starts again without a new attach.
+        // A mount may outlive its attachment, so the volume is mounted again without a new attach.
         volume.unmount_on_node()?;
         volume.mount(1)?;
         volume.expect_data(1, &data, "in the next pod")?;
@@ -97,8 +101,9 @@ fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
     })
 }
 
-/// Another ID in the same format, so that the driver does not reject it as malformed. An ID may have
-/// several parts that each identify the node, and the driver may ignore case.
+/// Invents the ID of another node in the same format as `id`, so that the driver does not reject it
+/// as malformed. Each part of the ID is changed by more than its case, because every part may
+/// identify the node and the driver may ignore case.
 fn invent_other_node_id(id: &str) -> String {
     let parts = id.split_inclusive([';', ',', '|', '#']).map(|part| {
         let Some((index, last)) = part.rmatch_indices(|c: char| c.is_ascii_alphanumeric()).next()

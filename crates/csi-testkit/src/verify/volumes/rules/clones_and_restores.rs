@@ -1,4 +1,4 @@
-//! Snapshots, restores and clones.
+//! Rules about the data in clones and in volumes that are restored from snapshots.
 
 use csi_identity::ControllerCapability::{CloneVolume, CreateDeleteSnapshot};
 use tonic::Code;
@@ -84,6 +84,8 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
+/// Tests that a clone or restore has the data from the time of the copy, and that later writes to
+/// the source or the copy do not affect the other.
 fn test_copy_is_independent(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let (volume, data) = testbed.create_filled_volume(case.is_block())?;
@@ -115,6 +117,8 @@ fn test_copy_keeps_extra_metadata(testbed: &Testbed, case: TestCase) -> CaseResu
     test_copy_keeps_properties(testbed, case, EXTRA_METADATA)
 }
 
+/// Tests that the files in a clone or restore have the same `properties`, such as owner and mode,
+/// as in the source.
 fn test_copy_keeps_properties(testbed: &Testbed, case: TestCase, kinds: &[&str]) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let (volume, files) = testbed.create_filled_volume(false)?;
@@ -125,6 +129,8 @@ fn test_copy_keeps_properties(testbed: &Testbed, case: TestCase, kinds: &[&str])
     attributes.difference(&copy.read(0)?, kinds).map_or(Ok(()), |text| Err(CaseError::failed(text)))
 }
 
+/// Tests that a clone or restore of twice the size has more free space than its source, unless the
+/// driver returns OUT_OF_RANGE.
 fn test_larger_copy_has_more_space(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let (volume, data) = testbed.create_filled_volume(case.is_block())?;
@@ -144,6 +150,8 @@ fn test_larger_copy_has_more_space(testbed: &Testbed, case: TestCase) -> CaseRes
     Ok(())
 }
 
+/// Tests that a snapshot can be restored after its volume is deleted, and that the restored data
+/// remains after the snapshot is deleted.
 fn test_restore_outlives_its_sources(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let (volume, data) = testbed.create_filled_volume(false)?;

@@ -1,4 +1,4 @@
-//! What is deleted has to be gone from the storage system.
+//! Rules about whether deleted volumes and snapshots are really removed from the storage system.
 
 use csi_identity::ControllerCapability::*;
 use tonic::Code;
@@ -35,7 +35,7 @@ pub(super) static RULES: &[VolumeCheck] = checks![
             .cases(&[TestCase::Snapshot])
             .creates(2),
     },
-    // Its test needs the history of the whole run, so the runner has it.
+    // The test of this rule is in leaks.rs, because it needs the history of the whole run.
     Rule {
         id: LEAK_RULE,
         title: "The driver leaks no volumes or snapshots",
@@ -48,12 +48,14 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// Many drivers only parse the ID in this call, so only NOT_FOUND shows that they look it up.
+/// The name of the RPC that every Controller service offers to look up a volume. Many drivers only
+/// parse the ID in this RPC, so only NOT_FOUND for an unknown ID shows a real lookup.
 const VALIDATE_RPC: &str = "ValidateVolumeCapabilities";
 
 /// Asks whether the driver still knows a volume or snapshot.
 type Lookup<'a> = (&'static str, Box<dyn Fn(&str) -> CaseResult<bool> + 'a>);
 
+/// Tests that the driver neither finds nor mounts a volume after DeleteVolume.
 fn test_deleted_volume_is_gone(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     testbed.mark_tested_if_declared(CreateDeleteVolume);
@@ -73,6 +75,7 @@ fn test_deleted_volume_is_gone(testbed: &Testbed, _: TestCase) -> CaseResult {
     Ok(())
 }
 
+/// Tests that the driver neither finds nor restores a snapshot after DeleteSnapshot.
 fn test_deleted_snapshot_is_gone(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let driver = &testbed.driver;
@@ -101,7 +104,10 @@ fn test_deleted_snapshot_is_gone(testbed: &Testbed, case: TestCase) -> CaseResul
     Ok(())
 }
 
-/// Deletes a volume or snapshot. Afterwards, the lookups must not find it, and `has_data` must not.
+/// Deletes a volume or snapshot, and checks that the deletion has an effect.
+///
+/// Afterwards, the `lookups` must not find the ID, and `has_data` must not be able to read the old
+/// data. `usage` says how `has_data` uses the resource, and completes "it can still be ...".
 fn expect_deleted(
     testbed: &Testbed,
     resource: &StorageResource,
@@ -110,7 +116,7 @@ fn expect_deleted(
 ) -> CaseResult {
     let driver = &testbed.driver;
     let id = resource.id();
-    // Other rules are about a lookup that fails, that misses this ID, or that finds every ID.
+    // A lookup that fails, misses this ID or finds every ID proves nothing. Other rules report it.
     lookups.retain(|(rpc, finds)| {
         finds(&id).unwrap_or(false) && !finds(&testbed.unknown_id()).unwrap_or(*rpc == VALIDATE_RPC)
     });
@@ -154,7 +160,9 @@ fn expect_deleted(
     }
 }
 
-/// Many drivers have no NOT_FOUND for a missing volume. Another error means the same if it comes twice.
+/// Calls `has_data` with retries, and returns false if the driver says that the resource is
+/// missing. Many drivers do not return NOT_FOUND in that case, so a second final error also counts
+/// as missing.
 fn false_if_missing(
     testbed: &Testbed,
     has_data: impl Fn() -> CaseResult<bool>,

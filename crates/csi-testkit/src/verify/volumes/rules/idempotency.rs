@@ -1,4 +1,5 @@
-//! Calls that are retried, as after a lost response, and calls that overlap.
+//! Rules about calls that are retried, as after a lost response, and about calls that run
+//! concurrently.
 
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
@@ -90,9 +91,11 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// Races are lost only sometimes.
+/// How often a test for a race condition is repeated, because a race shows only sometimes.
 const RACE_ROUNDS: usize = 3;
 
+/// Tests that repeating create, attach, stage and publish returns the same volume, adds no mounts,
+/// and keeps the data.
 fn test_setup_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     testbed.mark_lifecycle_tested();
     let driver = &testbed.driver;
@@ -107,6 +110,7 @@ fn test_setup_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     volume.expect_data(0, &data, "after the retries")
 }
 
+/// Tests that unpublish, unstage, detach and delete each succeed when they are called twice.
 fn test_teardown_is_idempotent(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_lifecycle_tested();
     let driver = &testbed.driver;
@@ -123,10 +127,13 @@ fn test_teardown_is_idempotent(testbed: &Testbed, _: TestCase) -> CaseResult {
     twice(&|| volume.delete_id(&volume.id()), None)
 }
 
+/// Tests that repeating CreateVolume for a clone or restore returns the same volume, and does not
+/// copy the data again.
 fn test_copy_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let (volume, _) = testbed.create_filled_volume(false)?;
-    // Unpacking fails for a link that exists.
+    // The source gets links, because a driver that unpacks an archive twice fails for an existing
+    // link.
     let data = testbed.access_as_pod(&volume.target_path(0), add_attributes)?;
     let copy = create_copy(&volume, case)?;
     create_from_source(&volume, &copy).map_err(|stop| stop.in_situation("on a retry"))?;
@@ -143,6 +150,8 @@ fn test_copy_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     copy.expect_data(0, &newer, "a retry of CreateVolume overwrites what a pod has written")
 }
 
+/// Tests that repeating CreateSnapshot returns the same snapshot, with the data from the time of
+/// the first call.
 fn test_snapshot_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let (volume, data) = testbed.create_filled_volume(false)?;
@@ -156,6 +165,8 @@ fn test_snapshot_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult 
     copy.expect_data(0, &data, "after a write to its volume and a second CreateSnapshot")
 }
 
+/// Tests that concurrent CreateVolume calls for one name, and a retry after a timeout, create one
+/// usable volume.
 fn test_concurrent_creates(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_tested_if_declared(CreateDeleteVolume);
     let expect_one = |volume: &StorageResource, situation: &str| {
@@ -176,12 +187,15 @@ fn test_concurrent_creates(testbed: &Testbed, _: TestCase) -> CaseResult {
         usual = usual.min(start.elapsed());
         expect_one(&volume, "after four calls at once")?;
     }
-    // The ID of a call that has timed out is unknown, so only the rule about leaks finds a second volume.
+    // The ID from a call that has timed out is unknown, so only the rule about leaks can find a
+    // second volume.
     let volume = testbed.new_volume(VolumeSpec::default());
     let _ = volume.create_with_timeout(usual / 2);
     expect_one(&volume, "after a timeout and a retry")
 }
 
+/// Tests that concurrent stage and publish calls for one path leave no extra mount, and do not
+/// damage the data.
 fn test_concurrent_mounts(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     let (volume, data) = testbed.create_filled_volume(false)?;
@@ -221,6 +235,8 @@ fn test_concurrent_mounts(testbed: &Testbed, _: TestCase) -> CaseResult {
     }
 }
 
+/// Tests that three volumes can be attached and mounted at the same time, and that each has its own
+/// data.
 fn test_volumes_mount_in_parallel(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_lifecycle_tested();
     let filled = [(); 3]
@@ -241,7 +257,8 @@ fn test_volumes_mount_in_parallel(testbed: &Testbed, _: TestCase) -> CaseResult 
     filled.iter().try_for_each(|(volume, data)| volume.expect_data(1, data, situation))
 }
 
-/// Each of the calls may fail.
+/// Runs `call` on four threads at the same moment. The results are ignored, because a driver may
+/// reject any of these calls.
 fn call_concurrently(call: impl Fn() -> CaseResult + Sync) {
     const CALLS: usize = 4;
     let start = Barrier::new(CALLS);

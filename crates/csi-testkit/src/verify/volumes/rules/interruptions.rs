@@ -1,4 +1,8 @@
-//! Timeouts, kills, new containers and reboots. Each has an undisturbed twin.
+//! Rules about timeouts, crashes, restarts of the driver's container, and reboots.
+//!
+//! Each test has a control, which is the same test without the interruption. If the control fails
+//! too, the interruption was not the cause, and the case is reported as not tested. A loss of data
+//! is a failure in both runs.
 
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
@@ -96,15 +100,17 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// When a copy is interrupted, as a share of the time that it takes.
+/// The times at which a copy is interrupted, as fractions of the duration of an uninterrupted copy.
 const INTERRUPTION_POINTS: [f64; 3] = [0.6, 0.3, 0.85];
 
-/// So many files make a copy last long enough to be hit.
+/// The number of files in the source volume. This many files make a copy slow enough to interrupt.
 const FILE_COUNT: usize = 96;
 
-/// Starts a copy, and interrupts it after some time. Returns what has happened, if it has hit the call.
+/// A function that starts a copy, and interrupts it after the given time. It returns a word for the
+/// interruption, such as "killed", or `None` if the call ended before the interruption.
 type InterruptCopy = fn(&Testbed, &StorageResource, Duration) -> CaseResult<Option<&'static str>>;
 
+/// Starts a copy with a timeout of `after`. Returns a word for the report if the call timed out.
 fn interrupt_with_timeout(
     _: &Testbed,
     copy: &StorageResource,
@@ -116,6 +122,8 @@ fn interrupt_with_timeout(
     Ok(copy.create_with_timeout(after).is_err_and(is_late).then_some("timed out"))
 }
 
+/// Starts a copy, and kills the driver after the time `after`. Returns a word for the report if the
+/// kill interrupted the call.
 fn interrupt_with_kill(
     testbed: &Testbed,
     copy: &StorageResource,
@@ -124,6 +132,8 @@ fn interrupt_with_kill(
     Ok(kill_during_call(testbed, || copy.create(), |_| sleep(after))?.then_some("killed"))
 }
 
+/// Tests that a snapshot, restore or clone is complete after its create call was interrupted and
+/// retried. The interruption is a kill if `kills_driver` is true, and a timeout otherwise.
 fn test_interrupted_copy(testbed: &Testbed, case: TestCase, kills_driver: bool) -> CaseResult {
     let interrupt: InterruptCopy =
         if kills_driver { interrupt_with_kill } else { interrupt_with_timeout };
@@ -186,7 +196,8 @@ fn test_interrupted_copy(testbed: &Testbed, case: TestCase, kills_driver: bool) 
     }
 }
 
-/// Looks at a copy, or at the restore of a snapshot, and deletes it.
+/// Checks that a copy has all of `data`, and then deletes the copy. A snapshot is restored for this
+/// check.
 fn expect_complete_copy(copy: &StorageResource, case: TestCase, data: &VolumeData) -> CaseResult {
     let volume = if case == TestCase::Snapshot { copy.new_copy(1) } else { copy.clone() };
     if case == TestCase::Snapshot {
@@ -199,7 +210,8 @@ fn expect_complete_copy(copy: &StorageResource, case: TestCase, data: &VolumeDat
     copy.delete()
 }
 
-/// A failure without an interruption is not what these rules are about, unless it loses data.
+/// Converts a failure of the control run into "not tested", because these rules are only about
+/// interruptions. A loss of data remains a failure.
 fn failure_without_interruption(stop: CaseError) -> CaseError {
     match stop.into_final() {
         loss if loss.is_data_loss() => loss.in_situation("even without an interruption"),
@@ -210,7 +222,8 @@ fn failure_without_interruption(stop: CaseError) -> CaseError {
     }
 }
 
-/// Runs steps with their interruption. If they fail, it runs them without, to see whether that matters.
+/// Runs a test with its interruption. If the test fails, this runs it again without the
+/// interruption, to find out whether the interruption was the cause.
 fn run_with_control(
     testbed: &Testbed,
     case: TestCase,
@@ -241,9 +254,11 @@ fn run_with_control(
     }
 }
 
+/// Tests that a retry and a cleanup both work after the driver was killed just as its mount
+/// appeared.
 fn test_kill_during_mount(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseResult {
     let mut hits = 0;
-    // After the kill, the pod still wants to start, or it has been deleted.
+    // After the kill, either the kubelet retries the mount, or the pod has been deleted.
     for is_repeated in [true, false, true] {
         let volume = match case {
             TestCase::Inline => new_inline_volume(testbed)?,
@@ -290,6 +305,8 @@ fn test_kill_during_mount(testbed: &Testbed, case: TestCase, is_interrupted: boo
     }
 }
 
+/// Tests that a volume keeps its data when the driver restarts, either while a pod uses the volume
+/// or between two pods.
 fn test_driver_restart(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseResult {
     let driver = &testbed.driver;
     let (volume, data) = testbed.create_filled_volume(case.is_block())?;
@@ -319,6 +336,8 @@ fn test_driver_restart(testbed: &Testbed, case: TestCase, is_interrupted: bool) 
     volume.expect_data(1, &data, &situation)
 }
 
+/// Tests that a volume can be mounted again, and can be unmounted, after a simulated reboot of the
+/// node.
 fn test_reboot(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseResult {
     let driver = &testbed.driver;
     let (volume, data) = testbed.create_filled_volume(case.is_block())?;
@@ -326,11 +345,13 @@ fn test_reboot(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseR
         if is_interrupted {
             driver.kill()?;
             testbed.host.unmount_all();
-            // An attached disk is there again after a reboot.
+            // Loop devices are detached only if the driver does not attach volumes, because an
+            // attached disk is still there after a reboot.
             if !driver.declares(PublishUnpublishVolume) {
                 testbed.host.detach_devices();
             }
-            // The driver has started too early, and may have seen the old mounts.
+            // The restart command started the driver before the mounts were removed, so the driver
+            // is restarted once more.
             if driver.options.restart_command.is_some() {
                 driver.start()?;
                 driver.kill()?;
@@ -351,7 +372,9 @@ fn test_reboot(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseR
         .map_err(|stop| stop.in_situation("for a pod that was deleted during the reboot"))
 }
 
-/// Kills the driver when `wait` returns, and starts it again. Returns whether that has hit the call.
+/// Runs `call` on another thread, kills the driver when `wait` returns, and starts the driver
+/// again. Returns whether the kill interrupted the call. `wait` gets a function that says whether
+/// the call has ended.
 fn kill_during_call(
     testbed: &Testbed,
     call: impl FnOnce() -> CaseResult + Send,

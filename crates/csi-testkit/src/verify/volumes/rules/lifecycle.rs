@@ -1,4 +1,4 @@
-//! Volumes on a good day.
+//! Rules about the normal lifecycle of a volume: mounting, sharing, expanding and unmounting it.
 
 use std::fs;
 use std::path::Path;
@@ -113,10 +113,13 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
+/// Returns the violation for a target path that NodeUnpublishVolume has not removed. Two rules
+/// share this function, so that the report recognizes one bug in both.
 fn target_path_remains_error() -> CaseError {
     CaseError::wrong_response("NodeUnpublishVolume", "OK, but the target path still exists")
 }
 
+/// Tests that the data which one pod has written is there for the next pod.
 fn test_data_is_kept_between_pods(testbed: &Testbed, case: TestCase) -> CaseResult {
     if !case.is_block() {
         testbed.mark_lifecycle_tested();
@@ -134,6 +137,7 @@ fn test_data_is_kept_between_pods(testbed: &Testbed, case: TestCase) -> CaseResu
     volume.expect_data(1, &data, "in the next pod")
 }
 
+/// Tests that a new volume does not have the files of another volume.
 fn test_new_volume_is_empty(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_tested_if_declared(ControllerCapability::CreateDeleteVolume);
     testbed.create_filled_volume(false)?;
@@ -142,6 +146,7 @@ fn test_new_volume_is_empty(testbed: &Testbed, _: TestCase) -> CaseResult {
     Ok(())
 }
 
+/// Tests that NodeUnpublishVolume removes the target path.
 fn test_unpublish_removes_target(testbed: &Testbed, case: TestCase) -> CaseResult {
     let volume = testbed.create_mounted_volume(case.is_block())?;
     volume.unmount()?;
@@ -151,12 +156,14 @@ fn test_unpublish_removes_target(testbed: &Testbed, case: TestCase) -> CaseResul
     Ok(())
 }
 
+/// Tests that a read-only pod cannot write to a volume, and that the next pod can write again.
 fn test_read_only_mount(testbed: &Testbed, _: TestCase) -> CaseResult {
     let (volume, _) = testbed.create_filled_volume(false)?;
     volume.unmount()?;
     volume.mount_as(1, true)?;
     if testbed.access_as_pod(&volume.target_path(1), accepts_writes)? {
-        // That is enough, because the kubelet makes the container's mount read-only itself.
+        // It is enough if the mount is read-only in the driver's namespace, because the kubelet
+        // makes the container's mount read-only itself.
         let Some(inside) = testbed.driver.path_in_driver_namespace(&volume.target_path(1)) else {
             return not_tested("the mounts of the driver's process cannot be seen from here");
         };
@@ -170,6 +177,7 @@ fn test_read_only_mount(testbed: &Testbed, _: TestCase) -> CaseResult {
     volume.add_files(2).map(drop).map_err(|stop| stop.in_situation("after a read-only pod"))
 }
 
+/// Tests that the driver either applies the mount option `noexec` or rejects it.
 fn test_mount_options(testbed: &Testbed, _: TestCase) -> CaseResult {
     let volume =
         testbed.new_volume(VolumeSpec { mount_option: Some("noexec"), ..VolumeSpec::default() });
@@ -183,7 +191,7 @@ fn test_mount_options(testbed: &Testbed, _: TestCase) -> CaseResult {
         return Ok(());
     }
     match volume.ensure_created().and_then(|()| volume.mount(0)) {
-        // It may be the driver's way to reject the option, or a bug.
+        // The error may be a rejection of the option or a bug, so the rule cannot decide.
         Err(error) if error.is_final() => return not_tested(format!("with noexec, {error}")),
         mounted => mounted?,
     }
@@ -204,11 +212,14 @@ fn test_mount_options(testbed: &Testbed, _: TestCase) -> CaseResult {
     Ok(())
 }
 
+/// Tests that a second pod on the node can use a volume, first read-only and then for writing,
+/// without disturbing the first pod.
 fn test_two_pods_share_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     let (volume, data) = testbed.create_filled_volume(false)?;
     let is_promised = testbed.mark_tested_if_declared(NodeCapability::SingleNodeMultiWriter);
     testbed.mark_tested_if_declared(ControllerCapability::SingleNodeMultiWriter);
-    // CSI lets a driver reject a second pod unless it knows the newer access modes.
+    // CSI allows a driver to reject a second pod, unless the driver declares
+    // SINGLE_NODE_MULTI_WRITER.
     let is_rejected = |pod, is_read_only| {
         !is_promised
             && volume
@@ -249,6 +260,7 @@ fn test_two_pods_share_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     Ok(())
 }
 
+/// Tests that the driver rejects a second pod for a ReadWriteOncePod volume.
 fn test_read_write_once_pod(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(NodeCapability::SingleNodeMultiWriter)?;
     let volume = testbed.new_volume(VolumeSpec {
@@ -266,13 +278,14 @@ fn test_read_write_once_pod(testbed: &Testbed, _: TestCase) -> CaseResult {
     }
 }
 
+/// Tests that doubling the size of a volume keeps its data, adds free space, and is idempotent.
 fn test_expansion(testbed: &Testbed, case: TestCase) -> CaseResult {
     if !testbed.mark_tested_if_declared(ControllerCapability::ExpandVolume) {
         testbed.require_capability(NodeCapability::ExpandVolume)?;
     }
     let (volume, data) = testbed.create_filled_volume(case.is_block())?;
     let size = volume.size();
-    // Without a limit, the calls still have to work.
+    // Even if the volume has no size limit, the calls have to work.
     let has_limit = has_size_limit(testbed, &volume, case)?;
     let (was_online, needs_node) = expand_like_resizer(testbed, &volume, 2 * size)?;
     let has_grown_already = has_limit && holds_more_than(testbed, &volume, size)?;
@@ -338,6 +351,7 @@ fn expand_like_resizer(
     Ok((is_online, needs_node))
 }
 
+/// Tests that an inline volume is mounted and removed, and that both calls are idempotent.
 fn test_inline_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     let volume = new_inline_volume(testbed)?;
     let target = volume.target_path(0);

@@ -1,4 +1,5 @@
-//! What a driver says about its volumes.
+//! Rules about the information that a driver reports: lists, capacity, statistics and health. One
+//! more rule checks that the driver does not expose secrets.
 
 use std::thread;
 use std::time::Duration;
@@ -80,9 +81,12 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// Enough data to show in the numbers of any storage system.
+/// The number of bytes that a test writes to change the free space. This is enough to show in the
+/// numbers of any storage system.
 const BALLAST_BYTES: usize = 4 << 20;
 
+/// Tests that ControllerGetVolume and ListVolumes show a new volume, and that ListVolumes shows the
+/// node of an attached volume.
 fn test_volume_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     if !driver.declares(GetVolume) {
@@ -117,12 +121,15 @@ fn test_volume_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
         driver.wait_until(is_attached)?,
         "ListVolumes does not have the node of an attached volume"
     );
-    // CSI allows more nodes than those that have the volume.
+    // This is not a failure, because CSI allows a list to show more nodes than the volume is
+    // attached to.
     let reason = "ListVolumes has the node even before the volume is attached";
     testbed.mark_proved_if(!was_listed_early, ListVolumesPublishedNodes, reason);
     Ok(())
 }
 
+/// Tests that GetSnapshot and ListSnapshots show a new snapshot as ready, and show no snapshot for
+/// an unknown ID.
 fn test_snapshot_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     if !driver.declares(GetSnapshot) && !driver.declares(ListSnapshots) {
@@ -150,11 +157,12 @@ fn test_snapshot_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.prove_if_declared(GetSnapshot, || {
         expect_found("GetSnapshot", &|id| driver.get_snapshot(id))
     })?;
-    // csi-snapshotter looks only at the first entry.
+    // csi-snapshotter reads only the first entry of the list.
     let first_listed = |id: &str| Ok(driver.list_snapshots(id)?.into_iter().next());
     testbed.prove_if_declared(ListSnapshots, || expect_found("ListSnapshots", &first_listed))
 }
 
+/// Tests that GetCapacity reports enough free space for a volume that can be created.
 fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(GetCapacity)?;
     let driver = &testbed.driver;
@@ -182,6 +190,8 @@ fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
     Ok(())
 }
 
+/// Tests that NodeGetVolumeStats reports about the size of the volume, and checks whether its
+/// numbers change after a write.
 fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(NodeCapability::GetVolumeStats)?;
     let driver = &testbed.driver;
@@ -203,13 +213,14 @@ fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
     );
     testbed.access_as_pod(&volume.target_path(0), |path| add_ballast(path, BALLAST_BYTES))?;
     let after = ask()?;
-    // A driver may cache its numbers for minutes, so this is no finding.
+    // Unchanged numbers are not a failure, because a driver may cache them for minutes.
     let has_changed = after.used > before.used || after.available < before.available;
     let reason = "NodeGetVolumeStats returns the same numbers after a pod has written 4 MiB";
     testbed.mark_proved_if(has_changed, NodeCapability::GetVolumeStats, reason);
     Ok(())
 }
 
+/// Tests that each declared health RPC succeeds, and reports no problem for a working volume.
 fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult {
     let [node, storage] = [NodeCapability::GetVolumeHealth, NodeCapability::GetStorageHealth]
         .map(|it| testbed.mark_tested_if_declared(it));
@@ -232,7 +243,8 @@ fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult 
             driver.with_retries(|| driver.call("Node/NodeGetVolumeHealth", request.clone()))?;
         reports.extend(response.volume_health.map(|it| ("NodeGetVolumeHealth", it)));
     }
-    // What it reports may be about storage that this volume does not use.
+    // The response of NodeGetStorageHealth is ignored, because it may be about storage that this
+    // volume does not use.
     if storage {
         let request = NodeGetStorageHealthRequest { secrets: driver.secrets("NodeStageVolume") };
         driver.with_retries(|| driver.call::<()>("Node/NodeGetStorageHealth", request.clone()))?;
@@ -264,7 +276,9 @@ fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult 
     Ok(())
 }
 
-/// The user's secrets may be common words, so it looks for one that it has added.
+/// Tests that a secret does not appear in the driver's errors, its log, the volume context or the
+/// arguments of a process. The test adds its own random secret, because the user's secrets may be
+/// common words.
 fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     let mark = format!("secret-{:016x}", fastrand::u64(..));
