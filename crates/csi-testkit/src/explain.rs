@@ -50,7 +50,11 @@ type PredictReaction = fn(&Socket) -> Reaction;
 
 /// The outcome for a caller whose prediction ends before the last check.
 #[derive(Debug)]
-struct EarlyOutcome(Outcome, String);
+struct EarlyOutcome {
+    outcome: Outcome,
+    /// What the caller does, and why.
+    text: String,
+}
 
 /// The reason why a controller sidecar is not needed on a socket.
 const NO_CONTROLLER: &str = "the socket has no Controller service";
@@ -61,9 +65,11 @@ pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
     let mut callers = explain(plugin);
     let is_missing = plugin.capabilities.declares(Service::ControllerService) == Ok(true)
         && plugin.controller.is_served() == Some(false);
-    for caller in callers.iter_mut().filter(|it| is_missing && it.text == NO_CONTROLLER) {
-        caller.outcome = Outcome::Exits;
-        caller.text = format!("CONTROLLER_SERVICE is declared, but {NO_CONTROLLER}");
+    if is_missing {
+        for caller in callers.iter_mut().filter(|caller| caller.text == NO_CONTROLLER) {
+            caller.outcome = Outcome::Exits;
+            caller.text = format!("CONTROLLER_SERVICE is declared, but {NO_CONTROLLER}");
+        }
     }
     callers
 }
@@ -82,10 +88,10 @@ pub fn explain(plugin: &Socket) -> Vec<Caller> {
         ("Nomad", nomad),
         ("csc", csc),
     ];
-    let caller = |(name, react): (_, PredictReaction)| {
-        let (outcome, text) = match react(plugin) {
+    let caller = |(name, predict): (_, PredictReaction)| {
+        let (outcome, text) = match predict(plugin) {
             Ok(text) => (Outcome::Works, text.to_owned()),
-            Err(EarlyOutcome(outcome, text)) => (outcome, text),
+            Err(EarlyOutcome { outcome, text }) => (outcome, text),
         };
         Caller { name, outcome, text }
     };
@@ -110,7 +116,7 @@ fn kubelet(plugin: &Socket) -> Reaction {
     if !labels.is_empty() {
         let text =
             format!("registers the driver if an administrator has labelled the Node with {labels}");
-        return Err(EarlyOutcome(Outcome::Works, text));
+        return Err(EarlyOutcome { outcome: Outcome::Works, text });
     }
     Ok("registers the driver")
 }
@@ -127,17 +133,19 @@ fn check_registration(plugin: &Socket) -> Result<(), String> {
 /// Predicts whether livenessprobe reports the driver as healthy.
 fn livenessprobe(plugin: &Socket) -> Reaction {
     expect_name_within(plugin, 60)?;
-    let restarts = |EarlyOutcome(_, reason)| EarlyOutcome(Outcome::Restarts, reason);
-    if response_within(3, &plugin.probe).map_err(restarts)?.ready == Some(false) {
-        return Err(restarts(exits("Probe returns ready=false")));
+    let probe = response_within(3, &plugin.probe).map_err(|error| restarts(error.text))?;
+    if probe.ready == Some(false) {
+        return Err(restarts("Probe returns ready=false"));
     }
     Ok("reports the driver as healthy")
 }
 
 /// Predicts the wait for a successful Probe, with which every upstream sidecar starts.
 fn wait_until_ready(plugin: &Socket) -> Result<(), EarlyOutcome> {
-    let waits =
-        |reason: String| EarlyOutcome(Outcome::Waits, format!("retries every second: {reason}"));
+    let waits = |reason: String| EarlyOutcome {
+        outcome: Outcome::Waits,
+        text: format!("retries every second: {reason}"),
+    };
     match plugin.probe.first() {
         Ok(probe) if probe.ready == Some(false) => Err(waits("Probe returns ready=false".into())),
         Ok(_) => Ok(()),
@@ -163,14 +171,16 @@ fn provisioner(plugin: &Socket) -> Reaction {
     let has_topology = plugin.node_info.first().is_ok_and(|node| {
         node.accessible_topology.as_ref().is_some_and(|topology| !topology.segments.is_empty())
     });
-    match plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)? {
-        true if plugin.node_info.first().is_ok() && !has_topology => {
-            Ok("creates volumes only with --feature-gates=Topology=false, or with \
-                --immediate-topology=false for Immediate binding: NodeGetInfo returns no topology")
-        }
-        false if has_topology => Ok("creates volumes, but ignores the topology"),
-        _ => Ok("creates volumes"),
+    let declares_topology =
+        plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
+    if declares_topology && plugin.node_info.first().is_ok() && !has_topology {
+        return Ok("creates volumes only with --feature-gates=Topology=false, or with \
+            --immediate-topology=false for Immediate binding: NodeGetInfo returns no topology");
     }
+    if !declares_topology && has_topology {
+        return Ok("creates volumes, but ignores the topology");
+    }
+    Ok("creates volumes")
 }
 
 /// Predicts whether external-attacher starts and attaches volumes.
@@ -202,11 +212,13 @@ fn resizer(plugin: &Socket) -> Reaction {
         return Err(exits("CONTROLLER_SERVICE is not declared"));
     }
     response_within(10, &plugin.controller)?;
-    Ok(match plugin.controller.declares(ControllerRpc::ExpandVolume)? {
-        true => "expands volumes",
-        false if node_expands => "leaves the expansion of volumes to the node",
-        false => "modifies volumes",
-    })
+    if plugin.controller.declares(ControllerRpc::ExpandVolume)? {
+        Ok("expands volumes")
+    } else if node_expands {
+        Ok("leaves the expansion of volumes to the node")
+    } else {
+        Ok("modifies volumes")
+    }
 }
 
 /// Predicts whether external-snapshotter starts and takes snapshots.
@@ -230,21 +242,24 @@ fn snapshot_metadata(plugin: &Socket) -> Reaction {
 
 /// Predicts whether Nomad accepts the driver as healthy.
 fn nomad(plugin: &Socket) -> Reaction {
-    let (controller, node) = (plugin.controller.is_served(), plugin.node_info.is_served());
-    let served = controller != Some(false) || node != Some(false);
-    only_needed_if(served, "the socket has neither a Controller nor a Node service")?;
-    let restarts = |EarlyOutcome(_, reason)| EarlyOutcome(Outcome::Restarts, reason);
-    if response_within(5, &plugin.probe).map_err(restarts)?.ready == Some(false) {
-        return Err(restarts(exits("Probe returns ready=false for 30 seconds")));
+    let has_controller = plugin.controller.is_served() != Some(false);
+    let has_node = plugin.node_info.is_served() != Some(false);
+    only_needed_if(
+        has_controller || has_node,
+        "the socket has neither a Controller nor a Node service",
+    )?;
+    let probe = response_within(5, &plugin.probe).map_err(|error| restarts(error.text))?;
+    if probe.ready == Some(false) {
+        return Err(restarts("Probe returns ready=false for 30 seconds"));
     }
-    expect_name_within(plugin, 1).map_err(restarts)?;
+    expect_name_within(plugin, 1).map_err(|error| restarts(error.text))?;
     let unhealthy =
-        |EarlyOutcome(_, reason)| fails(format!("reports the driver as unhealthy: {reason}"));
+        |error: EarlyOutcome| fails(format!("reports the driver as unhealthy: {}", error.text));
     response_within(30, &plugin.capabilities).map_err(unhealthy)?;
-    if controller != Some(false) {
+    if has_controller {
         response_within(30, &plugin.controller).map_err(unhealthy)?;
     }
-    if node != Some(false) {
+    if has_node {
         if response_within(30, &plugin.node_info).map_err(unhealthy)?.node_id.is_empty() {
             return Err(unhealthy(exits("the node ID is empty")));
         }
@@ -265,8 +280,11 @@ fn csc(plugin: &Socket) -> Reaction {
 
 /// Ends the prediction with [`Outcome::NotNeeded`] and the text `otherwise`, unless the caller is
 /// needed.
-fn only_needed_if(needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> {
-    if needed { Ok(()) } else { Err(EarlyOutcome(Outcome::NotNeeded, otherwise.to_owned())) }
+fn only_needed_if(is_needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> {
+    if is_needed {
+        return Ok(());
+    }
+    Err(EarlyOutcome { outcome: Outcome::NotNeeded, text: otherwise.to_owned() })
 }
 
 /// Ends the prediction with [`Outcome::NotNeeded`], unless the driver has a Controller service with
@@ -285,13 +303,13 @@ fn only_needed_with_controller(
 
 /// Returns the first response of an RPC. Predicts that the caller exits if the call failed, or if
 /// even the fastest call took more than `seconds`.
-fn response_within<T>(seconds: u64, answers: &Answers<T>) -> Result<&T, EarlyOutcome> {
-    let answer = answers.first()?;
-    let took = answers.fastest().unwrap_or_default();
+fn response_within<T>(seconds: u64, calls: &Answers<T>) -> Result<&T, EarlyOutcome> {
+    let response = calls.first()?;
+    let took = calls.fastest().unwrap_or_default();
     if took > Duration::from_secs(seconds) {
-        return Err(exits(format!("{} takes {took:.1?}", answers.name())));
+        return Err(exits(format!("{} takes {took:.1?}", calls.name())));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Predicts that the caller exits unless GetPluginInfo returns a name within `seconds`.
@@ -309,11 +327,15 @@ fn expect_one_second_in_total(calls: &[Option<Duration>]) -> Result<(), EarlyOut
 }
 
 fn exits(reason: impl Into<String>) -> EarlyOutcome {
-    EarlyOutcome(Outcome::Exits, reason.into())
+    EarlyOutcome { outcome: Outcome::Exits, text: reason.into() }
 }
 
 fn fails(text: impl Into<String>) -> EarlyOutcome {
-    EarlyOutcome(Outcome::Fails, text.into())
+    EarlyOutcome { outcome: Outcome::Fails, text: text.into() }
+}
+
+fn restarts(reason: impl Into<String>) -> EarlyOutcome {
+    EarlyOutcome { outcome: Outcome::Restarts, text: reason.into() }
 }
 
 impl From<NoAnswer<'_>> for EarlyOutcome {
@@ -358,11 +380,16 @@ mod tests {
             ("node-driver-registrar", delay_plugin_info, Exits, "takes 2.0s"),
             (
                 "node-driver-registrar",
-                |it| set_node_id_length(it, 257),
+                |observation| set_node_id_length(observation, 257),
                 Exits,
                 "refuses the driver",
             ),
-            ("kubelet", |it| set_node_id_length(it, 257), Fails, "invalid node ID"),
+            (
+                "kubelet",
+                |observation| set_node_id_length(observation, 257),
+                Fails,
+                "invalid node ID",
+            ),
             ("kubelet", remove_node_service, NotNeeded, "no Node service"),
             (
                 "livenessprobe",
@@ -372,17 +399,37 @@ mod tests {
             ),
             ("livenessprobe", set_not_ready, Restarts, "ready=false"),
             ("external-provisioner", set_not_ready, Waits, "retries every second"),
-            ("external-provisioner", |it| undeclare_service(it, 1), Fails, "creates no volumes"),
-            ("external-provisioner", |it| undeclare_service(it, 2), Works, "ignores the topology"),
+            (
+                "external-provisioner",
+                |observation| undeclare_service(observation, 1),
+                Fails,
+                "creates no volumes",
+            ),
+            (
+                "external-provisioner",
+                |observation| undeclare_service(observation, 2),
+                Works,
+                "ignores the topology",
+            ),
             (
                 "external-provisioner",
                 remove_topology,
                 Works,
                 "only with --feature-gates=Topology=false",
             ),
-            ("external-attacher", |it| undeclare_service(it, 1), Fails, "does not attach volumes"),
+            (
+                "external-attacher",
+                |observation| undeclare_service(observation, 1),
+                Fails,
+                "does not attach volumes",
+            ),
             ("external-attacher", delay_capability_calls, Exits, "take 1."),
-            ("external-resizer", |it| undeclare_service(it, 1), Exits, "CONTROLLER_SERVICE"),
+            (
+                "external-resizer",
+                |observation| undeclare_service(observation, 1),
+                Exits,
+                "CONTROLLER_SERVICE",
+            ),
             ("external-resizer", clear_controller_capabilities, Works, "leaves the expansion"),
             (
                 "external-snapshotter",
@@ -393,18 +440,18 @@ mod tests {
             ("external-snapshotter", fail_probe_with_precondition, Exits, "FAILED_PRECONDITION"),
             (
                 "external-snapshot-metadata",
-                |it| undeclare_service(it, 4),
+                |observation| undeclare_service(observation, 4),
                 NotNeeded,
                 "is not declared",
             ),
             ("Nomad", set_not_ready, Restarts, "ready=false"),
-            ("Nomad", |it| set_node_id_length(it, 0), Fails, "unhealthy"),
+            ("Nomad", |observation| set_node_id_length(observation, 0), Fails, "unhealthy"),
             ("csc", unset_ready, Exits, "nil pointer"),
         ];
         for (name, add_fault, outcome, text) in cases {
-            let mut seen = correct_driver();
-            add_fault(&mut seen);
-            let callers = explain(&seen.plugin);
+            let mut observation = correct_driver();
+            add_fault(&mut observation);
+            let callers = explain(&observation.plugin);
             let caller = callers.iter().find(|caller| caller.name == *name).unwrap();
             assert_eq!(caller.outcome, *outcome, "{caller:?}");
             assert!(caller.text.contains(text), "{caller:?}");
@@ -413,43 +460,47 @@ mod tests {
 
     #[test]
     fn the_provisioner_exits_if_the_only_socket_lacks_a_declared_controller_service() {
-        let mut seen = correct_driver();
-        fail_calls(&mut seen.plugin.controller, Code::Unimplemented, "");
+        let mut observation = correct_driver();
+        fail_calls(&mut observation.plugin.controller, Code::Unimplemented, "");
         let outcome = |callers: Vec<Caller>| callers[3].outcome;
-        assert_eq!(outcome(explain(&seen.plugin)), NotNeeded);
-        assert_eq!(outcome(explain_complete(&seen.plugin)), Exits);
+        assert_eq!(outcome(explain(&observation.plugin)), NotNeeded);
+        assert_eq!(outcome(explain_complete(&observation.plugin)), Exits);
     }
 
-    fn delay_plugin_info(seen: &mut Observation) {
-        set_duration(&mut seen.plugin.info, SECOND * 2);
+    fn delay_plugin_info(observation: &mut Observation) {
+        set_duration(&mut observation.plugin.info, SECOND * 2);
     }
 
-    fn delay_capability_calls(seen: &mut Observation) {
-        set_duration(&mut seen.plugin.capabilities, SECOND / 2);
-        set_duration(&mut seen.plugin.controller, SECOND * 3 / 4);
+    fn delay_capability_calls(observation: &mut Observation) {
+        set_duration(&mut observation.plugin.capabilities, SECOND / 2);
+        set_duration(&mut observation.plugin.controller, SECOND * 3 / 4);
     }
 
-    fn remove_node_service(seen: &mut Observation) {
-        fail_calls(&mut seen.plugin.node_info, Code::Unimplemented, "");
+    fn remove_node_service(observation: &mut Observation) {
+        fail_calls(&mut observation.plugin.node_info, Code::Unimplemented, "");
     }
 
-    fn remove_topology(seen: &mut Observation) {
-        edit_responses(&mut seen.plugin.node_info, |answer| answer.accessible_topology = None);
+    fn remove_topology(observation: &mut Observation) {
+        edit_responses(&mut observation.plugin.node_info, |response| {
+            response.accessible_topology = None;
+        });
     }
 
-    fn clear_controller_capabilities(seen: &mut Observation) {
-        edit_responses(&mut seen.plugin.controller, |answer| answer.capabilities.clear());
+    fn clear_controller_capabilities(observation: &mut Observation) {
+        edit_responses(&mut observation.plugin.controller, |response| {
+            response.capabilities.clear();
+        });
     }
 
-    fn fail_probe_with_precondition(seen: &mut Observation) {
-        fail_calls(&mut seen.plugin.probe, Code::FailedPrecondition, "no array");
+    fn fail_probe_with_precondition(observation: &mut Observation) {
+        fail_calls(&mut observation.plugin.probe, Code::FailedPrecondition, "no array");
     }
 
-    fn set_not_ready(seen: &mut Observation) {
-        edit_responses(&mut seen.plugin.probe, |answer| answer.ready = Some(false));
+    fn set_not_ready(observation: &mut Observation) {
+        edit_responses(&mut observation.plugin.probe, |response| response.ready = Some(false));
     }
 
-    fn unset_ready(seen: &mut Observation) {
-        edit_responses(&mut seen.plugin.probe, |answer| answer.ready = None);
+    fn unset_ready(observation: &mut Observation) {
+        edit_responses(&mut observation.plugin.probe, |response| response.ready = None);
     }
 }

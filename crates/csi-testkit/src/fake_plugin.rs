@@ -130,22 +130,23 @@ async fn serve_with_plain_tonic(
     routes: Routes,
     dies_with_first_client: bool,
 ) {
-    let (lost, mut first_lost) = mpsc::unbounded_channel();
-    let incoming = stream::unfold((listener, lost), |(listener, lost)| async {
-        let accepted = listener.accept().await.map(|(mut client, _)| {
-            let (mut pipe, server_end) = tokio::io::duplex(64 << 10);
-            let lost = lost.clone();
-            tokio::spawn(async move {
-                let _ = copy_bidirectional(&mut client, &mut pipe).await;
-                let _ = lost.send(());
+    let (disconnect_sender, mut disconnects) = mpsc::unbounded_channel();
+    let incoming =
+        stream::unfold((listener, disconnect_sender), |(listener, disconnect_sender)| async {
+            let accepted = listener.accept().await.map(|(mut client, _)| {
+                let (mut pipe, server_end) = tokio::io::duplex(64 << 10);
+                let disconnect_sender = disconnect_sender.clone();
+                tokio::spawn(async move {
+                    let _ = copy_bidirectional(&mut client, &mut pipe).await;
+                    let _ = disconnect_sender.send(());
+                });
+                server_end
             });
-            server_end
+            Some((accepted, (listener, disconnect_sender)))
         });
-        Some((accepted, (listener, lost)))
-    });
     tokio::select! {
         _ = Server::builder().add_routes(routes).serve_with_incoming(incoming) => {}
-        _ = first_lost.recv(), if dies_with_first_client => {}
+        _ = disconnects.recv(), if dies_with_first_client => {}
     }
 }
 

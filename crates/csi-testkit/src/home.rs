@@ -13,12 +13,12 @@ const RECREATED_DIRECTORIES: [&str; 4] = [".config", ".local", ".local/share", "
 /// Like a container image, the directory has the user's binaries and settings. Like a new
 /// container, it lacks the cache and the files that the previous container created.
 pub(crate) fn create(home: &Path) -> io::Result<()> {
-    let real = env::var_os("HOME").and_then(|path| fs::canonicalize(path).ok());
+    let real_home = env::var_os("HOME").and_then(|path| fs::canonicalize(path).ok());
     for directory in [""].into_iter().chain(RECREATED_DIRECTORIES).map(Path::new) {
         fs::create_dir(home.join(directory))?;
-        for entry in
-            real.iter().flat_map(|real| fs::read_dir(real.join(directory))).flatten().flatten()
-        {
+        let Some(real_home) = &real_home else { continue };
+        let Ok(entries) = fs::read_dir(real_home.join(directory)) else { continue };
+        for entry in entries.flatten() {
             let path = directory.join(entry.file_name());
             if path != Path::new(".cache") && !is_recreated_directory(&path) {
                 symlink(entry.path(), home.join(path))?;
@@ -39,5 +39,5 @@ pub(crate) fn find_new_entry(home: &Path) -> Option<PathBuf> {
 }
 
 fn is_recreated_directory(path: &Path) -> bool {
-    RECREATED_DIRECTORIES.iter().any(|mirrored| path == Path::new(mirrored))
+    RECREATED_DIRECTORIES.iter().any(|directory| path == Path::new(directory))
 }

@@ -269,10 +269,10 @@ async fn reconcile_sockets(
                             kubelet.deregister(&socket, &driver);
                             kubelet.state().sockets.record_success(&socket);
                         }
-                        SocketTask::Register { socket, number } => {
+                        SocketTask::Register { socket, generation } => {
                             let kubelet = kubelet.clone();
                             registrations.spawn(async move {
-                                registration::register(&kubelet, &socket, number).await;
+                                registration::register(&kubelet, &socket, generation).await;
                             });
                         }
                     }

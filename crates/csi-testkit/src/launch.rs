@@ -80,10 +80,11 @@ impl DriverLog {
     /// Prevents the deletion of the file, and returns its path. Does nothing and returns `None` if
     /// the driver has written nothing.
     pub fn keep(&self) -> Option<PathBuf> {
-        (self.end_position() > 0).then(|| {
-            self.0.is_kept.store(true, Ordering::SeqCst);
-            self.0.path.clone()
-        })
+        if self.end_position() == 0 {
+            return None;
+        }
+        self.0.is_kept.store(true, Ordering::SeqCst);
+        Some(self.0.path.clone())
     }
 
     /// Returns a file handle through which a child process appends its output to the log.
@@ -97,9 +98,9 @@ impl DriverLog {
     }
 
     /// Returns the output that was written after `position`, but at most its last `max_bytes`.
-    pub(crate) fn read_since(&self, position: u64, limit: u64) -> String {
+    pub(crate) fn read_since(&self, position: u64, max_bytes: u64) -> String {
         let end = self.end_position();
-        let start = position.max(end.saturating_sub(limit));
+        let start = position.max(end.saturating_sub(max_bytes));
         let mut bytes = vec![0; end.saturating_sub(start) as usize];
         // A normal read would move the file offset, which this process shares with the driver.
         let read = self.0.file.read_exact_at(&mut bytes, start);

@@ -61,27 +61,25 @@ impl Launcher {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
         }
         let works = |wrapper| {
-            shell_command(wrapper, ":").output().is_ok_and(|ended| ended.status.success())
+            shell_command(wrapper, ":").output().is_ok_and(|output| output.status.success())
         };
-        // The shell outlives SIGTERM, to return the exit status of the driver.
-        let trapped = format!("trap : TERM\n{command}");
+        // The shell has to survive SIGTERM, so that it can return the exit status of the driver.
+        let script_with_trap = format!("trap : TERM\n{command}");
         let (wrapper, script) = match isolation {
             Isolation::Container => (CONTAINER_WRAPPER, command.to_owned()),
             Isolation::Files if works(MOUNT_NAMESPACE_WRAPPER) => {
-                (MOUNT_NAMESPACE_WRAPPER, trapped)
+                (MOUNT_NAMESPACE_WRAPPER, script_with_trap)
             }
-            _ => ("", trapped),
+            _ => ("", script_with_trap),
         };
-        let sockets =
-            [endpoint].into_iter().chain(controller.filter(|socket| has_no_server(socket)));
-        Ok(Self {
-            log: launch.log_or_temporary()?,
-            sockets: sockets.cloned().collect(),
-            script,
-            wrapper,
-            controller: controller.cloned(),
-            homes: (isolation != Isolation::None).then(tempfile::tempdir).transpose()?,
-        })
+        let mut sockets = vec![endpoint.clone()];
+        sockets.extend(controller.filter(|socket| has_no_server(socket)).cloned());
+        let log = launch.log_or_temporary()?;
+        let homes = match isolation {
+            Isolation::None => None,
+            Isolation::Files | Isolation::Container => Some(tempfile::tempdir()?),
+        };
+        Ok(Self { log, sockets, script, wrapper, controller: controller.cloned(), homes })
     }
 
     /// Returns the command for one start of the driver. Starts with the same `generation` share
@@ -95,9 +93,9 @@ impl Launcher {
             command.env("HOME", home);
         }
         command.env("CSI_ENDPOINT", self.sockets[0].to_string());
-        command.envs(
-            self.controller.iter().map(|socket| ("CSI_CONTROLLER_ENDPOINT", socket.to_string())),
-        );
+        if let Some(controller) = &self.controller {
+            command.env("CSI_CONTROLLER_ENDPOINT", controller.to_string());
+        }
         command.stdin(Stdio::null()).stdout(self.log.writer()?).stderr(self.log.writer()?);
         // The driver gets its own process group. Ctrl-C must not reach the driver, because the
         // driver has to delete its volumes afterwards.
@@ -113,8 +111,8 @@ impl Launcher {
 
     /// Removes the socket files that a killed driver has left behind, if `should_remove` selects
     /// them.
-    pub(crate) fn remove_sockets(&self, is_left: impl Fn(&Endpoint) -> bool) {
-        for socket in self.sockets.iter().filter(|socket| is_left(socket)) {
+    pub(crate) fn remove_sockets(&self, should_remove: impl Fn(&Endpoint) -> bool) {
+        for socket in self.sockets.iter().filter(|socket| should_remove(socket)) {
             if fs::symlink_metadata(socket.path()).is_ok_and(|file| file.file_type().is_socket()) {
                 let _ = fs::remove_file(socket.path());
             }

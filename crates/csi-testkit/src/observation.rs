@@ -248,20 +248,25 @@ pub async fn observe_with(
 ) -> io::Result<Observation> {
     let started = Instant::now();
     let controller = options.controller.as_ref().filter(|controller| *controller != plugin);
-    let (socket, controller, process) = match &options.command {
+    let (sockets, process) = match &options.command {
         Some(command) => {
             let starter = process::DriverStarter::new(command, plugin, controller, launch)?;
-            let (socket, controller, process) = starter.observe(options).await?;
-            (socket, controller, Some(process))
+            let (sockets, process) = starter.observe(options).await?;
+            (sockets, Some(process))
         }
         None => {
-            let (socket, controller) =
+            let sockets =
                 socket::observe_sockets(plugin, controller, options, socket::READY_TIMEOUT).await?;
-            (socket, controller, None)
+            (sockets, None)
         }
     };
-    let complete = options.controller.is_some();
-    Ok(Observation { plugin: socket, controller, complete, process, took: started.elapsed() })
+    Ok(Observation {
+        plugin: sockets.plugin,
+        controller: sockets.controller,
+        complete: options.controller.is_some(),
+        process,
+        took: started.elapsed(),
+    })
 }
 
 impl Observation {
@@ -287,8 +292,7 @@ impl fmt::Display for Socket {
 impl Socket {
     /// Returns the failed calls of the Identity service.
     pub fn identity_failures(&self) -> impl Iterator<Item = NoAnswer<'_>> {
-        let (info, capabilities) = (self.info.failures(), self.capabilities.failures());
-        info.chain(capabilities).chain(self.probe.failures())
+        self.info.failures().chain(self.capabilities.failures()).chain(self.probe.failures())
     }
 
     /// Returns the failed calls of all services.
@@ -299,7 +303,7 @@ impl Socket {
             .chain(self.node_info.failures())
             .chain(self.group_controller.failures())
             .chain(self.snapshot_metadata.failures())
-            .chain(self.declared_rpcs.iter().flat_map(|(_, answers)| answers.failures()))
+            .chain(self.declared_rpcs.iter().flat_map(|(_, record)| record.failures()))
     }
 }
 
@@ -320,8 +324,11 @@ impl<T> Answers<T> {
     ///
     /// Fails if the first call failed, or if the RPC was not called.
     pub fn first(&self) -> Result<&T, NoAnswer<'_>> {
-        let first = self.calls.first().map_or(Err(&Failure::NotCalled), |it| it.result.as_ref());
-        first.map_err(|failure| NoAnswer { rpc: self.rpc, failure })
+        let result = match self.calls.first() {
+            Some(call) => call.result.as_ref(),
+            None => Err(&Failure::NotCalled),
+        };
+        result.map_err(|failure| NoAnswer { rpc: self.rpc, failure })
     }
 
     /// Returns the responses of all successful calls.
@@ -344,7 +351,7 @@ impl<T> Answers<T> {
     /// Whether the driver implements this RPC. Returns `None` if the first call got no response, or
     /// if the RPC was not called.
     pub fn is_served(&self) -> Option<bool> {
-        match self.first().map_err(|it| it.failure) {
+        match self.first().map_err(|error| error.failure) {
             Err(Failure::Error { code, .. }) => Some(*code != Code::Unimplemented),
             Ok(_) | Err(Failure::NotGrpc(_) | Failure::NotProtobuf(_)) => Some(true),
             Err(Failure::Lost(_) | Failure::TimedOut(_) | Failure::NotCalled) => None,
@@ -360,7 +367,11 @@ impl Answers<GetPluginCapabilitiesResponse> {
     /// Fails if the first call of GetPluginCapabilities failed or was not made.
     pub fn declares(&self, service: plugin::service::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = plugin::Type::Service(plugin::Service { r#type: service.into() });
-        Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
+        Ok(self
+            .first()?
+            .capabilities
+            .iter()
+            .any(|capability| capability.r#type.as_ref() == Some(&wanted)))
     }
 
     /// Whether GetPluginCapabilities declares this type of volume expansion, online or offline.
@@ -370,11 +381,15 @@ impl Answers<GetPluginCapabilitiesResponse> {
     /// Fails if the first call of GetPluginCapabilities failed or was not made.
     pub fn declares_expansion(
         &self,
-        way: plugin::volume_expansion::Type,
+        expansion: plugin::volume_expansion::Type,
     ) -> Result<bool, NoAnswer<'_>> {
-        let wanted = plugin::VolumeExpansion { r#type: way.into() };
+        let wanted = plugin::VolumeExpansion { r#type: expansion.into() };
         let wanted = plugin::Type::VolumeExpansion(wanted);
-        Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
+        Ok(self
+            .first()?
+            .capabilities
+            .iter()
+            .any(|capability| capability.r#type.as_ref() == Some(&wanted)))
     }
 }
 
@@ -386,7 +401,11 @@ impl Answers<ControllerGetCapabilitiesResponse> {
     /// Fails if the first call of ControllerGetCapabilities failed or was not made.
     pub fn declares(&self, rpc: controller::rpc::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = controller::Type::Rpc(controller::Rpc { r#type: rpc.into() });
-        Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
+        Ok(self
+            .first()?
+            .capabilities
+            .iter()
+            .any(|capability| capability.r#type.as_ref() == Some(&wanted)))
     }
 }
 
@@ -398,6 +417,10 @@ impl Answers<NodeGetCapabilitiesResponse> {
     /// Fails if the first call of NodeGetCapabilities failed or was not made.
     pub fn declares(&self, rpc: node::rpc::Type) -> Result<bool, NoAnswer<'_>> {
         let wanted = node::Type::Rpc(node::Rpc { r#type: rpc.into() });
-        Ok(self.first()?.capabilities.iter().any(|it| it.r#type.as_ref() == Some(&wanted)))
+        Ok(self
+            .first()?
+            .capabilities
+            .iter()
+            .any(|capability| capability.r#type.as_ref() == Some(&wanted)))
     }
 }

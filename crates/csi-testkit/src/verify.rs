@@ -52,8 +52,8 @@ pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
     while channel.connect().await.is_err() && started.elapsed() < Duration::from_secs(10) {
         sleep(Duration::from_millis(10)).await;
     }
-    let seen = observe(&plugin, &ObserveOptions::default()).await?;
-    Ok(Report::new(&seen, Profile::Kubernetes))
+    let observation = observe(&plugin, &ObserveOptions::default()).await?;
+    Ok(Report::new(&observation, Profile::Kubernetes))
 }
 
 /// Returns a list of all rules, with one line for each rule. To select rules, use [`Listing`].
@@ -113,13 +113,16 @@ impl Row {
     /// Returns a failed row whose text joins the findings of one rule with `separator`. Returns
     /// `None` if there are no findings.
     fn from_findings(findings: &[Finding], separator: &str) -> Option<Self> {
+        // A loss of data raises the severity of a finding, so the row takes the worst severity.
         let rule = findings.iter().map(|finding| finding.rule).min_by_key(|rule| rule.severity)?;
-        let seen =
-            findings.iter().map(|Finding { case, message, .. }| match case.split_once(':') {
-                Some((_, name)) => format!("{name}: {message}"),
+        let messages: Vec<_> = findings
+            .iter()
+            .map(|Finding { case, message, .. }| match case.split_once(':') {
+                Some((_rule_id, case_name)) => format!("{case_name}: {message}"),
                 None => message.clone(),
-            });
-        Some(Self { rule, result: Err(Problem::Failed(Vec::from_iter(seen).join(separator))) })
+            })
+            .collect();
+        Some(Self { rule, result: Err(Problem::Failed(messages.join(separator))) })
     }
 
     /// Returns the word for this result in a report: `passed`, `not tested`, or the severity of a
@@ -138,10 +141,10 @@ impl Report {
     ///
     /// [`verify()`] calls this function. Call it yourself only after [`observe`], if you need other
     /// options or another profile.
-    pub fn new(seen: &Observation, profile: Profile) -> Self {
+    pub fn new(observation: &Observation, profile: Profile) -> Self {
         let rules = RULES.iter().flat_map(|(_, rules)| *rules).filter(|rule| rule.applies(profile));
-        let rows = rules.map(|rule| Row { rule, result: rule.check(seen) }).collect();
-        Self { plugin: seen.plugin.to_string(), rows, strict: false, took: seen.took }
+        let rows = rules.map(|rule| Row { rule, result: rule.check(observation) }).collect();
+        Self { plugin: observation.plugin.to_string(), rows, strict: false, took: observation.took }
     }
 
     /// Whether the driver has passed. The driver passes if at least one rule was tested and no

@@ -80,8 +80,8 @@ fn check_text(text: &str, driver: Option<&Observation>) -> Report {
 fn finding_cases(report: &Report) -> String {
     let mut found = Vec::new();
     for row in &report.rows {
-        if let Err(Problem::Failed(seen)) = &row.result {
-            let cases = seen.split("; ").map(|finding| finding.split_once(": ").unwrap().0);
+        if let Err(Problem::Failed(message)) = &row.result {
+            let cases = message.split("; ").map(|finding| finding.split_once(": ").unwrap().0);
             found.extend(cases.map(|case| format!("{} {case}", &row.rule.id[7..])));
         }
     }
@@ -108,8 +108,8 @@ fn expect_findings(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
 fn expect_not_tested(edits: &[Edit], id: &str, reason: &str) {
     let report = check_text(&edited_manifests(edits), None);
     let row = report.rows.iter().find(|row| row.rule.id == id).unwrap();
-    let says_so = matches!(&row.result, Err(Problem::NotTested(text)) if text.contains(reason));
-    assert!(says_so && finding_cases(&report).is_empty(), "{edits:?}: {report}");
+    let has_reason = matches!(&row.result, Err(Problem::NotTested(text)) if text.contains(reason));
+    assert!(has_reason && finding_cases(&report).is_empty(), "{edits:?}: {report}");
 }
 
 #[test]
@@ -316,21 +316,24 @@ fn malformed_sidecar_arguments_are_reported_even_without_an_image_tag() {
             &[(&[edit], &case), (&[edit, Replace(":v6.4.1", "@sha256:12")], &case)],
         );
     }
-    let of_library = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=ContextualLogging=true,");
-    expect_not_tested(&[of_library], "CSI-ID-320", "ContextualLogging");
+    let library_gate = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=ContextualLogging=true,");
+    expect_not_tested(&[library_gate], "CSI-ID-320", "ContextualLogging");
 }
 
 #[test]
 fn a_removed_flag_is_reported_for_rebuilt_and_newer_sidecars_but_not_for_vendor_images() {
     let removed = Replace("(ADDRESS),", "(ADDRESS), --enable-leader-election,");
     let case = "320 Deployment/controller/provisioner/enable-leader-election";
-    let of_vendor = Replace("csi-snapshotter:v8.2.0", "acme-csi-snapshotter:v1.2.0");
+    let vendor_snapshotter = Replace("csi-snapshotter:v8.2.0", "acme-csi-snapshotter:v1.2.0");
     expect_findings(
         None,
         &[
             (&[removed, Replace("v6.4.1", "v6.3.0-eks-1")], case),
             (&[removed, Replace("v6.4.1", "v6.99.0")], case),
-            (&[removed, Replace("csi-provisioner", "acme-csi-provisioner"), of_vendor], ""),
+            (
+                &[removed, Replace("csi-provisioner", "acme-csi-provisioner"), vendor_snapshotter],
+                "",
+            ),
             (&[Replace("(ADDRESS),", "(ADDRESS), -v5,")], ""),
         ],
     );
@@ -365,9 +368,9 @@ fn an_old_attacher_is_reported_but_an_old_provisioner_may_use_its_old_flags() {
 
 #[test]
 fn the_finding_for_a_probe_with_a_wrong_port_names_that_port() {
-    let stray = Replace("port: health}", "port: 9909}");
+    let wrong_port = Replace("port: health}", "port: 9909}");
     assert!(
-        check_text(&edited_manifests(&[stray]), None)
+        check_text(&edited_manifests(&[wrong_port]), None)
             .to_string()
             .contains("uses port 9909, but liveness")
     );
@@ -377,7 +380,7 @@ fn the_finding_for_a_probe_with_a_wrong_port_names_that_port() {
             "      volumes: [",
             "        - {name: liveness, image: livenessprobe:v2.19.0, args: [--csi-address=/csi/controller.sock, --health-port=9909], volumeMounts: *socket}\n      volumes: [",
         ),
-        stray,
+        wrong_port,
     ];
     expect_findings(
         None,
@@ -413,7 +416,7 @@ fn a_csi_driver_object_that_contradicts_the_other_manifests_is_reported() {
         Replace("volumes:\n", "volumes:\n        - {name: dev, hostPath: {path: /dev}}\n"),
     ];
     let capacity = Replace("Policy: File", "Policy: File, storageCapacity: true");
-    let shared_claim = AddObject(
+    let shared_pvc = AddObject(
         "{kind: PersistentVolumeClaim, metadata: {name: data}, spec: {storageClassName: fast, accessModes: [ReadWriteMany]}}",
     );
     expect_findings(
@@ -445,7 +448,7 @@ fn a_csi_driver_object_that_contradicts_the_other_manifests_is_reported() {
                 "",
             ),
             (&[DEFAULT_FS_GROUP_POLICY, Replace("ext4", "nfs")], "335 CSIDriver/disk.acme.io"),
-            (&[DEFAULT_FS_GROUP_POLICY, shared_claim], "335 CSIDriver/disk.acme.io"),
+            (&[DEFAULT_FS_GROUP_POLICY, shared_pvc], "335 CSIDriver/disk.acme.io"),
         ],
     );
 }

@@ -120,7 +120,13 @@ async fn a_driver_that_restarts_with_another_node_id_is_registered_with_the_new_
         let mut running = JoinSet::new();
         running.spawn(plugin.run_until(options, pending()));
         let registered = async {
-            while node.kubelet().node().drivers.get(PLUGIN).is_none_or(|it| it.node_id != node_id) {
+            while node
+                .kubelet()
+                .node()
+                .drivers
+                .get(PLUGIN)
+                .is_none_or(|driver| driver.node_id != node_id)
+            {
                 node.kubelet().events().changed().await.unwrap();
             }
         };

@@ -73,14 +73,14 @@ impl Event {
     /// Returns the event's name in the output, such as `registered`. A call has the name of its
     /// RPC.
     pub fn name(&self) -> &'static str {
-        self.describe().0
+        self.describe().name
     }
 
     /// Returns the event as a JSON object with `time`, `event` and `message`. Where they apply, the
     /// object also has `socket`, `driver`, `code`, `duration_ms`, and the fields of the request and
     /// the response.
     pub fn to_json(&self) -> Value {
-        let (name, message, details) = self.describe();
+        let EventDescription { name, message, details } = self.describe();
         let mut event = json!({
             "time": format_rfc3339_millis(self.time).to_string(),
             "event": name,
@@ -90,7 +90,9 @@ impl Event {
             "message": message,
             "duration_ms": self.duration.map(milliseconds),
         });
-        if let (Value::Object(event), Value::Object(details)) = (&mut event, details) {
+        if let Value::Object(event) = &mut event
+            && let Value::Object(details) = details
+        {
             event.retain(|_, value| !value.is_null());
             event.extend(details);
         }
@@ -99,42 +101,49 @@ impl Event {
 
     /// Returns the gRPC code of the call, or `None` if the event is not a call.
     fn code(&self) -> Option<Code> {
-        let result = match &self.kind {
+        let error = match &self.kind {
             EventKind::Dial(result) | EventKind::Notified { result, .. } => result.as_ref().err(),
             EventKind::GetInfo(result) => result.as_ref().err(),
             EventKind::NodeGetInfo { result, .. } => result.as_ref().err(),
             _ => return None,
         };
-        Some(result.map_or(Code::Ok, Status::code))
+        Some(error.map_or(Code::Ok, Status::code))
     }
 
     /// Returns the name, the message and the JSON fields of the event.
-    pub(super) fn describe(&self) -> (&'static str, String, Value) {
-        let none = || json!({});
-        match &self.kind {
+    pub(super) fn describe(&self) -> EventDescription {
+        let no_details = || json!({});
+        let (name, message, details) = match &self.kind {
             EventKind::Started { version, directory } => (
                 "started",
                 format!("kubelet {version} watches {}", directory.display()),
                 json!({"version": version.to_string(), "directory": directory}),
             ),
-            EventKind::Discovered => ("discovered", "new socket".to_owned(), none()),
-            EventKind::Ignored { reason } => ("ignored", reason.clone(), none()),
-            EventKind::Removed => ("removed", "socket was removed".to_owned(), none()),
-            EventKind::Dial(Ok(())) => ("dial", "connected".to_owned(), none()),
-            EventKind::Dial(Err(status)) => ("dial", status.message().to_owned(), none()),
+            EventKind::Discovered => ("discovered", "new socket".to_owned(), no_details()),
+            EventKind::Ignored { reason } => ("ignored", reason.clone(), no_details()),
+            EventKind::Removed => ("removed", "socket was removed".to_owned(), no_details()),
+            EventKind::Dial(Ok(())) => ("dial", "connected".to_owned(), no_details()),
+            EventKind::Dial(Err(status)) => ("dial", status.message().to_owned(), no_details()),
             EventKind::GetInfo(Ok(info)) => {
                 let PluginInfo { r#type, name, endpoint, supported_versions } = info;
                 let versions = supported_versions.join(" ");
                 (
                     "GetInfo",
                     format!("{type} {name} at {endpoint}, supports {versions}"),
-                    json!({"type": r#type, "name": name, "endpoint": endpoint, "supported_versions": supported_versions}),
+                    json!({
+                        "type": r#type,
+                        "name": name,
+                        "endpoint": endpoint,
+                        "supported_versions": supported_versions,
+                    }),
                 )
             }
-            EventKind::GetInfo(Err(status)) => ("GetInfo", status.message().to_owned(), none()),
-            EventKind::Validated => ("validated", "version is supported".to_owned(), none()),
+            EventKind::GetInfo(Err(status)) => {
+                ("GetInfo", status.message().to_owned(), no_details())
+            }
+            EventKind::Validated => ("validated", "version is supported".to_owned(), no_details()),
             EventKind::NodeGetInfo { endpoint, result: Ok(info) } => {
-                let topology = info.accessible_topology.as_ref().map(|it| &it.segments);
+                let topology = info.accessible_topology.as_ref().map(|topology| &topology.segments);
                 let segments = topology.into_iter().flatten();
                 let segments: String =
                     segments.map(|(key, value)| format!(", {key}={value}")).collect();
@@ -183,13 +192,16 @@ impl Event {
                 (
                     "notified",
                     message,
-                    json!({"plugin_registered": error.is_none(), "error": error.clone().unwrap_or_default()}),
+                    json!({
+                        "plugin_registered": error.is_none(),
+                        "error": error.clone().unwrap_or_default(),
+                    }),
                 )
             }
-            EventKind::Registered => ("registered", "ready for volumes".to_owned(), none()),
-            EventKind::Refused { reason } => ("refused", reason.clone(), none()),
+            EventKind::Registered => ("registered", "ready for volumes".to_owned(), no_details()),
+            EventKind::Refused { reason } => ("refused", reason.clone(), no_details()),
             EventKind::Deregistered => {
-                ("deregistered", "removed from the CSINode".to_owned(), none())
+                ("deregistered", "removed from the CSINode".to_owned(), no_details())
             }
             EventKind::NextRetry { pause } => (
                 "next_retry",
@@ -197,17 +209,27 @@ impl Event {
                 json!({"pause_ms": milliseconds(*pause)}),
             ),
             EventKind::NoRetry => {
-                ("no_retry", "only a new socket will be tried".to_owned(), none())
+                ("no_retry", "only a new socket will be tried".to_owned(), no_details())
             }
-        }
+        };
+        EventDescription { name, message, details }
     }
+}
+
+/// The parts of an [`Event`] from which its text, its JSON and its diagram are made.
+pub(super) struct EventDescription {
+    pub(super) name: &'static str,
+    /// The text for people.
+    pub(super) message: String,
+    /// A JSON object with the fields of the request and the response.
+    details: Value,
 }
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time = format_rfc3339_millis(self.time).to_string();
-        let (name, message, _) = self.describe();
-        // Only the time of day.
+        let EventDescription { name, message, .. } = self.describe();
+        // The line shows only the time of day, without the date.
         write!(f, "{} {name:<12} ", &time[11..23])?;
         if let Some(driver) = self.driver.as_ref().filter(|driver| !driver.is_empty()) {
             write!(f, "{driver}: ")?;

@@ -37,15 +37,15 @@ impl NodeObjects {
             "aarch64" => "arm64",
             other => other,
         };
-        let mut all: BTreeMap<_, _> = [
+        let mut all_labels: BTreeMap<_, _> = [
             ("kubernetes.io/arch", arch),
             ("kubernetes.io/hostname", name),
             ("kubernetes.io/os", "linux"),
         ]
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();
-        all.extend(labels);
-        Self { name: name.to_owned(), labels: all, drivers: BTreeMap::new() }
+        all_labels.extend(labels);
+        Self { name: name.to_owned(), labels: all_labels, drivers: BTreeMap::new() }
     }
 
     /// Adds a driver's topology to the labels of the Node, and returns the labels that are new. The
@@ -58,7 +58,8 @@ impl NodeObjects {
             return Err("driverNodeID must not be empty".to_owned());
         }
         let mut added = BTreeMap::new();
-        for (key, value) in info.accessible_topology.iter().flat_map(|it| &it.segments) {
+        for (key, value) in info.accessible_topology.iter().flat_map(|topology| &topology.segments)
+        {
             match self.labels.get(key) {
                 Some(existing) if existing == value => {}
                 Some(existing) => {
@@ -88,7 +89,8 @@ impl NodeObjects {
         name: &str,
         info: &NodeGetInfoResponse,
     ) -> Result<CsiNodeDriver, String> {
-        let topology = info.accessible_topology.iter().flat_map(|it| it.segments.keys());
+        let topology =
+            info.accessible_topology.iter().flat_map(|topology| topology.segments.keys());
         let mut topology_keys: Vec<_> = topology.cloned().collect();
         topology_keys.sort();
         let limit = info.max_volumes_per_node;
@@ -110,7 +112,11 @@ impl NodeObjects {
             self.drivers.iter().map(|(name, driver)| (name, &driver.node_id)).collect();
         let node_ids = json!(node_ids).to_string();
         let drivers = self.drivers.iter().map(|(name, driver)| {
-            let mut entry = json!({"name": name, "nodeID": driver.node_id, "topologyKeys": driver.topology_keys});
+            let mut entry = json!({
+                "name": name,
+                "nodeID": driver.node_id,
+                "topologyKeys": driver.topology_keys,
+            });
             if let Some(count) = driver.max_volumes {
                 entry["allocatable"] = json!({"count": count});
             }

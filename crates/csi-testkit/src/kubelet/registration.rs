@@ -31,14 +31,15 @@ type RegistrarClient = RegistrationClient<Channel>;
 
 /// Registers the driver behind a registration socket, and records the result for the backoff.
 /// `generation` tells this socket from earlier sockets at the same path.
-pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, number: u64) {
-    let mut attempt = RegistrationAttempt { kubelet, socket, number, driver: None };
+pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, generation: u64) {
+    let mut attempt = RegistrationAttempt { kubelet, socket, generation, driver: None };
     if attempt.run().await.is_ok() {
-        return kubelet.state().sockets.record_success(socket);
+        kubelet.state().sockets.record_success(socket);
+        return;
     }
-    let pause = kubelet.state().sockets.record_failure(socket, Instant::now());
-    attempt.emit_event(match pause {
-        Some(pause) => EventKind::NextRetry { pause },
+    let backoff = kubelet.state().sockets.record_failure(socket, Instant::now());
+    attempt.emit_event(match backoff {
+        Some(backoff) => EventKind::NextRetry { pause: backoff },
         None => EventKind::NoRetry,
     });
 }
@@ -48,7 +49,7 @@ struct RegistrationAttempt<'a> {
     kubelet: &'a SharedKubelet,
     socket: &'a Path,
     /// The number that tells this socket from earlier sockets at the same path.
-    number: u64,
+    generation: u64,
     /// The name of the driver, once GetInfo has returned.
     driver: Option<String>,
 }
@@ -118,7 +119,7 @@ impl RegistrationAttempt<'_> {
         let version = self
             .validate(info)
             .map_err(|reason| format!("plugin validation failed with err: {reason}"))?;
-        self.kubelet.state().sockets.register(self.socket, self.number, &info.name);
+        self.kubelet.state().sockets.register(self.socket, self.generation, &info.name);
         self.kubelet.state().versions.insert(info.name.clone(), version);
         let result = self.install(info).await;
         if result.is_err() {
@@ -291,5 +292,5 @@ pub fn highest_version(versions: &[String]) -> Option<Vec<u64>> {
         let version = version.trim_start_matches('v');
         version.split('.').map_while(|number| number.parse().ok()).collect()
     };
-    versions.iter().map(numbers).filter(|it| it.len() > 1 && it[0] == 1).max()
+    versions.iter().map(numbers).filter(|numbers| numbers.len() > 1 && numbers[0] == 1).max()
 }

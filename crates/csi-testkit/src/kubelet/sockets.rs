@@ -25,7 +25,7 @@ pub(super) struct SocketTracker {
     /// The generation of each socket in the directory, by path. Each new socket gets a new
     /// generation, even if it replaces a socket at the same path.
     present: BTreeMap<PathBuf, u64>,
-    last_number: u64,
+    last_generation: u64,
     /// The drivers that are registered or are being registered, by the path of their socket.
     registered: BTreeMap<PathBuf, RegisteredDriver>,
     /// The last attempt at each path, if that attempt is still running or has failed.
@@ -35,7 +35,7 @@ pub(super) struct SocketTracker {
 /// A driver that is registered, and the generation of the socket that registered the driver.
 #[derive(Debug)]
 struct RegisteredDriver {
-    number: u64,
+    generation: u64,
     driver: String,
 }
 
@@ -50,14 +50,14 @@ enum LastAttempt {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SocketTask {
     Deregister { socket: PathBuf, driver: String },
-    Register { socket: PathBuf, number: u64 },
+    Register { socket: PathBuf, generation: u64 },
 }
 
 impl SocketTracker {
     /// Records that a socket was created, or has replaced the socket at the same path.
     pub(super) fn add_socket(&mut self, socket: &Path) {
-        self.last_number += 1;
-        self.present.insert(socket.to_owned(), self.last_number);
+        self.last_generation += 1;
+        self.present.insert(socket.to_owned(), self.last_generation);
     }
 
     /// Records that a file was removed. Returns whether the file was a known socket.
@@ -70,16 +70,19 @@ impl SocketTracker {
     /// Deregistrations come first. A socket that has replaced a registered socket is registered in
     /// a later call.
     pub(super) fn start_due_tasks(&mut self, now: Instant) -> Vec<SocketTask> {
-        let gone = self.registered.iter().filter_map(|(socket, registered)| {
-            let is_current = self.present.get(socket) == Some(&registered.number);
-            let driver = registered.driver.clone();
-            (!is_current).then(|| SocketTask::Deregister { socket: socket.clone(), driver })
-        });
-        let new = self.present.iter().filter_map(|(socket, number)| {
-            let is_new = !self.registered.contains_key(socket);
-            is_new.then(|| SocketTask::Register { socket: socket.clone(), number: *number })
-        });
-        let mut tasks: Vec<_> = gone.chain(new).collect();
+        let mut tasks = Vec::new();
+        for (socket, registered) in &self.registered {
+            let is_current = self.present.get(socket) == Some(&registered.generation);
+            if !is_current {
+                let driver = registered.driver.clone();
+                tasks.push(SocketTask::Deregister { socket: socket.clone(), driver });
+            }
+        }
+        for (socket, &generation) in &self.present {
+            if !self.registered.contains_key(socket) {
+                tasks.push(SocketTask::Register { socket: socket.clone(), generation });
+            }
+        }
         tasks.retain(|task| {
             let (SocketTask::Deregister { socket, .. } | SocketTask::Register { socket, .. }) =
                 task;
@@ -97,9 +100,9 @@ impl SocketTracker {
 
     /// Records that the driver behind a socket is being registered. From now on, removing the
     /// socket deregisters the driver.
-    pub(super) fn register(&mut self, socket: &Path, number: u64, driver: &str) {
+    pub(super) fn register(&mut self, socket: &Path, generation: u64, driver: &str) {
         let driver = driver.to_owned();
-        self.registered.insert(socket.to_owned(), RegisteredDriver { number, driver });
+        self.registered.insert(socket.to_owned(), RegisteredDriver { generation, driver });
     }
 
     /// Forgets the registration at a path. If a socket exists there, it will be registered again.
@@ -137,8 +140,8 @@ mod tests {
         Path::new(SOCKET)
     }
 
-    fn register_task(number: u64) -> Vec<SocketTask> {
-        vec![SocketTask::Register { socket: SOCKET.into(), number }]
+    fn register_task(generation: u64) -> Vec<SocketTask> {
+        vec![SocketTask::Register { socket: SOCKET.into(), generation }]
     }
 
     fn deregister_task() -> Vec<SocketTask> {
@@ -187,11 +190,11 @@ mod tests {
         let mut now = Instant::now();
         let mut sockets = SocketTracker::default();
         let mut backoffs = Vec::new();
-        for number in 1..=10 {
+        for generation in 1..=10 {
             // A new socket does not shorten the backoff.
             sockets.remove_socket(socket());
             sockets.add_socket(socket());
-            assert_eq!(sockets.start_due_tasks(now), register_task(number));
+            assert_eq!(sockets.start_due_tasks(now), register_task(generation));
             let backoff = sockets.record_failure(socket(), now).unwrap();
             now += backoff;
             assert_eq!(sockets.start_due_tasks(now), []);

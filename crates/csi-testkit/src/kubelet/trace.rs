@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use super::event::EventDescription;
 use super::{Event, EventKind};
 
 /// Returns a Markdown page that shows the events as a Mermaid sequence diagram.
@@ -12,7 +13,7 @@ pub fn trace(events: &[Event]) -> String {
         page += &format!("    participant {participant}\n");
     }
     for event in events {
-        let (name, message, _) = event.describe();
+        let EventDescription { name, message, .. } = event.describe();
         let message = escape(&message);
         let callee = match event.kind {
             EventKind::GetInfo(_) | EventKind::Notified { .. } => Some("registrar"),

@@ -44,7 +44,7 @@ impl SocketWatcher {
         let events = read_events(ready.get_inner())?;
         ready.clear_ready();
         let mut changes = Vec::new();
-        for (watch, flags, name) in events {
+        for InotifyEvent { watch, flags, name } in events {
             if flags.contains(ReadFlags::IGNORED) {
                 self.directories.remove(&watch);
             } else if let Some(directory) = self.directories.get(&watch) {
@@ -80,25 +80,34 @@ impl SocketWatcher {
     /// Appends the change for a new directory entry to `changes`. If the entry is a directory, this
     /// watches the directory instead.
     fn inspect_entry(&mut self, path: PathBuf, changes: &mut Vec<DirectoryChange>) {
-        let looked = fs::metadata(&path).and_then(|file| {
-            if file.is_dir() && !path.is_symlink() {
+        let inspected = fs::metadata(&path).and_then(|metadata| {
+            if metadata.is_dir() && !path.is_symlink() {
                 return self.watch_directory(&path, changes);
             }
-            changes.push(if file.file_type().is_socket() {
+            changes.push(if metadata.file_type().is_socket() {
                 DirectoryChange::Appeared(path.clone())
             } else {
                 DirectoryChange::Ignored(path.clone(), "not a socket".to_owned())
             });
             Ok(())
         });
-        if let Err(error) = looked {
+        if let Err(error) = inspected {
             changes.push(DirectoryChange::Ignored(path, error.to_string()));
         }
     }
 }
 
+/// An inotify event, copied out of the read buffer.
+struct InotifyEvent {
+    /// The watch descriptor of the directory.
+    watch: i32,
+    flags: ReadFlags,
+    /// The name of the file in the directory.
+    name: Vec<u8>,
+}
+
 /// Reads all queued inotify events, without waiting for more.
-fn read_events(inotify: &OwnedFd) -> io::Result<Vec<(i32, ReadFlags, Vec<u8>)>> {
+fn read_events(inotify: &OwnedFd) -> io::Result<Vec<InotifyEvent>> {
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut reader = Reader::new(inotify, &mut buffer);
     let mut events = Vec::new();
@@ -106,7 +115,7 @@ fn read_events(inotify: &OwnedFd) -> io::Result<Vec<(i32, ReadFlags, Vec<u8>)>> 
         match reader.next() {
             Ok(event) => {
                 let name = event.file_name().map_or(Vec::new(), |name| name.to_bytes().to_vec());
-                events.push((event.wd(), event.events(), name));
+                events.push(InotifyEvent { watch: event.wd(), flags: event.events(), name });
             }
             Err(Errno::AGAIN) => return Ok(events),
             Err(Errno::INTR) => {}

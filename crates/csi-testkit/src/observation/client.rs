@@ -58,20 +58,20 @@ impl<'a> RecordingClient<'a> {
     /// Calls the RPC of `record` with an empty request, and appends the result to `record`.
     pub(super) async fn record_empty_call<T: Message + Default>(
         &mut self,
-        answers: &mut Answers<T>,
+        record: &mut Answers<T>,
     ) {
-        self.record_call(answers, &()).await;
+        self.record_call(record, &()).await;
     }
 
     /// Calls the RPC of `record` with this request, and appends the result to `record`.
     pub(super) async fn record_call<T: Message + Default>(
         &mut self,
-        answers: &mut Answers<T>,
+        record: &mut Answers<T>,
         request: &impl Message,
     ) {
         let started = Instant::now();
-        let result = async { self.connection().await?.call(answers.rpc, request).await }.await;
-        answers.calls.push(Call { result, took: started.elapsed() });
+        let result = async { self.connection().await?.call(record.rpc, request).await }.await;
+        record.calls.push(Call { result, took: started.elapsed() });
     }
 
     /// Returns the open connection. If the driver has closed the connection, this counts the loss
@@ -125,7 +125,7 @@ impl GrpcConnection {
         unfinished: usize,
         complete: usize,
     ) -> Result<Vec<OpenCall>, Failure> {
-        let limit = self.timeout;
+        let call_timeout = self.timeout;
         let started = async {
             let mut calls = Vec::new();
             for number in 0..unfinished + complete {
@@ -137,7 +137,7 @@ impl GrpcConnection {
             self.ping.ping(Ping::opaque()).await?;
             Ok(calls)
         };
-        timeout(limit, started).await.map_err(|_| Failure::TimedOut(limit))?
+        timeout(call_timeout, started).await.map_err(|_| Failure::TimedOut(call_timeout))?
     }
 
     /// Closes the socket without an HTTP/2 shutdown, as happens when a client is killed.
@@ -179,12 +179,14 @@ impl GrpcConnection {
         rpc: &str,
         request: &impl Message,
     ) -> Result<T, Failure> {
-        let limit = self.timeout;
-        let answer = async {
+        let call_timeout = self.timeout;
+        let exchange = async {
             let (response, _) = self.start_call(rpc, Some(&request.encode_to_vec())).await?;
             read_response(response).await
         };
-        let message = timeout(limit, answer).await.map_err(|_| Failure::TimedOut(limit))??;
+        let message = timeout(call_timeout, exchange)
+            .await
+            .map_err(|_| Failure::TimedOut(call_timeout))??;
         T::decode(message).map_err(|error| Failure::NotProtobuf(error.to_string()))
     }
 }

@@ -23,6 +23,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
+use super::socket::ObservedSockets;
 use super::{ObserveOptions, Process, Restart, Socket, socket};
 use crate::Launch;
 use crate::launcher::{Isolation, Launcher};
@@ -66,7 +67,7 @@ impl<'a> DriverStarter<'a> {
     pub(super) async fn observe(
         &self,
         options: &ObserveOptions,
-    ) -> io::Result<(Socket, Option<Socket>, Result<Process, String>)> {
+    ) -> io::Result<(ObservedSockets, Result<Process, String>)> {
         let endpoint = self.endpoint;
         let files_before = self.files_in_socket_directory();
         let new_files = || {
@@ -80,12 +81,16 @@ impl<'a> DriverStarter<'a> {
                     socket.unusable = Some(format!("the driver did not start: {reason}"));
                     socket
                 };
-                return Ok((unusable(endpoint), self.controller.map(unusable), Err(reason)));
+                let sockets = ObservedSockets {
+                    plugin: unusable(endpoint),
+                    controller: self.controller.map(unusable),
+                };
+                return Ok((sockets, Err(reason)));
             }
         };
-        let ready_within = self.timeout.saturating_sub(started_after).max(socket::READY_TIMEOUT);
-        let (socket, controller) =
-            socket::observe_sockets(endpoint, self.controller, options, ready_within).await?;
+        let ready_timeout = self.timeout.saturating_sub(started_after).max(socket::READY_TIMEOUT);
+        let sockets =
+            socket::observe_sockets(endpoint, self.controller, options, ready_timeout).await?;
         let mut extra_files = new_files();
         extra_files.retain(|name| !endpoint.path().ends_with(name));
         let crashed = !has_server(endpoint).await;
@@ -98,11 +103,8 @@ impl<'a> DriverStarter<'a> {
         instance.kill().await;
         let restart = self.observe_restart(options).await?;
         self.launcher.remove_sockets(|_| true);
-        Ok((
-            socket,
-            controller,
-            Ok(Process { started_after, extra_files, exit_status, left_files, restart }),
-        ))
+        let process = Process { started_after, extra_files, exit_status, left_files, restart };
+        Ok((sockets, Ok(process)))
     }
 
     /// Starts the driver again after a clean stop, and once more after a kill. The inner error is
@@ -171,9 +173,9 @@ impl<'a> DriverStarter<'a> {
     /// The inner error says why the driver did not start, and becomes a finding. The outer error is
     /// a problem of the setup, such as a command that does not exist.
     async fn start(&self) -> io::Result<Result<(DriverInstance, Duration), String>> {
-        let ending = Instant::now();
+        let waiting_since = Instant::now();
         for socket in &self.launcher.sockets {
-            while has_server(socket).await && ending.elapsed() < SOCKET_HANDOVER_TIMEOUT {
+            while has_server(socket).await && waiting_since.elapsed() < SOCKET_HANDOVER_TIMEOUT {
                 // The previous instance was killed, but has not terminated yet.
                 sleep(POLL_INTERVAL).await;
             }

@@ -78,18 +78,30 @@ const NODE_RPCS: &[(NodeRpc, &[&str])] = &[
     (NodeRpc::GetStorageHealth, &["Node/NodeGetStorageHealth"]),
 ];
 
-/// Asks the driver's socket, and the socket of its Controller service if that has its own.
+/// The recorded responses from the one or two sockets of a driver.
+pub(super) struct ObservedSockets {
+    pub(super) plugin: Socket,
+    /// The responses from the socket of the Controller service, if that service has its own socket.
+    pub(super) controller: Option<Socket>,
+}
+
+/// Observes the driver's main socket, and then the separate socket of its Controller service, if
+/// there is one. Both sockets share `ready_timeout`, but the second socket gets at least
+/// [`READY_TIMEOUT`].
 pub(super) async fn observe_sockets(
     plugin: &Endpoint,
     controller: Option<&Endpoint>,
     options: &ObserveOptions,
-    ready_within: Duration,
-) -> io::Result<(Socket, Option<Socket>)> {
-    let ready_by = Instant::now() + ready_within.min(Duration::from_secs(u32::MAX.into()));
-    let socket = observe(plugin, options, ready_within).await?;
-    let Some(controller) = controller else { return Ok((socket, None)) };
-    let ready_within = ready_by.saturating_duration_since(Instant::now()).max(READY_TIMEOUT);
-    Ok((socket, Some(observe(controller, options, ready_within).await?)))
+    ready_timeout: Duration,
+) -> io::Result<ObservedSockets> {
+    let deadline = Instant::now() + ready_timeout.min(Duration::from_secs(u32::MAX.into()));
+    let plugin = observe(plugin, options, ready_timeout).await?;
+    let Some(controller) = controller else {
+        return Ok(ObservedSockets { plugin, controller: None });
+    };
+    let ready_timeout = deadline.saturating_duration_since(Instant::now()).max(READY_TIMEOUT);
+    let controller = observe(controller, options, ready_timeout).await?;
+    Ok(ObservedSockets { plugin, controller: Some(controller) })
 }
 
 /// Makes all calls on one socket, and returns their results. Waits up to `ready_timeout` for Probe
@@ -97,7 +109,7 @@ pub(super) async fn observe_sockets(
 pub(super) async fn observe(
     endpoint: &Endpoint,
     options: &ObserveOptions,
-    ready_within: Duration,
+    ready_timeout: Duration,
 ) -> io::Result<Socket> {
     let mut socket = Socket::new(endpoint.path());
     let connect_options = ConnectOptions { timeout: options.timeout, ..Default::default() };
@@ -118,7 +130,7 @@ pub(super) async fn observe(
     if options.gentle {
         return Ok(socket);
     }
-    socket.wait_until_ready(&mut client, ready_within).await;
+    socket.wait_until_ready(&mut client, ready_timeout).await;
     socket.repeat_calls(&mut client).await;
     socket.lost_connections = client.lost_connections;
     if socket.lost_connections > 0 {
@@ -183,7 +195,7 @@ impl Socket {
         client.record_empty_call(&mut self.info).await;
         client.record_empty_call(&mut self.capabilities).await;
         client.record_empty_call(&mut self.probe).await;
-        let timed_out = |it: &NoAnswer<'_>| matches!(it.failure, Failure::TimedOut(_));
+        let timed_out = |error: &NoAnswer<'_>| matches!(error.failure, Failure::TimedOut(_));
         if self.identity_failures().filter(timed_out).count() == 3 {
             // The driver hangs, so each further call would also wait for the whole timeout.
             return;
@@ -196,12 +208,12 @@ impl Socket {
     }
 
     /// Repeats Probe while it returns `ready=false`, until the timeout expires.
-    async fn wait_until_ready(&mut self, client: &mut RecordingClient<'_>, limit: Duration) {
+    async fn wait_until_ready(&mut self, client: &mut RecordingClient<'_>, timeout: Duration) {
         let started = Instant::now();
         let is_starting = |call: &Call<ProbeResponse>| {
             matches!(call.result, Ok(ProbeResponse { ready: Some(false) }))
         };
-        while self.probe.calls.last().is_some_and(is_starting) && started.elapsed() < limit {
+        while self.probe.calls.last().is_some_and(is_starting) && started.elapsed() < timeout {
             sleep(Duration::from_millis(100)).await;
             client.record_empty_call(&mut self.probe).await;
         }
@@ -218,18 +230,18 @@ impl Socket {
     /// Calls GetPluginInfo with the socket's path as `:authority`, once plain and once
     /// percent-encoded.
     async fn try_authorities(&mut self, endpoint: &Endpoint) {
-        for (answers, authority) in [
+        for (record, authority) in [
             (&mut self.path_authority, Authority::Path),
             (&mut self.encoded_authority, Authority::EncodedPath),
         ] {
             let options = ConnectOptions { authority, ..ConnectOptions::default() };
             let mut client = IdentityClient::new(Channel::new(endpoint.clone(), &options));
             let started = Instant::now();
-            let answer = client.get_plugin_info(GetPluginInfoRequest {}).await;
-            let result = answer
+            let response = client.get_plugin_info(GetPluginInfoRequest {}).await;
+            let result = response
                 .map(tonic::Response::into_inner)
                 .map_err(|status| Failure::Lost(status.message().to_owned()));
-            answers.calls.push(Call { result, took: started.elapsed() });
+            record.calls.push(Call { result, took: started.elapsed() });
         }
     }
 
@@ -300,9 +312,9 @@ impl Socket {
             .map(|(capability, rpcs)| (capability.as_str_name(), *rpcs));
         for (capability, rpcs) in controller.chain(node) {
             for rpc in rpcs {
-                let mut answers = Answers::not_called(rpc);
-                client.record_empty_call(&mut answers).await;
-                self.declared_rpcs.push((capability, answers));
+                let mut record = Answers::not_called(rpc);
+                client.record_empty_call(&mut record).await;
+                self.declared_rpcs.push((capability, record));
             }
         }
     }
@@ -312,18 +324,18 @@ impl Socket {
 /// [`REPEAT_TIME_BUDGET`] is used up.
 async fn repeat_call<T: Message + Default>(
     client: &mut RecordingClient<'_>,
-    answers: &mut Answers<T>,
+    record: &mut Answers<T>,
     times: u32,
 ) {
-    if answers.is_served() != Some(true) {
+    if record.is_served() != Some(true) {
         return;
     }
     for done in 1..=times {
-        client.record_empty_call(answers).await;
-        let hangs = answers.failures().any(|it| matches!(it.failure, Failure::TimedOut(_)));
+        client.record_empty_call(record).await;
+        let hangs = record.failures().any(|error| matches!(error.failure, Failure::TimedOut(_)));
         // The budget is measured with the fastest call. Otherwise a busy machine would cause fewer
         // calls, and could hide a bug of the driver.
-        if hangs || answers.fastest().unwrap_or_default() * done > REPEAT_TIME_BUDGET {
+        if hangs || record.fastest().unwrap_or_default() * done > REPEAT_TIME_BUDGET {
             return;
         }
     }

@@ -17,15 +17,15 @@ pub(super) fn xml(text: &str) -> String {
 pub(super) fn markdown(text: &str) -> String {
     let text = printable(text);
     let mut escaped = String::new();
-    for (index, c) in text.char_indices() {
+    for (index, character) in text.char_indices() {
         let is_in_word = || {
             text[..index].ends_with(char::is_alphanumeric)
                 && text[index + 1..].starts_with(char::is_alphanumeric)
         };
-        if r"\`*[]<>|&~#$".contains(c) || (c == '_' && !is_in_word()) {
+        if r"\`*[]<>|&~#$".contains(character) || (character == '_' && !is_in_word()) {
             escaped.push('\\');
         }
-        escaped.push(c);
+        escaped.push(character);
     }
     escaped
 }
@@ -33,7 +33,7 @@ pub(super) fn markdown(text: &str) -> String {
 /// Puts text into a Markdown code block, with a fence that is longer than any run of backticks in
 /// the text.
 pub(super) fn fenced(text: &str) -> String {
-    let longest = text.split(|c| c != '`').map(str::len).max().unwrap_or_default();
+    let longest = text.split(|character| character != '`').map(str::len).max().unwrap_or_default();
     let fence = "`".repeat(longest.max(2) + 1);
     format!("{fence}\n{}\n{fence}\n", text.trim_matches('\n'))
 }

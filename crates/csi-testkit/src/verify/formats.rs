@@ -46,7 +46,7 @@ impl fmt::Display for Annotated<'_> {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", printable(&headline(self)))?;
-        for (label, text, block) in labelled_lines(self) {
+        for LabelledLine { label, text, block } in labelled_lines(self) {
             writeln!(f, "  {label:<5} {}", printable(&text))?;
             f.write_str(&indented(&block.unwrap_or_default(), 8))?;
         }
@@ -59,14 +59,14 @@ impl Annotated<'_> {
     pub fn json(&self) -> Value {
         let rules = self.report.rows.iter().map(|row| {
             let rule = row.rule;
-            let (result, seen) = match &row.result {
+            let (result, message) = match &row.result {
                 Ok(()) => ("passed", None),
-                Err(Problem::Failed(seen)) => ("failed", Some(seen)),
+                Err(Problem::Failed(message)) => ("failed", Some(message)),
                 Err(Problem::NotTested(reason)) => ("not_tested", Some(reason)),
             };
             let mut entry = json!({
                 "id": rule.id, "title": rule.title, "severity": rule.severity.to_string(),
-                "result": result, "seen": seen,
+                "result": result, "seen": message,
                 "reason": rule.reason, "fix": rule.fix, "source": rule.source,
             });
             if let Some(detail) = self.notes.details.get(rule.id) {
@@ -119,13 +119,13 @@ impl Annotated<'_> {
         out.extend(self.why_incomplete().map(|reason| format!("\n{}\n", markdown(&reason))));
         for finding in self.findings() {
             out += &format!("\n#### {}\n\n", markdown(&headline(&finding)));
-            for (label, text, block) in labelled_lines(&finding) {
+            for LabelledLine { label, text, block } in labelled_lines(&finding) {
                 out += &format!("- {label}: {}\n", markdown(&text));
                 out.extend(block.map(|block| indented(&fenced(&block), 2)));
             }
         }
-        let rest = self.footer() + appendix;
-        if rest.is_empty() { out } else { format!("{out}\n{}", fenced(&rest)) }
+        let closing_text = self.footer() + appendix;
+        if closing_text.is_empty() { out } else { format!("{out}\n{}", fenced(&closing_text)) }
     }
 
     /// Returns the annotations for GitHub Actions, with `appendix` added to the summary.
@@ -133,7 +133,7 @@ impl Annotated<'_> {
         let mut out = String::new();
         for finding in self.findings() {
             let level = if self.report.is_failed_by(finding.rule) { "error" } else { "warning" };
-            let place = match &finding.location {
+            let file_properties = match &finding.location {
                 Some(Location { file: Some(file), line, .. }) => {
                     format!(",file={},line={line}", github_property(file))
                 }
@@ -143,14 +143,14 @@ impl Annotated<'_> {
                 _ => String::new(),
             };
             out += &format!(
-                "::{level} title={}{place}::{}\n",
+                "::{level} title={}{file_properties}::{}\n",
                 finding.rule.id,
                 github(&finding.to_string())
             );
         }
         let level = if self.why_incomplete().is_some() { "error" } else { "notice" };
-        let rest = github(&(self.header() + &self.footer() + appendix));
-        format!("{out}::{level} title=csi-identity verify::{rest}\n")
+        let closing_text = github(&(self.header() + &self.footer() + appendix));
+        format!("{out}::{level} title=csi-identity verify::{closing_text}\n")
     }
 
     /// Returns the JUnit report, with `appendix` added to the output of the test suite.
@@ -171,17 +171,17 @@ impl Annotated<'_> {
             let text = lines(&findings.join("\n"));
             let result = match &row.result {
                 Ok(()) => String::new(),
-                Err(Problem::Failed(seen)) if self.report.is_failed_by(rule) => {
+                Err(Problem::Failed(message)) if self.report.is_failed_by(rule) => {
                     failures += 1;
                     format!(
                         "<failure message=\"{}\" type=\"{}\">{text}</failure>",
-                        xml(seen),
+                        xml(message),
                         rule.severity
                     )
                 }
-                Err(Problem::Failed(seen) | Problem::NotTested(seen)) => {
+                Err(Problem::Failed(message) | Problem::NotTested(message)) => {
                     skipped += 1;
-                    format!("<skipped message=\"{}\">{text}</skipped>", xml(seen))
+                    format!("<skipped message=\"{}\">{text}</skipped>", xml(message))
                 }
             };
             body += &test_case(&format!("{} {}", rule.id, rule.title), &result);
@@ -190,7 +190,7 @@ impl Annotated<'_> {
             self.why_incomplete().map(|reason| format!("<error message=\"{}\"/>", xml(&reason)));
         let errors = usize::from(error.is_some());
         body.extend(error.map(|error| test_case("The run is complete", &error)));
-        let rest = lines(&(self.header() + &self.footer() + appendix));
+        let closing_text = lines(&(self.header() + &self.footer() + appendix));
         let name = xml(&self.report.plugin);
         let tests = self.report.rows.len() + errors;
         let time = self.report.took.as_secs_f64();
@@ -198,7 +198,7 @@ impl Annotated<'_> {
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
              <testsuite name=\"{name}\" tests=\"{tests}\" failures=\"{failures}\" \
              skipped=\"{skipped}\" errors=\"{errors}\" time=\"{time:.3}\">\n\
-             {body}  <system-out>{rest}\n  </system-out>\n</testsuite>\n"
+             {body}  <system-out>{closing_text}\n  </system-out>\n</testsuite>\n"
         )
     }
 
@@ -235,17 +235,29 @@ fn headline(finding: &Finding) -> String {
     format!("{} {}: {}", finding.rule.severity, finding.rule.id, finding.message)
 }
 
-/// What follows the headline: a label, its text, and lines of code.
-fn labelled_lines(finding: &Finding) -> Vec<(&'static str, String, Option<String>)> {
+/// One line below the headline of a finding, such as its fix.
+struct LabelledLine {
+    label: &'static str,
+    text: String,
+    /// The lines of YAML that are shown below the text.
+    block: Option<String>,
+}
+
+/// Returns the lines that follow the headline of a finding.
+fn labelled_lines(finding: &Finding) -> Vec<LabelledLine> {
     let Finding { rule, case, location, fix, paste, log, .. } = finding;
-    let mut facts: Vec<_> =
-        location.iter().map(|at| ("at", at.to_string(), Some(render_snippet(at)))).collect();
-    facts.push(("rule", rule.title.to_owned(), None));
-    facts.push(("why", rule.reason.to_owned(), None));
-    facts.push(("fix", fix.clone(), paste.clone()));
-    facts.push(("case", case.clone(), None));
-    facts.extend(log.iter().map(|line| ("log", line.clone(), None)));
-    facts
+    let plain = |label, text: &str| LabelledLine { label, text: text.to_owned(), block: None };
+    let mut lines = Vec::new();
+    if let Some(location) = location {
+        let block = Some(render_snippet(location));
+        lines.push(LabelledLine { label: "at", text: location.to_string(), block });
+    }
+    lines.push(plain("rule", rule.title));
+    lines.push(plain("why", rule.reason));
+    lines.push(LabelledLine { label: "fix", text: fix.clone(), block: paste.clone() });
+    lines.push(plain("case", case));
+    lines.extend(log.iter().map(|line| plain("log", line)));
+    lines
 }
 
 /// Draws the YAML at a location with its line number and an underline, as a compiler does.

@@ -73,8 +73,8 @@ impl Manifests {
     /// # Errors
     ///
     /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered.
-    pub fn read(&mut self, file: &str) -> io::Result<()> {
-        self.add(None, file)
+    pub fn read(&mut self, text: &str) -> io::Result<()> {
+        self.add(None, text)
     }
 
     /// Adds the objects of one file like [`read`](Self::read), and records the file's name so that
@@ -83,13 +83,13 @@ impl Manifests {
     /// # Errors
     ///
     /// Fails in the same cases as [`read`](Self::read).
-    pub fn read_named(&mut self, name: &str, file: &str) -> io::Result<()> {
-        self.add(Some(name), file)
+    pub fn read_named(&mut self, name: &str, text: &str) -> io::Result<()> {
+        self.add(Some(name), text)
     }
 
-    fn add(&mut self, name: Option<&str>, file: &str) -> io::Result<()> {
+    fn add(&mut self, name: Option<&str>, text: &str) -> io::Result<()> {
         let started = Instant::now();
-        self.input.read(name, file)?;
+        self.input.read(name, text)?;
         self.took += started.elapsed();
         Ok(())
     }
@@ -140,34 +140,46 @@ pub fn check_with_notes(
     installation.losses = &input.losses;
     installation.parser = options.parser;
     if !installation.has_pod() {
-        let hint = match input.losses.iter().find(|loss| !loss.is_override) {
-            Some(loss) => format!("at {}, {}", loss.location, loss.message),
-            None => "pass subdirectories too, or the output of `kubectl get -o yaml` if an operator creates the pods".to_owned(),
-        };
-        return Err(invalid(format!(
-            "expected the pods of a CSI driver in the manifests, got {} other objects; {}",
-            input.objects.len(),
-            super::printable(&hint)
-        )));
+        return Err(no_driver_pod_error(input));
     }
     let mut locate = input.locator();
     let mut notes = Notes::default();
     let mut rows = Vec::new();
     for check in rules::all() {
-        let mut accepted = Vec::new();
-        let mut is_skipped = false;
-        for entry in &options.skip {
-            match entry.split_once(':') {
-                Some((id, case)) if id.eq_ignore_ascii_case(check.rule.id) => accepted.push(case),
-                _ => is_skipped |= entry.eq_ignore_ascii_case(check.rule.id),
-            }
+        let rule = &check.rule;
+        if options.skip.iter().any(|entry| entry.eq_ignore_ascii_case(rule.id)) {
+            continue;
         }
-        if !is_skipped {
-            let mut findings = RuleFindings::default();
-            (check.test)(&installation, &mut findings);
-            rows.push(findings.into_row(&check.rule, &accepted, &mut locate, &mut notes));
-        }
+        let mut findings = RuleFindings::default();
+        (check.test)(&installation, &mut findings);
+        let accepted = accepted_cases(&options.skip, rule);
+        rows.push(findings.into_row(rule, &accepted, &mut locate, &mut notes));
     }
     let took = manifests.took + started.elapsed();
     Ok((Report { plugin: installation.title(), rows, strict: false, took }, notes))
+}
+
+/// Returns the cases of one rule that the entries `RULE:CASE` in [`Options::skip`] accept.
+fn accepted_cases<'a>(skip: &'a [String], rule: &Rule) -> Vec<&'a str> {
+    skip.iter()
+        .filter_map(|entry| entry.split_once(':'))
+        .filter(|(id, _)| id.eq_ignore_ascii_case(rule.id))
+        .map(|(_, case)| case)
+        .collect()
+}
+
+/// Returns the error for manifests without a pod of a CSI driver, with a hint about the likely
+/// cause.
+fn no_driver_pod_error(input: &Input) -> io::Error {
+    let hint = match input.losses.iter().find(|loss| !loss.is_override) {
+        Some(loss) => format!("at {}, {}", loss.location, loss.message),
+        None => "pass subdirectories too, or the output of `kubectl get -o yaml` if an operator \
+                 creates the pods"
+            .to_owned(),
+    };
+    invalid(format!(
+        "expected the pods of a CSI driver in the manifests, got {} other objects; {}",
+        input.objects.len(),
+        super::printable(&hint)
+    ))
 }

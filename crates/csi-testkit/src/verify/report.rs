@@ -93,12 +93,10 @@ impl Notes {
     /// Adds findings to the notes, and records their cases in the [`Detail`] of their rule.
     pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
-            let first = || Detail { cases: Vec::new(), log: finding.log.clone() };
-            self.details
-                .entry(finding.rule.id)
-                .or_insert_with(first)
-                .cases
-                .push(finding.case.clone());
+            // The detail keeps the log of the rule's first finding.
+            let new_detail = || Detail { cases: Vec::new(), log: finding.log.clone() };
+            let detail = self.details.entry(finding.rule.id).or_insert_with(new_detail);
+            detail.cases.push(finding.case.clone());
             self.findings.push(finding);
         }
     }
@@ -139,11 +137,11 @@ impl Annotated<'_> {
     /// Returns the findings of one row. If the notes have no findings for a failed row, this builds
     /// one finding from the row's text.
     pub(super) fn findings_of(&self, row: &Row) -> Vec<Finding> {
-        let Err(Problem::Failed(seen)) = &row.result else { return Vec::new() };
+        let Err(Problem::Failed(message)) = &row.result else { return Vec::new() };
         let noted = self.notes.findings.iter().filter(|finding| finding.rule.id == row.rule.id);
         let mut findings: Vec<_> = noted.cloned().collect();
         if findings.is_empty() {
-            let finding = Finding::new(row.rule, seen.clone());
+            let finding = Finding::new(row.rule, message.clone());
             findings.push(match self.notes.details.get(row.rule.id) {
                 Some(Detail { cases, log }) => {
                     Finding { case: cases.join(","), log: log.clone(), ..finding }
@@ -160,7 +158,9 @@ impl Annotated<'_> {
         for Row { rule, result } in &self.report.rows {
             let noted = self.notes.gaps.iter().filter(|(id, _)| *id == rule.id);
             let mut reasons: Vec<_> = noted.map(|(_, reason)| reason).collect();
-            if let (Err(Problem::NotTested(reason)), true) = (result, reasons.is_empty()) {
+            if reasons.is_empty()
+                && let Err(Problem::NotTested(reason)) = result
+            {
                 reasons.push(reason);
             }
             for reason in reasons.into_iter().filter(|reason| *reason != NOT_APPLICABLE) {
@@ -190,14 +190,18 @@ impl Annotated<'_> {
             Err(Problem::NotTested(reason)) if reason == NOT_APPLICABLE => None,
             _ => Some(row.result_label()),
         }));
-        let counts =
-            ["MUST", "BREAKS", "ADVICE", "passed", "not tested"].into_iter().filter_map(|name| {
-                let count = outcomes.iter().filter(|outcome| **outcome == name).count();
-                (count > 0).then(|| format!("{count} {name}"))
-            });
-        match counts.collect::<Vec<_>>().join(", ") {
-            counts if counts.is_empty() => self.verdict().name().to_owned(),
-            counts => format!("{} ({counts})", self.verdict().name()),
+        let mut counts = Vec::new();
+        for name in ["MUST", "BREAKS", "ADVICE", "passed", "not tested"] {
+            let count = outcomes.iter().filter(|outcome| **outcome == name).count();
+            if count > 0 {
+                counts.push(format!("{count} {name}"));
+            }
+        }
+        let verdict = self.verdict().name();
+        if counts.is_empty() {
+            verdict.to_owned()
+        } else {
+            format!("{verdict} ({})", counts.join(", "))
         }
     }
 }

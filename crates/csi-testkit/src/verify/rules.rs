@@ -121,10 +121,10 @@ const NEEDS_ALL_SOCKETS: &str = "needs --one-socket or --controller-endpoint, to
 
 /// Returns the responses from the controller's socket. Returns [`Problem::NotTested`] if the driver
 /// has no separate controller socket.
-fn separate_controller_socket(seen: &Observation) -> Result<&Socket, Problem> {
+fn separate_controller_socket(observation: &Observation) -> Result<&Socket, Problem> {
     let reason =
-        if seen.complete { "the same socket has both services" } else { NEEDS_ALL_SOCKETS };
-    seen.controller.as_ref().ok_or_else(|| Problem::NotTested(reason.to_owned()))
+        if observation.complete { "the same socket has both services" } else { NEEDS_ALL_SOCKETS };
+    observation.controller.as_ref().ok_or_else(|| Problem::NotTested(reason.to_owned()))
 }
 
 /// The result of testing one rule.
@@ -138,15 +138,17 @@ impl Rule {
     ///
     /// Returns [`Problem::Failed`] if the driver breaks the rule, and [`Problem::NotTested`] if the
     /// observation lacks the data that the rule needs.
-    pub fn check(&self, seen: &Observation) -> Result<(), Problem> {
-        let seen = &*without_unused_services(seen);
+    pub fn check(&self, observation: &Observation) -> Result<(), Problem> {
+        let observation = &*without_unused_services(observation);
         match self.test {
-            RuleTest::PluginInfo(test) => on_each_socket(seen, |socket| test(socket.info.first()?)),
-            RuleTest::NodeInfo(test) => test(seen.plugin.node_info.first()?),
-            RuleTest::NodeSocket(test) => on_socket(&seen.plugin, test),
-            RuleTest::EachSocket(test) => on_each_socket(seen, test),
-            RuleTest::Process(test) => test(process_record(seen)?),
-            RuleTest::WholeDriver(test) => test(seen),
+            RuleTest::PluginInfo(test) => {
+                on_each_socket(observation, |socket| test(socket.info.first()?))
+            }
+            RuleTest::NodeInfo(test) => test(observation.plugin.node_info.first()?),
+            RuleTest::NodeSocket(test) => on_socket(&observation.plugin, test),
+            RuleTest::EachSocket(test) => on_each_socket(observation, test),
+            RuleTest::Process(test) => test(process_record(observation)?),
+            RuleTest::WholeDriver(test) => test(observation),
             RuleTest::NeedsFlag(flag) => not_tested(format!("needs {flag}")),
         }
     }
@@ -164,26 +166,32 @@ impl Rule {
 /// Returns the observation as if each socket had only the services that its callers use. If the
 /// controller has its own socket, nobody sends Controller calls to the node's socket, or Node calls
 /// to the controller's socket.
-fn without_unused_services(seen: &Observation) -> Cow<'_, Observation> {
+fn without_unused_services(observation: &Observation) -> Cow<'_, Observation> {
+    /// Replaces the results in `unused` with UNIMPLEMENTED, if the other socket serves the RPC.
     fn mark_unimplemented<T>(unused: &mut Answers<T>, used: &Answers<T>) {
-        for call in unused.calls.iter_mut().filter(|_| used.is_served() == Some(true)) {
+        if used.is_served() != Some(true) {
+            return;
+        }
+        for call in &mut unused.calls {
             let message = "the other socket has this service".to_owned();
             call.result =
                 Err(Failure::Error { code: Code::Unimplemented, message, has_details: false });
         }
     }
-    let Some(mut controller) = seen.controller.clone() else { return Cow::Borrowed(seen) };
-    let mut node = seen.plugin.clone();
+    let Some(mut controller) = observation.controller.clone() else {
+        return Cow::Borrowed(observation);
+    };
+    let mut node = observation.plugin.clone();
     mark_unimplemented(&mut node.controller, &controller.controller);
     mark_unimplemented(&mut node.group_controller, &controller.group_controller);
     mark_unimplemented(&mut node.snapshot_metadata, &controller.snapshot_metadata);
     node.with_secret.calls.clear();
-    node.declared_rpcs.retain(|(_, answers)| answers.rpc.starts_with("Node/"));
+    node.declared_rpcs.retain(|(_, record)| record.rpc.starts_with("Node/"));
     mark_unimplemented(&mut controller.node, &node.node);
     mark_unimplemented(&mut controller.node_info, &node.node_info);
-    controller.declared_rpcs.retain(|(_, answers)| !answers.rpc.starts_with("Node/"));
-    let process = seen.process.clone();
-    Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*seen })
+    controller.declared_rpcs.retain(|(_, record)| !record.rpc.starts_with("Node/"));
+    let process = observation.process.clone();
+    Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*observation })
 }
 
 /// Skips the rule if `rpc` fails because the only observed socket is meant for another service.
@@ -193,15 +201,16 @@ fn without_unused_services(seen: &Observation) -> Cow<'_, Observation> {
 /// `same_service_rpc` is a second RPC of the service of `rpc`, and `other_service_rpc` is an RPC of
 /// the other service.
 fn skip_if_service_is_unused<A, B, C>(
-    seen: &Observation,
-    (call, sibling): (&Answers<A>, &Answers<B>),
-    other: &Answers<C>,
+    observation: &Observation,
+    rpc: &Answers<A>,
+    same_service_rpc: &Answers<B>,
+    other_service_rpc: &Answers<C>,
 ) -> RuleResult {
-    let Err(error) = call.first() else { return Ok(()) };
-    let is_empty = error.to_string().contains("nil pointer")
-        || sibling.first().is_err_and(|same| same.failure == error.failure);
-    if is_empty && !seen.complete && other.first().is_ok() {
-        skip_if_unimplemented(call)?;
+    let Err(error) = rpc.first() else { return Ok(()) };
+    let seems_unused = error.to_string().contains("nil pointer")
+        || same_service_rpc.first().is_err_and(|second| second.failure == error.failure);
+    if seems_unused && !observation.complete && other_service_rpc.first().is_ok() {
+        skip_if_unimplemented(rpc)?;
         return not_tested(format!("{NEEDS_ALL_SOCKETS}; {error}"));
     }
     Ok(())
@@ -209,11 +218,11 @@ fn skip_if_service_is_unused<A, B, C>(
 
 /// Runs a test on each socket. The rule fails if one socket fails, and otherwise passes if one
 /// socket passes.
-fn on_each_socket(seen: &Observation, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
+fn on_each_socket(observation: &Observation, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
     let mut result = not_tested("no socket");
-    for (name, socket) in seen.sockets() {
+    for (name, socket) in observation.sockets() {
         match on_socket(socket, &test) {
-            Err(Problem::Failed(seen)) => return failed(format!("{name}{seen}")),
+            Err(Problem::Failed(message)) => return failed(format!("{name}{message}")),
             Err(Problem::NotTested(_)) if result.is_ok() => {}
             outcome => result = outcome,
         }
@@ -231,16 +240,17 @@ fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> RuleResult) -> RuleResul
 
 /// Returns the record of the driver's process. Returns [`Problem::NotTested`] if the driver did not
 /// start, or was not started from a command.
-fn process_record(seen: &Observation) -> Result<&Process, Problem> {
-    Err(Problem::NotTested(match &seen.process {
+fn process_record(observation: &Observation) -> Result<&Process, Problem> {
+    let reason = match &observation.process {
         Some(Ok(process)) => return Ok(process),
         Some(Err(reason)) => format!("the driver did not start: {reason}"),
         None => "needs --command, to start and stop the driver".to_owned(),
-    }))
+    };
+    Err(Problem::NotTested(reason))
 }
 
-fn failed(seen: impl Into<String>) -> RuleResult {
-    Err(Problem::Failed(seen.into()))
+fn failed(message: impl Into<String>) -> RuleResult {
+    Err(Problem::Failed(message.into()))
 }
 
 fn not_tested(reason: impl Into<String>) -> RuleResult {
@@ -250,8 +260,8 @@ fn not_tested(reason: impl Into<String>) -> RuleResult {
 /// Returns a failed result if the condition is true, and `Ok(())` otherwise. The remaining
 /// arguments are the message, in the syntax of `format!`.
 macro_rules! fails_if {
-    ($condition:expr, $($seen:tt)+) => {
-        if $condition { $crate::verify::rules::failed(format!($($seen)+)) } else { Ok(()) }
+    ($condition:expr, $($message:tt)+) => {
+        if $condition { $crate::verify::rules::failed(format!($($message)+)) } else { Ok(()) }
     };
 }
 use fails_if;
@@ -259,44 +269,48 @@ use fails_if;
 /// Fails the rule if `is_forbidden` returns true for one of these failed calls.
 fn expect_no_failure<'a>(
     mut failures: impl Iterator<Item = NoAnswer<'a>>,
-    in_this_way: fn(&Failure) -> bool,
+    is_forbidden: fn(&Failure) -> bool,
 ) -> RuleResult {
-    let found = failures.find(|it| in_this_way(it.failure));
-    found.map_or(Ok(()), |it| failed(it.to_string()))
+    match failures.find(|error| is_forbidden(error.failure)) {
+        Some(error) => failed(error.to_string()),
+        None => Ok(()),
+    }
 }
 
 /// Fails the rule if the responses of an RPC differ in the value that `part` extracts.
 fn expect_unchanged<T, K: PartialEq + fmt::Display>(
-    answers: &Answers<T>,
+    record: &Answers<T>,
     part: fn(&T) -> K,
 ) -> RuleResult {
-    let first = part(answers.first()?);
-    let other = answers.good().map(part).find(|other| *other != first);
-    other.map_or(Ok(()), |other| {
-        failed(format!("{} returned {first} first, and {other} later", answers.name()))
-    })
+    let first = part(record.first()?);
+    match record.good().map(part).find(|later| *later != first) {
+        Some(later) => {
+            failed(format!("{} returned {first} first, and {later} later", record.name()))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Skips the rule if the driver does not implement this RPC.
-fn skip_if_unimplemented<T>(answers: &Answers<T>) -> RuleResult {
-    match answers.first() {
-        Err(reason) if answers.is_served() == Some(false) => Err(reason.into()),
+fn skip_if_unimplemented<T>(record: &Answers<T>) -> RuleResult {
+    match record.first() {
+        Err(reason) if record.is_served() == Some(false) => Err(reason.into()),
         _ => Ok(()),
     }
 }
 
 /// Skips the rule if the driver aborted a call of the Identity service. CSI-ID-008 reports that.
-fn skip_if_call_was_aborted(plugin: &Socket) -> RuleResult {
-    let mut failures = plugin.identity_failures();
-    let aborted = failures.find(|it| matches!(it.failure, Failure::Lost(_)));
-    aborted.map_or(Ok(()), |it| Err(it.into()))
+fn skip_if_call_was_aborted(socket: &Socket) -> RuleResult {
+    let mut failures = socket.identity_failures();
+    let aborted = failures.find(|error| matches!(error.failure, Failure::Lost(_)));
+    aborted.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Fails the rule if even the fastest call of an RPC took more than `seconds`.
-fn expect_faster_than<T>(answers: &Answers<T>, seconds: u64) -> RuleResult {
-    answers.first()?;
-    let fastest = answers.fastest().unwrap_or_default();
-    fails_if!(fastest > Duration::from_secs(seconds), "{} took {fastest:.1?}", answers.name())
+fn expect_faster_than<T>(record: &Answers<T>, seconds: u64) -> RuleResult {
+    record.first()?;
+    let fastest = record.fastest().unwrap_or_default();
+    fails_if!(fastest > Duration::from_secs(seconds), "{} took {fastest:.1?}", record.name())
 }
 
 /// Lets `?` skip a rule if a call that the rule depends on has failed.

@@ -33,6 +33,17 @@
 //!   ControllerPublishVolume.
 //! - The driver's `HOME` has no link to the user's `.cache`.
 
+// How a run is organized:
+//
+// - `plan` selects the cases of the `rules`, and `runner` runs them in order on one thread.
+// - A case creates volumes through the testbed in `resources`, which calls the `driver` and records
+//   each volume in a ledger. The testbed deletes the volumes after each case.
+// - The result of each case goes into the `journal`, from which a report can be made at any time.
+// - `leaks` compares the storage system's lists before and after the run.
+//
+// One rule must always hold: a run changes or deletes only the volumes, mounts and devices that it
+// has created.
+
 mod capability;
 mod case;
 mod case_error;
@@ -85,9 +96,13 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
 /// Returns the names of a rule's cases, such as `raw-block`. If `rule` is `None`, this returns the
 /// names that [`Options::skip`] and [`Options::only`] accept for all rules at once.
 pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
-    let of_rule = |id| rules::all().into_iter().find(|check| check.rule.id == id);
-    let cases =
-        rule.map_or(&case::CASE_GROUPS[..], |id| of_rule(id).map_or(&[], |check| check.test.cases));
+    let cases: &[_] = match rule {
+        None => &case::CASE_GROUPS,
+        Some(id) => {
+            let check = rules::all().into_iter().find(|check| check.rule.id == id);
+            check.map_or(&[], |check| check.test.cases)
+        }
+    };
     cases.iter().map(|case| case.name()).collect()
 }
 

@@ -68,18 +68,18 @@ fn unusable_input_is_an_error_that_names_the_cause() {
 #[test]
 fn the_rules_for_manifests_are_sorted_by_id() {
     let ids: Vec<_> = rules().map(|rule| rule.id).collect();
-    assert!(ids.is_sorted_by(|one, next| one < next) && ids[0] == "CSI-ID-300", "{ids:?}");
+    assert!(ids.is_sorted_by(|id, next| id < next) && ids[0] == "CSI-ID-300", "{ids:?}");
 }
 
 /// Appends the JSON pointers of `value` and of all its nested values to `pointers`.
-fn collect_json_pointers(value: &Value, pointer: String, all: &mut Vec<String>) {
+fn collect_json_pointers(value: &Value, pointer: String, pointers: &mut Vec<String>) {
     for (key, child) in value.as_object().into_iter().flatten() {
-        collect_json_pointers(child, format!("{pointer}/{}", key.replace('/', "~1")), all);
+        collect_json_pointers(child, format!("{pointer}/{}", key.replace('/', "~1")), pointers);
     }
     for (index, child) in value.as_array().into_iter().flatten().enumerate() {
-        collect_json_pointers(child, format!("{pointer}/{index}"), all);
+        collect_json_pointers(child, format!("{pointer}/{index}"), pointers);
     }
-    all.push(pointer);
+    pointers.push(pointer);
 }
 
 proptest! {
@@ -90,14 +90,14 @@ proptest! {
         changes in prop::collection::vec((any::<Index>(), any::<Index>(), "[-$()/:=é.a0]{0,8}"), 1..40)
     ) {
         let good = Value::from(parse_objects(GOOD_MANIFESTS));
-        let mut places = Vec::new();
-        collect_json_pointers(&good, String::new(), &mut places);
-        places.pop();
+        let mut pointers = Vec::new();
+        collect_json_pointers(&good, String::new(), &mut pointers);
+        pointers.pop();
         let mut items = good.clone();
-        for (place, choice, text) in changes {
-            let other = good.pointer(choice.get::<String>(&places)).unwrap().clone();
+        for (target, choice, text) in changes {
+            let other = good.pointer(choice.get::<String>(&pointers)).unwrap().clone();
             let values = [json!(null), json!(-1), json!(true), json!([]), json!({}), json!(text), other];
-            if let Some(value) = items.pointer_mut(place.get::<String>(&places)) {
+            if let Some(value) = items.pointer_mut(target.get::<String>(&pointers)) {
                 *value = choice.get(&values).clone();
             }
         }

@@ -399,7 +399,7 @@ fn the_built_in_snapshotter_on_a_node_requires_permissions_for_pvs() {
 #[test]
 fn an_rbac_finding_names_the_missing_verbs_the_resource_and_the_containers() {
     let report = check_text(&edited_manifests(&[RemoveLines("[leases]")]), None);
-    let seen = "Deployment/controller/leases: the service account controller lacks get, update, create on \
+    let message = "Deployment/controller/leases: the service account controller lacks get, update, create on \
         leases.coordination.k8s.io in acme (for provisioner, attacher, resizer, snapshotter)";
-    assert!(report.to_string().contains(seen) && !report.passed(), "{}", finding_cases(&report));
+    assert!(report.to_string().contains(message) && !report.passed(), "{}", finding_cases(&report));
 }

@@ -27,20 +27,20 @@ async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _plugin = FakePlugin::start(&endpoint, faults).unwrap();
-    let mut seen =
+    let mut observation =
         observe(&endpoint, &ObserveOptions { gentle: true, ..Default::default() }).await.unwrap();
     let capabilities = rpcs.iter().map(|rpc| ControllerServiceCapability {
         r#type: Some(controller::Type::Rpc(controller::Rpc { r#type: (*rpc).into() })),
     });
     let stages = node::Type::Rpc(node::Rpc { r#type: NodeRpc::StageUnstageVolume.into() });
-    let socket = &mut seen.plugin;
+    let socket = &mut observation.plugin;
     socket.controller.calls[0].result =
         Ok(ControllerGetCapabilitiesResponse { capabilities: capabilities.collect() });
     socket.node.calls[0].result = Ok(NodeGetCapabilitiesResponse {
         capabilities: vec![NodeServiceCapability { r#type: Some(stages) }],
     });
     socket.info.calls[0].result.as_mut().unwrap().name = "disk.acme.io".into();
-    seen
+    observation
 }
 
 #[tokio::test]

@@ -75,8 +75,8 @@ impl FindingCase {
     }
 
     /// Appends `/suffix` to the name of the case.
-    pub(super) fn with_suffix(self, part: impl fmt::Display) -> Self {
-        Self { name: format!("{}/{part}", self.name), ..self }
+    pub(super) fn with_suffix(self, suffix: impl fmt::Display) -> Self {
+        Self { name: format!("{}/{suffix}", self.name), ..self }
     }
 
     /// Moves the location of the finding to a value inside the object. The location does not change
@@ -155,16 +155,16 @@ impl RuleFindings {
         notes: &mut Notes,
     ) -> Row {
         let mut unused = accepted.to_vec();
-        let mut seen = HashSet::new();
+        let mut reported = HashSet::new();
         let mut findings = Vec::new();
         for (case, message) in self.failed {
             let name = case.to_string();
-            let names_case =
+            let matches_case =
                 |entry: &&str| *entry == name || case.former_name.as_deref() == Some(entry);
-            unused.retain(|entry| !names_case(entry));
-            if accepted.iter().any(names_case) {
+            unused.retain(|entry| !matches_case(entry));
+            if accepted.iter().any(matches_case) {
                 self.gaps.insert(format!("the finding {name} is accepted"));
-            } else if seen.insert((
+            } else if reported.insert((
                 name.clone(),
                 message.clone(),
                 case.value_addresses.first().copied(),
@@ -180,17 +180,25 @@ impl RuleFindings {
                 });
             }
         }
-        let remark = (!unused.is_empty())
-            .then(|| format!("no finding has the accepted case {}", unused.join(" or ")));
+        let remark = if unused.is_empty() {
+            None
+        } else {
+            Some(format!("no finding has the accepted case {}", unused.join(" or ")))
+        };
         let gaps: Vec<_> = self.gaps.into_iter().chain(remark.clone()).collect();
-        let result = match (Row::from_findings(&findings, "; ").map(|row| row.result), remark) {
-            (Some(Err(Problem::Failed(seen))), Some(remark)) => {
-                Err(Problem::Failed(format!("{seen} ({remark})")))
+        let result = if let Some(mut row) = Row::from_findings(&findings, "; ") {
+            if let Some(remark) = remark
+                && let Err(Problem::Failed(message)) = &mut row.result
+            {
+                *message = format!("{message} ({remark})");
             }
-            (Some(failed), _) => failed,
-            _ if !gaps.is_empty() => Err(Problem::NotTested(gaps.join("; "))),
-            _ if self.has_passed => Ok(()),
-            _ => Err(Problem::NotTested(NOT_APPLICABLE.to_owned())),
+            row.result
+        } else if !gaps.is_empty() {
+            Err(Problem::NotTested(gaps.join("; ")))
+        } else if self.has_passed {
+            Ok(())
+        } else {
+            Err(Problem::NotTested(NOT_APPLICABLE.to_owned()))
         };
         notes.add(findings);
         notes.gaps.extend(gaps.into_iter().map(|reason| (rule.id, reason)));

@@ -14,9 +14,9 @@ impl RunningDriver for Observation {
     }
 
     fn controller(&self, rpc: ControllerRpc) -> Option<bool> {
-        let answers = &self.controller.as_ref().unwrap_or(&self.plugin).controller;
-        let has_none = self.complete && answers.is_served() == Some(false);
-        answers.declares(rpc).ok().or(has_none.then_some(false))
+        let record = &self.controller.as_ref().unwrap_or(&self.plugin).controller;
+        let has_no_controller = self.complete && record.is_served() == Some(false);
+        record.declares(rpc).ok().or(has_no_controller.then_some(false))
     }
 
     fn node(&self, rpc: NodeRpc) -> Option<bool> {

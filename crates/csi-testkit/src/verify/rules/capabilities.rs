@@ -15,8 +15,8 @@ use super::RuleTest::{EachSocket, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::process::{expect_same_after_restart, restart_record};
 use super::{
-    NEEDS_ALL_SOCKETS, Problem, Rule, RuleResult, expect_no_failure, expect_unchanged, fails_if,
-    not_tested, on_each_socket, on_socket, process_record, separate_controller_socket,
+    NEEDS_ALL_SOCKETS, Problem, Rule, RuleResult, expect_no_failure, expect_unchanged, failed,
+    fails_if, not_tested, on_each_socket, on_socket, process_record, separate_controller_socket,
     skip_if_call_was_aborted, skip_if_service_is_unused, skip_if_unimplemented,
 };
 use crate::observation::{Answers, Failure, Observation, Socket};
@@ -30,8 +30,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability",
         reason: "An entry without a type means nothing, and csi-sanity fails.",
         fix: "Set the type of each capability. An unset type appears as UNKNOWN.",
-        test: EachSocket(|plugin| {
-            let capabilities = &plugin.capabilities.first()?.capabilities;
+        test: EachSocket(|socket| {
+            let capabilities = &socket.capabilities.first()?.capabilities;
             let empty =
                 capabilities.iter().any(|capability| capability_name(capability) == "UNKNOWN(0)");
             fails_if!(empty, "GetPluginCapabilities has an entry without a type")
@@ -45,25 +45,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "UNKNOWN has no meaning, and CSI has removed VOLUME_CONDITION (11 in the \
                  Controller service, 4 in the Node service). Current callers ignore these values.",
         fix: "Leave out the capability. Report the health of volumes with GET_VOLUME_HEALTH.",
-        test: EachSocket(|plugin| {
-            let controller = plugin.controller.good().take(1).flat_map(|it| &it.capabilities);
-            let controller =
-                controller.map(|it| it.r#type.map_or(0, |ControllerType::Rpc(rpc)| rpc.r#type));
-            let controller =
-                controller.filter(|it| *it == 0 || ControllerRpc::try_from(*it).is_err());
-            let node = plugin.node.good().take(1).flat_map(|it| &it.capabilities);
-            let node = node.map(|it| it.r#type.map_or(0, |NodeType::Rpc(rpc)| rpc.r#type));
-            let node = node.filter(|it| *it == 0 || NodeRpc::try_from(*it).is_err());
-            let describe = |service, number, removed| match number == removed {
-                true => format!("{service} declares VOLUME_CONDITION, which CSI has removed"),
-                false => format!("{service} declares UNKNOWN({number})"),
-            };
-            let found = controller.map(|number| describe("Controller", number, 11));
-            let found: Vec<_> =
-                found.chain(node.map(|number| describe("Node", number, 4))).collect();
-            plugin.node.first().map(drop).or(plugin.controller.first().map(drop))?;
-            fails_if!(!found.is_empty(), "{}", found.join(", "))
-        }),
+        test: EachSocket(expect_defined_service_capabilities),
     },
     Rule {
         id: "CSI-ID-032",
@@ -73,8 +55,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "No known caller reads this capability, and csi-sanity fails. A newer \
                  specification may define it.",
         fix: "Use the constants that are generated from csi.proto.",
-        test: EachSocket(|plugin| {
-            let capabilities = &plugin.capabilities.first()?.capabilities;
+        test: EachSocket(|socket| {
+            let capabilities = &socket.capabilities.first()?.capabilities;
             let found = capabilities
                 .iter()
                 .find(|capability| is_undefined(capability))
@@ -90,10 +72,11 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Duplicates are harmless, but often mean that the driver appends to the same list \
                  in each call.",
         fix: "Build the list once, when the driver starts.",
-        test: EachSocket(|plugin| {
-            let capabilities = &plugin.capabilities.first()?.capabilities;
+        test: EachSocket(|socket| {
+            let capabilities = &socket.capabilities.first()?.capabilities;
             let different: BTreeSet<_> = capabilities.iter().map(capability_name).collect();
-            let (all, different) = (capabilities.len(), different.len());
+            let all = capabilities.len();
+            let different = different.len();
             fails_if!(
                 different < all,
                 "the driver lists {all} capabilities, of which only {different} are different"
@@ -109,11 +92,15 @@ pub(super) static RULES: &[Rule] = &[
                  when they started.",
         fix: "Build the list when the driver starts, regardless of the state of the storage \
               system.",
-        test: WholeDriver(|seen| {
-            on_each_socket(seen, |plugin| expect_unchanged(&plugin.capabilities, capability_list))?;
-            let Ok(after) = process_record(seen).and_then(restart_record) else { return Ok(()) };
+        test: WholeDriver(|observation| {
+            on_each_socket(observation, |socket| {
+                expect_unchanged(&socket.capabilities, capability_list)
+            })?;
+            let Ok(after) = process_record(observation).and_then(restart_record) else {
+                return Ok(());
+            };
             expect_same_after_restart(
-                &seen.plugin.capabilities,
+                &observation.plugin.capabilities,
                 &after.socket.capabilities,
                 capability_list,
             )
@@ -127,12 +114,14 @@ pub(super) static RULES: &[Rule] = &[
         reason: "A caller may ask any instance. If the node instance does not declare \
                  CONTROLLER_SERVICE, Nomad uses no controller.",
         fix: "Use the same list in both binaries. It must cover what all instances serve together.",
-        test: WholeDriver(|seen| {
-            let controller = separate_controller_socket(seen)?;
-            if seen.plugin.info.first()?.vendor_version != controller.info.first()?.vendor_version {
+        test: WholeDriver(|observation| {
+            let controller = separate_controller_socket(observation)?;
+            if observation.plugin.info.first()?.vendor_version
+                != controller.info.first()?.vendor_version
+            {
                 return not_tested("the two instances have different versions");
             }
-            let node = capability_list(seen.plugin.capabilities.first()?);
+            let node = capability_list(observation.plugin.capabilities.first()?);
             let controller = capability_list(controller.capabilities.first()?);
             fails_if!(
                 node != controller,
@@ -148,11 +137,11 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24",
         reason: "A sidecar exits if its call fails, and its container restarts.",
         fix: "Return both responses from memory.",
-        test: EachSocket(|plugin| {
-            skip_if_call_was_aborted(plugin)?;
-            plugin.info.first()?;
-            plugin.capabilities.first()?;
-            expect_no_failure(plugin.info.failures().chain(plugin.capabilities.failures()), |_| {
+        test: EachSocket(|socket| {
+            skip_if_call_was_aborted(socket)?;
+            socket.info.first()?;
+            socket.capabilities.first()?;
+            expect_no_failure(socket.info.failures().chain(socket.capabilities.failures()), |_| {
                 true
             })
         }),
@@ -165,8 +154,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "external-provisioner, external-attacher and external-resizer call the Controller \
             service and exit.",
         fix: "Register the Controller service on the gRPC server, or do not declare it.",
-        test: WholeDriver(|seen| {
-            expect_served_if_declared(seen, Service::ControllerService, |socket| {
+        test: WholeDriver(|observation| {
+            expect_served_if_declared(observation, Service::ControllerService, |socket| {
                 socket.controller.is_served()
             })
         }),
@@ -179,8 +168,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers ignore the service. Volumes are not created, and they appear attached \
                  when they are not.",
         fix: "Return CONTROLLER_SERVICE from GetPluginCapabilities.",
-        test: EachSocket(|plugin| {
-            expect_declared_if_served(&plugin.controller, plugin, Service::ControllerService)
+        test: EachSocket(|socket| {
+            expect_declared_if_served(&socket.controller, socket, Service::ControllerService)
         }),
     },
     Rule {
@@ -191,8 +180,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability.Service",
         reason: "Volume group snapshots fail.",
         fix: "Register the GroupController service on the gRPC server, or do not declare it.",
-        test: WholeDriver(|seen| {
-            expect_served_if_declared(seen, Service::GroupControllerService, |socket| {
+        test: WholeDriver(|observation| {
+            expect_served_if_declared(observation, Service::GroupControllerService, |socket| {
                 socket.group_controller.is_served()
             })
         }),
@@ -204,10 +193,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, GetPluginCapabilities",
         reason: "Kubernetes works without it, but other orchestrators may not use the service.",
         fix: "Return GROUP_CONTROLLER_SERVICE from GetPluginCapabilities.",
-        test: EachSocket(|plugin| {
+        test: EachSocket(|socket| {
             expect_declared_if_served(
-                &plugin.group_controller,
-                plugin,
+                &socket.group_controller,
+                socket,
                 Service::GroupControllerService,
             )
         }),
@@ -220,8 +209,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability.Service",
         reason: "external-snapshot-metadata starts, but all its calls return UNIMPLEMENTED.",
         fix: "Register the SnapshotMetadata service on the gRPC server, or do not declare it.",
-        test: WholeDriver(|seen| {
-            expect_served_if_declared(seen, Service::SnapshotMetadataService, |socket| {
+        test: WholeDriver(|observation| {
+            expect_served_if_declared(observation, Service::SnapshotMetadataService, |socket| {
                 socket.snapshot_metadata.is_served()
             })
         }),
@@ -233,10 +222,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-snapshot-metadata",
         reason: "external-snapshot-metadata does not start.",
         fix: "Return SNAPSHOT_METADATA_SERVICE from GetPluginCapabilities.",
-        test: EachSocket(|plugin| {
+        test: EachSocket(|socket| {
             expect_declared_if_served(
-                &plugin.snapshot_metadata,
-                plugin,
+                &socket.snapshot_metadata,
+                socket,
                 Service::SnapshotMetadataService,
             )
         }),
@@ -249,9 +238,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes get no node affinity, so pods start on nodes that cannot reach them.",
         fix: "Return VOLUME_ACCESSIBILITY_CONSTRAINTS from GetPluginCapabilities. If no PV \
             uses the topology, NodeGetInfo may return no topology instead.",
-        test: EachSocket(|plugin| {
-            let declared = plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
-            let topology = &plugin.node_info.first()?.accessible_topology;
+        test: EachSocket(|socket| {
+            let declared = socket.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
+            let topology = &socket.node_info.first()?.accessible_topology;
             let segments = topology.as_ref().map_or(0, |topology| topology.segments.len());
             fails_if!(
                 segments > 0 && !declared,
@@ -268,9 +257,9 @@ pub(super) static RULES: &[Rule] = &[
             key found\".",
         fix: "Return accessible_topology from NodeGetInfo, remove the capability, or run the \
               provisioner with --feature-gates=Topology=false.",
-        test: EachSocket(|plugin| {
-            let declared = plugin.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
-            let topology = &plugin.node_info.first()?.accessible_topology;
+        test: EachSocket(|socket| {
+            let declared = socket.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
+            let topology = &socket.node_info.first()?.accessible_topology;
             let empty = topology.as_ref().is_none_or(|topology| topology.segments.is_empty());
             fails_if!(declared && empty, "NodeGetInfo returns no topology")
         }),
@@ -283,12 +272,13 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Users expect to expand volumes that are in use, but neither service can expand a \
                  volume.",
         fix: "Declare EXPAND_VOLUME in the Controller or Node service, or do not declare ONLINE.",
-        test: WholeDriver(|seen| {
-            if !seen.plugin.capabilities.declares_expansion(Expansion::Online)? {
+        test: WholeDriver(|observation| {
+            if !observation.plugin.capabilities.declares_expansion(Expansion::Online)? {
                 return Ok(());
             }
-            let node = seen.plugin.node.declares(NodeRpc::ExpandVolume).map_err(Problem::from);
-            let controller = controller_can_expand(seen);
+            let node =
+                observation.plugin.node.declares(NodeRpc::ExpandVolume).map_err(Problem::from);
+            let controller = controller_can_expand(observation);
             if node == Ok(true) || controller == Ok(true) {
                 return Ok(());
             }
@@ -304,12 +294,12 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Only the Controller service can expand a volume that no node uses.",
         fix: "Declare EXPAND_VOLUME in the Controller service, or declare ONLINE instead of \
               OFFLINE.",
-        test: WholeDriver(|seen| {
-            if !seen.plugin.capabilities.declares_expansion(Expansion::Offline)? {
+        test: WholeDriver(|observation| {
+            if !observation.plugin.capabilities.declares_expansion(Expansion::Offline)? {
                 return Ok(());
             }
             fails_if!(
-                !controller_can_expand(seen)?,
+                !controller_can_expand(observation)?,
                 "the Controller service does not declare EXPAND_VOLUME"
             )
         }),
@@ -321,15 +311,16 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-provisioner, external-attacher, external-resizer, external-snapshotter",
         reason: "The sidecars call it at startup, and exit if it fails.",
         fix: "Return the list from memory.",
-        test: WholeDriver(|seen| {
-            on_socket(seen.controller.as_ref().unwrap_or(&seen.plugin), |plugin| {
-                skip_if_unimplemented(&plugin.controller)?;
+        test: WholeDriver(|observation| {
+            on_socket(observation.controller.as_ref().unwrap_or(&observation.plugin), |socket| {
+                skip_if_unimplemented(&socket.controller)?;
                 skip_if_service_is_unused(
-                    seen,
-                    (&plugin.controller, &plugin.with_secret),
-                    &plugin.node_info,
+                    observation,
+                    &socket.controller,
+                    &socket.with_secret,
+                    &socket.node_info,
                 )?;
-                expect_no_failure(plugin.controller.failures(), |failure| {
+                expect_no_failure(socket.controller.failures(), |failure| {
                     matches!(failure, Failure::Error { .. })
                 })
             })
@@ -342,19 +333,14 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Controller Service RPC and Node Service RPC",
         reason: "Orchestrators call the RPC because of the capability, and each call fails.",
         fix: "Implement the RPC, or do not declare its capability.",
-        test: EachSocket(|plugin| {
-            if plugin.declared_rpcs.is_empty() {
+        test: EachSocket(|socket| {
+            if socket.declared_rpcs.is_empty() {
                 return not_tested("needs --empty-requests, and a driver with storage RPCs");
             }
             let missing =
-                plugin.declared_rpcs.iter().find(|(_, answers)| answers.is_served() == Some(false));
-            missing.map_or(Ok(()), |(capability, answers)| {
-                fails_if!(
-                    true,
-                    "{capability} is declared, but {} is not implemented",
-                    answers.name()
-                )
-            })
+                socket.declared_rpcs.iter().find(|(_, record)| record.is_served() == Some(false));
+            let Some((capability, record)) = missing else { return Ok(()) };
+            failed(format!("{capability} is declared, but {} is not implemented", record.name()))
         }),
     },
     Rule {
@@ -365,12 +351,12 @@ pub(super) static RULES: &[Rule] = &[
         reason: "This RPC needs no capability, so callers expect every Controller service to \
                  implement it.",
         fix: "Implement ValidateVolumeCapabilities. Return NOT_FOUND if the volume does not exist.",
-        test: EachSocket(|plugin| {
-            if plugin.with_secret.calls.is_empty() {
+        test: EachSocket(|socket| {
+            if socket.with_secret.calls.is_empty() {
                 return not_tested("the socket has no Controller service");
             }
             fails_if!(
-                plugin.with_secret.is_served() == Some(false),
+                socket.with_secret.is_served() == Some(false),
                 "ValidateVolumeCapabilities is not implemented"
             )
         }),
@@ -382,10 +368,49 @@ pub(super) static RULES: &[Rule] = &[
 fn capability_name(capability: &PluginCapability) -> String {
     let (name, number) = match &capability.r#type {
         Some(Type::Service(service)) => (service.r#type().as_str_name(), service.r#type),
-        Some(Type::VolumeExpansion(way)) => (way.r#type().as_str_name(), way.r#type),
+        Some(Type::VolumeExpansion(expansion)) => {
+            (expansion.r#type().as_str_name(), expansion.r#type)
+        }
         None => ("UNKNOWN", 0),
     };
     if name == "UNKNOWN" { format!("UNKNOWN({number})") } else { name.to_owned() }
+}
+
+/// Fails the rule if the Controller service or the Node service declares a capability that CSI does
+/// not define.
+fn expect_defined_service_capabilities(socket: &Socket) -> RuleResult {
+    /// The numbers that the removed capability VOLUME_CONDITION had in the two services.
+    const CONTROLLER_VOLUME_CONDITION: i32 = 11;
+    const NODE_VOLUME_CONDITION: i32 = 4;
+
+    if socket.node.first().is_err() {
+        socket.controller.first()?;
+    }
+    let describe = |service: &str, number: i32, volume_condition: i32| {
+        if number == volume_condition {
+            format!("{service} declares VOLUME_CONDITION, which CSI has removed")
+        } else {
+            format!("{service} declares UNKNOWN({number})")
+        }
+    };
+    let mut undefined = Vec::new();
+    if let Some(response) = socket.controller.good().next() {
+        for capability in &response.capabilities {
+            let number = capability.r#type.map_or(0, |ControllerType::Rpc(rpc)| rpc.r#type);
+            if number == 0 || ControllerRpc::try_from(number).is_err() {
+                undefined.push(describe("Controller", number, CONTROLLER_VOLUME_CONDITION));
+            }
+        }
+    }
+    if let Some(response) = socket.node.good().next() {
+        for capability in &response.capabilities {
+            let number = capability.r#type.map_or(0, |NodeType::Rpc(rpc)| rpc.r#type);
+            if number == 0 || NodeRpc::try_from(number).is_err() {
+                undefined.push(describe("Node", number, NODE_VOLUME_CONDITION));
+            }
+        }
+    }
+    fails_if!(!undefined.is_empty(), "{}", undefined.join(", "))
 }
 
 /// Whether a plugin capability has a number that the CSI specification does not define.
@@ -399,54 +424,55 @@ fn is_undefined(capability: &PluginCapability) -> bool {
 
 /// Returns the names of all declared capabilities as one sorted list, so that two responses can be
 /// compared.
-fn capability_list(answer: &GetPluginCapabilitiesResponse) -> String {
-    let names: BTreeSet<_> = answer.capabilities.iter().map(capability_name).collect();
+fn capability_list(response: &GetPluginCapabilitiesResponse) -> String {
+    let names: BTreeSet<_> = response.capabilities.iter().map(capability_name).collect();
     format!("[{}]", Vec::from_iter(names).join(", "))
 }
 
 /// Fails the rule if the driver declares a service, but none of its sockets serves the service.
 fn expect_served_if_declared(
-    seen: &Observation,
+    observation: &Observation,
     service: Service,
     is_served: fn(&Socket) -> Option<bool>,
 ) -> RuleResult {
-    if !seen.plugin.capabilities.declares(service)? {
+    if !observation.plugin.capabilities.declares(service)? {
         return Ok(());
     }
-    let served: Vec<_> = seen.sockets().map(|(_, socket)| is_served(socket)).collect();
+    let served: Vec<_> = observation.sockets().map(|(_, socket)| is_served(socket)).collect();
     if served.contains(&Some(true)) {
         return Ok(());
     }
-    if !seen.complete {
+    if !observation.complete {
         return not_tested(NEEDS_ALL_SOCKETS);
     }
-    fails_if!(true, "{} is declared, but no socket has the service", service.as_str_name())
+    failed(format!("{} is declared, but no socket has the service", service.as_str_name()))
 }
 
 /// Fails the rule if the socket implements the RPC in `record`, but does not declare that RPC's
 /// service.
 fn expect_declared_if_served<T>(
-    answers: &Answers<T>,
-    plugin: &Socket,
+    record: &Answers<T>,
+    socket: &Socket,
     service: Service,
 ) -> RuleResult {
-    if answers.is_served() == Some(false) {
-        let service = answers.rpc.split('/').next().unwrap_or_default();
+    if record.is_served() == Some(false) {
+        let service = record.rpc.split('/').next().unwrap_or_default();
         return not_tested(format!("the socket has no {service} service"));
     }
-    let declared = plugin.capabilities.declares(service)?;
-    let (rpc, service) = (answers.name(), service.as_str_name());
+    let declared = socket.capabilities.declares(service)?;
+    let rpc = record.name();
+    let service = service.as_str_name();
     fails_if!(!declared, "{rpc} is implemented, but {service} is not declared")
 }
 
 /// Whether the driver's Controller service declares EXPAND_VOLUME. Returns [`Problem::NotTested`]
 /// if that service may be on a socket that was not observed.
-fn controller_can_expand(seen: &Observation) -> Result<bool, Problem> {
+fn controller_can_expand(observation: &Observation) -> Result<bool, Problem> {
     let declares =
         |(_, socket): (_, &Socket)| socket.controller.declares(ControllerRpc::ExpandVolume).ok();
-    match seen.sockets().find_map(declares) {
-        Some(can) => Ok(can),
-        None if seen.complete => Ok(false),
+    match observation.sockets().find_map(declares) {
+        Some(can_expand) => Ok(can_expand),
+        None if observation.complete => Ok(false),
         None => Err(Problem::NotTested(NEEDS_ALL_SOCKETS.to_owned())),
     }
 }

@@ -6,7 +6,7 @@ use csi_identity::{PluginName, is_semver};
 use super::RuleTest::{EachSocket, PluginInfo, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::{
-    Rule, RuleResult, expect_no_failure, expect_unchanged, fails_if, process_record,
+    Rule, RuleResult, expect_no_failure, expect_unchanged, failed, fails_if, process_record,
     separate_controller_socket, skip_if_unimplemented,
 };
 use crate::observation::{Answers, Failure};
@@ -22,7 +22,7 @@ pub(super) static RULES: &[Rule] = &[
                  get the driver's name.",
         fix: "Implement GetPluginInfo, and register the Identity service on the driver's gRPC \
               server.",
-        test: EachSocket(|plugin| expect_implemented(&plugin.info)),
+        test: EachSocket(|socket| expect_implemented(&socket.info)),
     },
     Rule {
         id: "CSI-ID-002",
@@ -33,7 +33,7 @@ pub(super) static RULES: &[Rule] = &[
                  call is not implemented.",
         fix: "Implement GetPluginCapabilities. A driver without capabilities returns an empty \
               list.",
-        test: EachSocket(|plugin| expect_implemented(&plugin.capabilities)),
+        test: EachSocket(|socket| expect_implemented(&socket.capabilities)),
     },
     Rule {
         id: "CSI-ID-003",
@@ -43,7 +43,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Every sidecar calls Probe at startup, and exits if Probe is not implemented. \
                  livenessprobe makes the kubelet restart the driver.",
         fix: "Implement Probe. A driver that has nothing to check returns ready=true.",
-        test: EachSocket(|plugin| expect_implemented(&plugin.probe)),
+        test: EachSocket(|socket| expect_implemented(&socket.probe)),
     },
     Rule {
         id: "CSI-ID-004",
@@ -53,7 +53,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers give up after one error: the sidecars exit, and Nomad restarts the \
                  driver.",
         fix: "Return the name and version from memory, without calling the storage system.",
-        test: EachSocket(|plugin| expect_no_error(&plugin.info)),
+        test: EachSocket(|socket| expect_no_error(&socket.info)),
     },
     Rule {
         id: "CSI-ID-005",
@@ -62,7 +62,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24, Nomad",
         reason: "The sidecars exit, and Nomad reports the driver as unhealthy.",
         fix: "Return the list from memory. It depends only on the driver's version.",
-        test: EachSocket(|plugin| expect_no_error(&plugin.capabilities)),
+        test: EachSocket(|socket| expect_no_error(&socket.capabilities)),
     },
     Rule {
         id: "CSI-ID-006",
@@ -71,8 +71,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "node-driver-registrar 2.17, livenessprobe 2.19, csi-lib-utils 0.24, Nomad",
         reason: "Registration, provisioning and health checks time out.",
         fix: "Do not wait for locks or for the storage system in these RPCs.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.identity_failures(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.identity_failures(), |failure| {
                 matches!(failure, Failure::TimedOut(_))
             })
         }),
@@ -85,11 +85,11 @@ pub(super) static RULES: &[Rule] = &[
         reason: "No gRPC client can call the driver.",
         fix: "Serve gRPC on the socket, without TLS. If the driver already does this, find out \
               why its server does not accept connections.",
-        test: WholeDriver(|seen| {
-            if matches!(seen.process, Some(Err(_))) {
-                return process_record(seen).map(drop);
+        test: WholeDriver(|observation| {
+            if matches!(observation.process, Some(Err(_))) {
+                return process_record(observation).map(drop);
             }
-            let reason = seen.sockets().find_map(|(_, socket)| socket.unusable.as_deref());
+            let reason = observation.sockets().find_map(|(_, socket)| socket.unusable.as_deref());
             fails_if!(reason.is_some(), "{}", reason.unwrap_or_default())
         }),
     },
@@ -102,8 +102,8 @@ pub(super) static RULES: &[Rule] = &[
             connection.",
         fix: "Look for a crash in the driver's log, and for timeouts in the settings of its \
               server.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.identity_failures(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.identity_failures(), |failure| {
                 matches!(failure, Failure::Lost(_))
             })
         }),
@@ -143,8 +143,10 @@ pub(super) static RULES: &[Rule] = &[
             too.",
         test: PluginInfo(|info| {
             let name = info.name.as_str();
-            let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
-            let at_ends = |c: char| c == '-' || c == '.';
+            let allowed = |character: char| {
+                character.is_ascii_alphanumeric() || character == '-' || character == '.'
+            };
+            let at_ends = |character: char| character == '-' || character == '.';
             let good =
                 name.chars().all(allowed) && !name.starts_with(at_ends) && !name.ends_with(at_ends);
             fails_if!(!good, "the name {name:?} has an invalid character")
@@ -171,7 +173,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "No CSIDriver object can have this name, and the sidecars cannot elect a leader.",
         fix: "Use lower case, in the manifests too.",
         test: PluginInfo(|info| {
-            let upper_case = info.name.contains(|c: char| c.is_ascii_uppercase());
+            let upper_case = info.name.contains(|character: char| character.is_ascii_uppercase());
             fails_if!(upper_case, "the name {:?} has capital letters", info.name)
         }),
     },
@@ -258,7 +260,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "A volume refers to its driver by name. If the name changes, existing volumes \
                  cannot be attached or mounted.",
         fix: "Return a constant.",
-        test: EachSocket(|plugin| expect_unchanged(&plugin.info, |info| info.name.clone())),
+        test: EachSocket(|socket| expect_unchanged(&socket.info, |info| info.name.clone())),
     },
     Rule {
         id: "CSI-ID-026",
@@ -267,8 +269,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, GetPluginInfo",
         reason: "Users cannot see which version runs on a node.",
         fix: "Return the version of the build.",
-        test: EachSocket(|plugin| {
-            expect_unchanged(&plugin.info, |info| info.vendor_version.clone())
+        test: EachSocket(|socket| {
+            expect_unchanged(&socket.info, |info| info.vendor_version.clone())
         }),
     },
     Rule {
@@ -279,10 +281,10 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes get the controller's driver name, and the kubelet finds no driver with \
                  that name on the node.",
         fix: "Use the same constant in both binaries.",
-        test: WholeDriver(|seen| {
-            let controller = separate_controller_socket(seen)?;
-            let (node, controller) =
-                (&seen.plugin.info.first()?.name, &controller.info.first()?.name);
+        test: WholeDriver(|observation| {
+            let controller = separate_controller_socket(observation)?;
+            let node = &observation.plugin.info.first()?.name;
+            let controller = &controller.info.first()?.name;
             fails_if!(
                 node != controller,
                 "the node instance returns {node:?}, but the controller instance returns \
@@ -293,18 +295,18 @@ pub(super) static RULES: &[Rule] = &[
 ];
 
 /// Fails the rule if the RPC returns UNIMPLEMENTED. Skips the rule if the call got no response.
-fn expect_implemented<T>(answers: &Answers<T>) -> RuleResult {
-    match answers.is_served() {
+fn expect_implemented<T>(record: &Answers<T>) -> RuleResult {
+    match record.is_served() {
         Some(true) => Ok(()),
-        Some(false) => fails_if!(true, "{} is not implemented", answers.name()),
-        None => answers.first().map(drop).map_err(Into::into),
+        Some(false) => failed(format!("{} is not implemented", record.name())),
+        None => record.first().map(drop).map_err(Into::into),
     }
 }
 
 /// Fails the rule if the first call of an implemented RPC returned a gRPC error.
-fn expect_no_error<T>(answers: &Answers<T>) -> RuleResult {
-    skip_if_unimplemented(answers)?;
-    expect_no_failure(answers.first().err().into_iter(), |failure| {
+fn expect_no_error<T>(record: &Answers<T>) -> RuleResult {
+    skip_if_unimplemented(record)?;
+    expect_no_failure(record.first().err().into_iter(), |failure| {
         matches!(failure, Failure::Error { .. })
     })
 }

@@ -8,8 +8,8 @@ use csi_proto::csi::v1::NodeGetInfoResponse;
 use super::RuleTest::{NodeInfo, NodeSocket, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::{
-    Rule, expect_no_failure, expect_unchanged, fails_if, on_socket, skip_if_service_is_unused,
-    skip_if_unimplemented,
+    Rule, expect_no_failure, expect_unchanged, failed, fails_if, on_socket,
+    skip_if_service_is_unused, skip_if_unimplemented,
 };
 use crate::observation::Failure;
 use crate::verify::Profile::{Kubernetes, Nomad};
@@ -23,9 +23,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The kubelet calls NodeGetInfo during registration, and refuses the driver if the \
                  call fails.",
         fix: "Implement NodeGetInfo, and return at least node_id.",
-        test: NodeSocket(|plugin| {
-            skip_if_unimplemented(&plugin.node)?;
-            fails_if!(plugin.node_info.is_served() == Some(false), "NodeGetInfo is not implemented")
+        test: NodeSocket(|socket| {
+            skip_if_unimplemented(&socket.node)?;
+            fails_if!(socket.node_info.is_served() == Some(false), "NodeGetInfo is not implemented")
         }),
     },
     Rule {
@@ -35,9 +35,9 @@ pub(super) static RULES: &[Rule] = &[
         source: "kubelet",
         reason: "The kubelet calls NodeGetCapabilities before each mount, so all mounts fail.",
         fix: "Implement NodeGetCapabilities. An empty list is fine.",
-        test: NodeSocket(|plugin| {
-            plugin.node_info.first()?;
-            expect_no_failure(plugin.node.failures(), |failure| {
+        test: NodeSocket(|socket| {
+            socket.node_info.first()?;
+            expect_no_failure(socket.node.failures(), |failure| {
                 matches!(failure, Failure::Error { .. })
             })
         }),
@@ -134,9 +134,8 @@ pub(super) static RULES: &[Rule] = &[
               the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
             let long = topology_keys(node).find(|key| key.rfind('/').is_some_and(|len| len > 63));
-            long.map_or(Ok(()), |key| {
-                fails_if!(true, "the topology key {key:?} has too long a prefix")
-            })
+            let Some(key) = long else { return Ok(()) };
+            failed(format!("the topology key {key:?} has too long a prefix"))
         }),
     },
     Rule {
@@ -150,9 +149,11 @@ pub(super) static RULES: &[Rule] = &[
               If PVs already exist, keep the topology and accept this finding, because \
               the node affinity of a PV cannot change.",
         test: NodeInfo(|node| {
-            let mut segments = node.accessible_topology.iter().flat_map(|it| &it.segments);
+            let mut segments =
+                node.accessible_topology.iter().flat_map(|topology| &topology.segments);
             let empty = segments.find(|(_, value)| value.is_empty());
-            empty.map_or(Ok(()), |(key, _)| fails_if!(true, "the value of {key:?} is empty"))
+            let Some((key, _)) = empty else { return Ok(()) };
+            failed(format!("the value of {key:?} is empty"))
         }),
     },
     Rule {
@@ -165,10 +166,12 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Correct the rejected key or value, with only letters, digits, dashes, underscores and \
               dots. Keep the other keys, because PVs may use them.",
         test: NodeInfo(|node| {
-            let segments = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
-            let refused =
-                segments.filter_map(|(key, value)| check_label_syntax(key, value).err()).next();
-            refused.map_or(Ok(()), |reason| fails_if!(true, "{reason}"))
+            let mut segments =
+                node.accessible_topology.iter().flat_map(|topology| &topology.segments);
+            match segments.find_map(|(key, value)| check_label_syntax(key, value).err()) {
+                Some(reason) => failed(reason.to_string()),
+                None => Ok(()),
+            }
         }),
     },
     Rule {
@@ -194,9 +197,10 @@ pub(super) static RULES: &[Rule] = &[
             1.36 the node then stays without the driver.",
         fix: "Determine the node ID and the topology when the driver starts, and do not change \
               them.",
-        test: NodeSocket(|plugin| {
-            expect_unchanged(&plugin.node_info, |node| {
-                let topology = node.accessible_topology.iter().flat_map(|it| &it.segments);
+        test: NodeSocket(|socket| {
+            expect_unchanged(&socket.node_info, |node| {
+                let topology =
+                    node.accessible_topology.iter().flat_map(|topology| &topology.segments);
                 format!("{:?} with topology {:?}", node.node_id, BTreeMap::from_iter(topology))
             })
         }),
@@ -208,15 +212,16 @@ pub(super) static RULES: &[Rule] = &[
         source: "kubelet, Nomad",
         reason: "The kubelet refuses the driver. Before Kubernetes 1.36, it does not retry.",
         fix: "Get the node information before you start serving, and return it from memory.",
-        test: WholeDriver(|seen| {
-            on_socket(&seen.plugin, |plugin| {
-                skip_if_unimplemented(&plugin.node_info)?;
+        test: WholeDriver(|observation| {
+            on_socket(&observation.plugin, |socket| {
+                skip_if_unimplemented(&socket.node_info)?;
                 skip_if_service_is_unused(
-                    seen,
-                    (&plugin.node_info, &plugin.node),
-                    &plugin.controller,
+                    observation,
+                    &socket.node_info,
+                    &socket.node,
+                    &socket.controller,
                 )?;
-                expect_no_failure(plugin.node_info.failures(), |failure| {
+                expect_no_failure(socket.node_info.failures(), |failure| {
                     matches!(failure, Failure::Error { .. })
                 })
             })

@@ -21,10 +21,10 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars exit. They retry only after DEADLINE_EXCEEDED.",
         fix: "Return ready=false while the driver starts, and FAILED_PRECONDITION with a reason \
               if it is broken.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.probe.first().err().into_iter(), |failure| {
-                use Code::{FailedPrecondition, Unimplemented};
-                matches!(failure, Failure::Error { code, .. } if !matches!(code, FailedPrecondition | Unimplemented))
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.probe.first().err().into_iter(), |failure| {
+                let Failure::Error { code, .. } = failure else { return false };
+                !matches!(code, Code::FailedPrecondition | Code::Unimplemented)
             })
         }),
     },
@@ -36,8 +36,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars exit, and livenessprobe makes the kubelet restart the driver.",
         fix: "Fix the problem that the message describes. If the driver only needs more time, \
               return ready=false instead of an error.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.probe.first().err().into_iter(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.probe.first().err().into_iter(), |failure| {
                 matches!(failure, Failure::Error { code: Code::FailedPrecondition, .. })
             })
         }),
@@ -51,9 +51,9 @@ pub(super) static RULES: &[Rule] = &[
                  driver.",
         fix: "Return ready=true once the driver has started, or FAILED_PRECONDITION if it cannot \
               start.",
-        test: EachSocket(|plugin| {
-            plugin.probe.first()?;
-            let ready = plugin.probe.good().any(|answer| answer.ready != Some(false));
+        test: EachSocket(|socket| {
+            socket.probe.first()?;
+            let ready = socket.probe.good().any(|response| response.ready != Some(false));
             fails_if!(!ready, "Probe returned ready=false for 2 s")
         }),
     },
@@ -64,8 +64,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csc, the command line client of gocsi",
         reason: "Most callers treat an unset field as true, but csc crashes on a nil pointer.",
         fix: "Return ready=true.",
-        test: EachSocket(|plugin| {
-            fails_if!(plugin.probe.first()?.ready.is_none(), "Probe does not set ready")
+        test: EachSocket(|socket| {
+            fails_if!(socket.probe.first()?.ready.is_none(), "Probe does not set ready")
         }),
     },
     Rule {
@@ -75,7 +75,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "livenessprobe 2.17 and later",
         reason: "livenessprobe makes the kubelet restart the driver, although the driver works.",
         fix: "Check the storage system in the background, and let Probe return the last result.",
-        test: EachSocket(|plugin| expect_faster_than(&plugin.probe, 3)),
+        test: EachSocket(|socket| expect_faster_than(&socket.probe, 3)),
     },
     Rule {
         id: "CSI-ID-065",
@@ -85,9 +85,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Older versions of livenessprobe make the kubelet restart the driver, although \
                  the driver works.",
         fix: "Check the storage system in the background, and let Probe return the last result.",
-        test: EachSocket(|plugin| {
-            plugin.probe.first()?;
-            let took = plugin.probe.fastest().unwrap_or_default();
+        test: EachSocket(|socket| {
+            socket.probe.first()?;
+            let took = socket.probe.fastest().unwrap_or_default();
             fails_if!((1..3).contains(&took.as_secs()), "Probe took {took:.1?}")
         }),
     },
@@ -98,13 +98,13 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24, livenessprobe 2.19, Nomad",
         reason: "A caller that sees a failure exits, or causes a restart of the driver.",
         fix: "Report a failure only after the check behind Probe failed several times in a row.",
-        test: EachSocket(|plugin| {
-            skip_if_call_was_aborted(plugin)?;
-            let changes = readiness_changes(&plugin.probe);
+        test: EachSocket(|socket| {
+            skip_if_call_was_aborted(socket)?;
+            let changes = readiness_changes(&socket.probe);
             fails_if!(
                 changes > 1,
                 "readiness changed {changes} times in {} calls",
-                plugin.probe.calls.len()
+                socket.probe.calls.len()
             )
         }),
     },
@@ -116,12 +116,12 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Several callers call Probe every few seconds. After some time the driver fails \
                  on every node.",
         fix: "Look for connections, files or threads that each call leaks.",
-        test: EachSocket(|plugin| {
-            skip_if_call_was_aborted(plugin)?;
-            let calls = &plugin.probe.calls;
-            let bad = calls.iter().position(|call| !is_ready(call)).unwrap_or_default();
-            let worn_out = bad > 0 && readiness_changes(&plugin.probe) == 1;
-            fails_if!(worn_out, "Probe reported ready {bad} times, and never again")
+        test: EachSocket(|socket| {
+            skip_if_call_was_aborted(socket)?;
+            let calls = &socket.probe.calls;
+            let ready_calls = calls.iter().position(|call| !is_ready(call)).unwrap_or_default();
+            let stopped_working = ready_calls > 0 && readiness_changes(&socket.probe) == 1;
+            fails_if!(stopped_working, "Probe reported ready {ready_calls} times, and never again")
         }),
     },
     Rule {
@@ -132,8 +132,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Go callers always see ready=true, and other callers cannot decode the response.",
         fix: "Generate the code from the official csi.proto, where ready is a \
               google.protobuf.BoolValue.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.probe.failures(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.probe.failures(), |failure| {
                 is_decode_error(failure, "wire type")
             })
         }),
@@ -145,10 +145,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "livenessprobe and each sidecar call Probe at the same time",
         reason: "Concurrent Probe calls queue up, so later callers can time out.",
         fix: "Do not hold a lock while Probe calls the storage system.",
-        test: EachSocket(|plugin| {
-            let alone = plugin.probe.fastest().unwrap_or_default();
+        test: EachSocket(|socket| {
+            let alone = socket.probe.fastest().unwrap_or_default();
             let slowest =
-                plugin.probe_at_once.calls.iter().map(|call| call.took).max().unwrap_or_default();
+                socket.probe_at_once.calls.iter().map(|call| call.took).max().unwrap_or_default();
             // A delay of less than 100 ms can come from a busy machine.
             let slow = alone > Duration::from_millis(100) && slowest > alone * 4;
             fails_if!(
@@ -165,10 +165,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "node-driver-registrar and the sidecars call while livenessprobe calls Probe",
         reason: "Calls that do not need the storage system have to wait for Probe.",
         fix: "Do not let Probe and other RPCs share a lock, and do not block the server's threads.",
-        test: EachSocket(|plugin| {
-            let probe = plugin.probe.fastest().unwrap_or_default();
-            let during = plugin.info_during_probe.fastest().unwrap_or_default();
-            let slow = plugin.info.fastest() < Some(probe / 4) && during > probe / 2;
+        test: EachSocket(|socket| {
+            let probe = socket.probe.fastest().unwrap_or_default();
+            let during = socket.info_during_probe.fastest().unwrap_or_default();
+            let slow = socket.info.fastest() < Some(probe / 4) && during > probe / 2;
             fails_if!(slow, "GetPluginInfo takes {during:.1?} during a Probe of {probe:.1?}")
         }),
     },
@@ -179,7 +179,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "node-driver-registrar 2.17, external-attacher, Nomad",
         reason: "node-driver-registrar and external-attacher exit, and Nomad restarts the driver.",
         fix: "Return the response from memory.",
-        test: EachSocket(|plugin| expect_faster_than(&plugin.info, 1)),
+        test: EachSocket(|socket| expect_faster_than(&socket.info, 1)),
     },
     Rule {
         id: "CSI-ID-072",
@@ -189,10 +189,10 @@ pub(super) static RULES: &[Rule] = &[
         source: "external-attacher",
         reason: "external-attacher exits.",
         fix: "Return both responses from memory.",
-        test: EachSocket(|plugin| {
-            plugin.controller.first()?;
-            let took = plugin.capabilities.fastest().unwrap_or_default()
-                + plugin.controller.fastest().unwrap_or_default();
+        test: EachSocket(|socket| {
+            socket.controller.first()?;
+            let took = socket.capabilities.fastest().unwrap_or_default()
+                + socket.controller.fastest().unwrap_or_default();
             fails_if!(took > Duration::from_secs(1), "the two calls took {took:.1?}")
         }),
     },
@@ -200,7 +200,7 @@ pub(super) static RULES: &[Rule] = &[
 
 /// Whether a call of Probe succeeded and did not return `ready=false`.
 fn is_ready(call: &Call<ProbeResponse>) -> bool {
-    call.result.as_ref().is_ok_and(|answer| answer.ready != Some(false))
+    call.result.as_ref().is_ok_and(|response| response.ready != Some(false))
 }
 
 /// Counts how often Probe changed between ready and not ready. A driver that starts and then

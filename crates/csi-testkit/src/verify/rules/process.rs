@@ -17,8 +17,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Any local user can call the driver, which runs as root, to publish volumes or \
                  delete data.",
         fix: "Bind the socket with mode 0600, or 0660 and a group.",
-        test: EachSocket(|plugin| {
-            let mode = plugin.mode.unwrap_or_default();
+        test: EachSocket(|socket| {
+            let mode = socket.mode.unwrap_or_default();
             fails_if!(mode & 0o002 != 0, "the socket has mode {mode:04o}")
         }),
     },
@@ -29,8 +29,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "path_resolution(7)",
         reason: "Any local user can replace the socket, and then receive the secrets of volumes.",
         fix: "Give the directory mode 0755 or a stricter mode.",
-        test: EachSocket(|plugin| {
-            let mode = plugin.directory_mode.unwrap_or_default();
+        test: EachSocket(|socket| {
+            let mode = socket.directory_mode.unwrap_or_default();
             // With the sticky bit, as on /tmp, only the owner may replace a file.
             fails_if!(mode & 0o1002 == 0o002, "the socket's directory has mode {mode:04o}")
         }),
@@ -43,9 +43,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers connect to the driver at this address.",
         fix: "Read the environment variable CSI_ENDPOINT, and listen on that socket. The value \
               has the form unix:///path.",
-        test: WholeDriver(|seen| match &seen.process {
+        test: WholeDriver(|observation| match &observation.process {
             Some(Err(reason)) => failed(reason),
-            _ => process_record(seen).map(drop),
+            _ => process_record(observation).map(drop),
         }),
     },
     Rule {
@@ -122,10 +122,11 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes refer to their driver and their node by name.",
         fix: "Derive these values from constants and from the machine, not from random numbers or \
               the time.",
-        test: WholeDriver(|seen| {
-            let (before, after) = (&seen.plugin, &restart_record(process_record(seen)?)?.socket);
-            expect_same_after_restart(&before.info, &after.info, |it| {
-                format!("{} {}", it.name, it.vendor_version)
+        test: WholeDriver(|observation| {
+            let before = &observation.plugin;
+            let after = &restart_record(process_record(observation)?)?.socket;
+            expect_same_after_restart(&before.info, &after.info, |info| {
+                format!("{} {}", info.name, info.vendor_version)
             })?;
             skip_if_unimplemented(&before.node_info)?;
             expect_same_after_restart(&before.node_info, &after.node_info, |node| {
@@ -184,6 +185,8 @@ pub(super) fn expect_same_after_restart<T>(
     after: &Answers<T>,
     part: fn(&T) -> String,
 ) -> RuleResult {
-    let (rpc, before, after) = (before.name(), part(before.first()?), part(after.first()?));
+    let rpc = before.name();
+    let before = part(before.first()?);
+    let after = part(after.first()?);
     fails_if!(before != after, "{rpc} returned {before} before the restart, and {after} after it")
 }

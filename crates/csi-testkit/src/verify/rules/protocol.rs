@@ -16,12 +16,12 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Error Scheme",
         reason: "The message is all that users see in events and logs.",
         fix: "Say what is wrong: \"pool p0 is offline\".",
-        test: EachSocket(|plugin| {
+        test: EachSocket(|socket| {
             // The gRPC library itself responds to an unknown RPC, and often sends no message.
-            expect_no_failure(
-                plugin.failures(),
-                |failure| matches!(failure, Failure::Error { code, message, .. } if message.is_empty() && *code != Code::Unimplemented),
-            )
+            expect_no_failure(socket.failures(), |failure| {
+                let Failure::Error { code, message, .. } = failure else { return false };
+                message.is_empty() && *code != Code::Unimplemented
+            })
         }),
     },
     Rule {
@@ -31,8 +31,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Error Scheme",
         reason: "The specification does not allow error details, and callers do not show them.",
         fix: "Put everything into the message.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.failures(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.failures(), |failure| {
                 matches!(failure, Failure::Error { has_details: true, .. })
             })
         }),
@@ -44,11 +44,11 @@ pub(super) static RULES: &[Rule] = &[
         source: "CSI specification, Security, which recommends it; events of Kubernetes and Nomad",
         reason: "Callers write error messages to logs and events, where anybody can read them.",
         fix: "Mention only the name of the invalid field, and never print a whole request.",
-        test: EachSocket(|plugin| {
-            if plugin.with_secret.calls.is_empty() {
+        test: EachSocket(|socket| {
+            if socket.with_secret.calls.is_empty() {
                 return not_tested("the socket has no Controller service");
             }
-            expect_no_failure(plugin.with_secret.failures(), |failure| {
+            expect_no_failure(socket.with_secret.failures(), |failure| {
                 failure.to_string().contains(MARKER_SECRET)
             })
         }),
@@ -60,8 +60,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "protobuf, Encoding",
         reason: "No caller can decode the response.",
         fix: "Generate the code from the official csi.proto.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.failures(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.failures(), |failure| {
                 is_decode_error(failure, "")
                     && !is_decode_error(failure, "wire type")
                     && !is_decode_error(failure, "UTF-8")
@@ -75,8 +75,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto",
         reason: "Go callers do not see the field, and other callers cannot decode the response.",
         fix: "Generate the code from the official csi.proto.",
-        test: EachSocket(|plugin| {
-            let others = plugin.failures().filter(|it| it.rpc != plugin.probe.rpc);
+        test: EachSocket(|socket| {
+            let others = socket.failures().filter(|error| error.rpc != socket.probe.rpc);
             expect_no_failure(others, |failure| is_decode_error(failure, "wire type"))
         }),
     },
@@ -87,8 +87,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "protobuf, Scalar Value Types",
         reason: "Callers cannot decode the response.",
         fix: "Convert external data, such as serial numbers and host names, to UTF-8.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.failures(), |failure| is_decode_error(failure, "UTF-8"))
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.failures(), |failure| is_decode_error(failure, "UTF-8"))
         }),
     },
     Rule {
@@ -100,8 +100,8 @@ pub(super) static RULES: &[Rule] = &[
                  response.",
         fix: "Serve the socket with a gRPC server. Remove any HTTP server or proxy that responds \
               in its place.",
-        test: EachSocket(|plugin| {
-            expect_no_failure(plugin.identity_failures(), |failure| {
+        test: EachSocket(|socket| {
+            expect_no_failure(socket.identity_failures(), |failure| {
                 matches!(failure, Failure::NotGrpc(_))
             })
         }),
@@ -114,9 +114,9 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Every sidecar exits when it loses its connection, so its container keeps \
                  restarting.",
         fix: "Set no maximum age and no idle timeout for connections.",
-        test: EachSocket(|plugin| {
-            skip_if_call_was_aborted(plugin)?;
-            let lost = plugin.lost_connections;
+        test: EachSocket(|socket| {
+            skip_if_call_was_aborted(socket)?;
+            let lost = socket.lost_connections;
             fails_if!(lost > 0, "the driver closed {lost} connections")
         }),
     },
@@ -129,7 +129,7 @@ pub(super) static RULES: &[Rule] = &[
                  logs nothing. Later versions send a host name.",
         fix: "You need a fix only for these versions. In Rust, serve with grpc-socket. In \
               Node.js, put a proxy that replaces the authority in front of grpc-js.",
-        test: EachSocket(|plugin| expect_still_works(&plugin.path_authority, &plugin.info)),
+        test: EachSocket(|socket| expect_still_works(&socket.path_authority, &socket.info)),
     },
     Rule {
         id: "CSI-ID-131",
@@ -139,7 +139,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Servers that expect a host name reset the call, and the driver logs nothing.",
         fix: "In Rust, serve with grpc-socket. In other languages, update the gRPC library, or \
               add a proxy that replaces the authority.",
-        test: EachSocket(|plugin| expect_still_works(&plugin.encoded_authority, &plugin.info)),
+        test: EachSocket(|socket| expect_still_works(&socket.encoded_authority, &socket.info)),
     },
     Rule {
         id: "CSI-ID-141",
@@ -149,7 +149,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers cancel calls when they restart or time out. After that, the driver stops \
                  responding.",
         fix: "Release locks when a call is cancelled.",
-        test: EachSocket(|plugin| expect_still_works(&plugin.probe_after_cancel, &plugin.probe)),
+        test: EachSocket(|socket| expect_still_works(&socket.probe_after_cancel, &socket.probe)),
     },
     Rule {
         id: "CSI-ID-142",
@@ -158,8 +158,8 @@ pub(super) static RULES: &[Rule] = &[
         source: "gRPC over HTTP/2",
         reason: "When one caller crashes, the driver becomes unavailable to all other callers.",
         fix: "Do not exit when a connection fails, and ignore SIGPIPE.",
-        test: EachSocket(|plugin| {
-            expect_still_works(&plugin.probe_after_lost_client, &plugin.probe)
+        test: EachSocket(|socket| {
+            expect_still_works(&socket.probe_after_lost_client, &socket.probe)
         }),
     },
     Rule {
@@ -170,8 +170,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "One slow caller blocks all other callers.",
         fix: "Handle several calls at a time. Add threads, or remove the limit on concurrent \
               calls.",
-        test: EachSocket(|plugin| {
-            expect_still_works(&plugin.probe_during_open_call, &plugin.probe)
+        test: EachSocket(|socket| {
+            expect_still_works(&socket.probe_during_open_call, &socket.probe)
         }),
     },
     Rule {
@@ -181,24 +181,24 @@ pub(super) static RULES: &[Rule] = &[
         source: "livenessprobe and each sidecar call Probe at the same time",
         reason: "Some callers get an error. They exit, or cause a restart of the driver.",
         fix: "Do not refuse a call because another one is running.",
-        test: EachSocket(|plugin| expect_still_works(&plugin.probe_at_once, &plugin.probe)),
+        test: EachSocket(|socket| expect_still_works(&socket.probe_at_once, &socket.probe)),
     },
 ];
 
 /// Whether a response could not be decoded, with `cause` in the decoder's error message. An empty
 /// `cause` matches every decoding error.
-pub(super) fn is_decode_error(failure: &Failure, because: &str) -> bool {
-    matches!(failure, Failure::NotProtobuf(message) if message.contains(because))
+pub(super) fn is_decode_error(failure: &Failure, cause: &str) -> bool {
+    matches!(failure, Failure::NotProtobuf(message) if message.contains(cause))
 }
 
 /// Fails the rule if a call in `record`, which was made in a difficult situation, has failed. Skips
 /// the rule if the RPC also fails in `normal_calls`.
-fn expect_still_works<T>(answers: &Answers<T>, otherwise: &Answers<T>) -> RuleResult {
-    if let Some(failure) = otherwise.failures().next() {
+fn expect_still_works<T>(record: &Answers<T>, normal_calls: &Answers<T>) -> RuleResult {
+    if let Some(failure) = normal_calls.failures().next() {
         return Err(failure.into());
     }
-    if answers.calls.is_empty() {
-        return not_tested(format!("{} was not called", answers.name()));
+    if record.calls.is_empty() {
+        return not_tested(format!("{} was not called", record.name()));
     }
-    expect_no_failure(answers.failures(), |_| true)
+    expect_no_failure(record.failures(), |_| true)
 }

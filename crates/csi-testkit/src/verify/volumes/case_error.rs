@@ -17,7 +17,16 @@ pub(super) type CaseResult<T = ()> = Result<T, CaseError>;
 #[derive(Clone, Debug)]
 pub(super) enum CaseError {
     /// A call to the driver has failed, and may be retried.
-    CallFailed { rpc: String, code: Option<Code>, message: String, text: String },
+    CallFailed {
+        /// The name of the RPC, such as `CreateVolume`.
+        rpc: String,
+        /// The gRPC code of the error, or `None` if the driver did not respond.
+        code: Option<Code>,
+        /// The driver's error message, without secrets.
+        message: String,
+        /// The description of the failure for the report.
+        text: String,
+    },
     /// The driver breaks the rule.
     Failed(RuleViolation),
     /// The rule cannot be tested with this driver or on this host, for the given reason.
@@ -119,9 +128,9 @@ impl CaseError {
     /// becomes a violation first, so it is not retried afterwards.
     pub(super) fn in_situation(self, situation: &str) -> Self {
         match self.into_final() {
-            Self::Failed(finding) => {
-                let situation = format!("{situation}: {}", finding.situation);
-                Self::Failed(RuleViolation { situation, ..finding })
+            Self::Failed(violation) => {
+                let situation = format!("{situation}: {}", violation.situation);
+                Self::Failed(RuleViolation { situation, ..violation })
             }
             other => other,
         }
@@ -199,9 +208,10 @@ impl From<io::Error> for CaseError {
 /// Returns a violation from the calling function unless the condition is true. The remaining
 /// arguments are the message, in the syntax of `format!`.
 macro_rules! ensure {
-    ($condition:expr, $($seen:tt)+) => {
+    ($condition:expr, $($message:tt)+) => {
         if !$condition {
-            return Err($crate::verify::volumes::case_error::CaseError::failed(format!($($seen)+)));
+            let message = format!($($message)+);
+            return Err($crate::verify::volumes::case_error::CaseError::failed(message));
         }
     };
 }

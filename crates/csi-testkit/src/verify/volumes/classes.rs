@@ -191,12 +191,15 @@ impl Classes {
             }
             is_used = true;
         }
-        let got =
+        if is_used {
+            return Ok(());
+        }
+        let first_kind =
             documents.iter().map(|object| text_at(object, "/kind")).find(|kind| !kind.is_empty());
-        let got = got.map_or("no object".to_owned(), |kind| format!("the kind {kind:?}"));
-        let message =
-            format!("expected a StorageClass, a VolumeSnapshotClass or a Secret, got {got}");
-        if is_used { Ok(()) } else { Err(invalid(message)) }
+        let got = first_kind.map_or("no object".to_owned(), |kind| format!("the kind {kind:?}"));
+        Err(invalid(format!(
+            "expected a StorageClass, a VolumeSnapshotClass or a Secret, got {got}"
+        )))
     }
 }
 

@@ -60,7 +60,9 @@ impl DriverContainer {
     }
 
     pub(super) fn is_running(&mut self) -> bool {
-        self.unshare.as_mut().is_some_and(|it| it.try_wait().is_ok_and(|ended| ended.is_none()))
+        self.unshare
+            .as_mut()
+            .is_some_and(|unshare| unshare.try_wait().is_ok_and(|status| status.is_none()))
     }
 
     /// Kills the container, and waits until all its processes have terminated. Killing the first
@@ -70,7 +72,7 @@ impl DriverContainer {
         self.was_killed = true;
         let start = Instant::now();
         while self.is_running() && start.elapsed() < KILL_TIMEOUT {
-            let first = self.unshare.iter().flat_map(|it| child_pids(it.id())).next();
+            let first = self.unshare.iter().flat_map(|unshare| child_pids(unshare.id())).next();
             if let Some(first) = first.and_then(|id| Pid::from_raw(id.cast_signed())) {
                 // The signal fails if the process has already terminated.
                 let _ = kill_process(first, Signal::KILL);
@@ -87,14 +89,14 @@ impl DriverContainer {
 
     /// Returns the concatenated command lines of all processes in the container.
     pub(super) fn command_lines(&self) -> String {
-        let mut open: Vec<_> = self.unshare.iter().map(Child::id).collect();
-        let mut all = String::new();
-        while let Some(id) = open.pop() {
+        let mut pending_pids: Vec<_> = self.unshare.iter().map(Child::id).collect();
+        let mut command_lines = String::new();
+        while let Some(id) = pending_pids.pop() {
             let line = fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
-            all += &String::from_utf8_lossy(&line);
-            open.extend(child_pids(id));
+            command_lines += &String::from_utf8_lossy(&line);
+            pending_pids.extend(child_pids(id));
         }
-        all
+        command_lines
     }
 }
 
@@ -108,6 +110,7 @@ impl Drop for DriverContainer {
 /// Returns the IDs of the direct children of a process.
 fn child_pids(id: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
-    let lists = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok());
-    lists.collect::<String>().split_whitespace().filter_map(|it| it.parse().ok()).collect()
+    let lists =
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
+    lists.collect::<String>().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }

@@ -33,9 +33,12 @@ use crate::observation::{Failure, call_once};
 /// `--retry-interval-start`. The backoff doubles after each failure.
 pub(super) const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How many characters of the driver's text to show from its start, and from its end. The reason
-/// for an error usually comes last.
-const SHOWN: (usize, usize) = (150, 250);
+/// The number of characters that a report keeps from the start of a long text of the driver.
+const KEPT_AT_START: usize = 150;
+
+/// The number of characters that a report keeps from the end of a long text of the driver. The
+/// reason for an error usually comes last.
+const KEPT_AT_END: usize = 250;
 
 /// The number of lines of the driver's log that a finding shows.
 const LOG_LINES: usize = 4;
@@ -74,7 +77,7 @@ impl TestedDriver {
     ) -> io::Result<Self> {
         let mut driver = Self {
             container: DriverContainer::new(&endpoint, &options)?.map(Mutex::new),
-            log: options.launch.log.clone().filter(|_| options.command.is_some()),
+            log: if options.command.is_some() { options.launch.log.clone() } else { None },
             options,
             settings: RequestSettings::default(),
             info: GetPluginInfoResponse::default(),
@@ -117,13 +120,15 @@ impl TestedDriver {
     /// has its own.
     pub(super) fn call_with_timeout<T: Message + Default>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         rpc: &str,
         request: impl Message,
     ) -> CaseResult<T> {
-        let controller =
-            self.options.controller.as_ref().filter(|_| rpc.starts_with("Controller/"));
-        self.call_at(controller.unwrap_or(&self.endpoint), limit, rpc, request)
+        let socket = match &self.options.controller {
+            Some(controller) if rpc.starts_with("Controller/") => controller,
+            _ => &self.endpoint,
+        };
+        self.call_at(socket, timeout, rpc, request)
     }
 
     /// Runs a call, and retries it with the sidecars' backoff while it fails. Only an error that
@@ -139,16 +144,16 @@ impl TestedDriver {
             };
             // The driver may still be working on the call.
             let is_busy = matches!(error.code(), Some(Code::Aborted | Code::DeadlineExceeded));
-            let (since, limit) = match is_busy {
-                true => (start, self.options.timeout),
-                false => (*failing_since.get_or_insert_with(Instant::now), self.options.retry_for),
+            let retries_are_over = if is_busy {
+                start.elapsed() > self.options.timeout
+            } else {
+                failing_since.get_or_insert_with(Instant::now).elapsed() > self.options.retry_for
             };
-            if since.elapsed() > limit || !self.is_running() {
-                return Err(if is_busy {
-                    error.in_situation("still after --volume-timeout")
-                } else {
-                    error
-                });
+            if retries_are_over || !self.is_running() {
+                if is_busy {
+                    return Err(error.in_situation("still after --volume-timeout"));
+                }
+                return Err(error);
             }
             if backoff >= 8 * FIRST_BACKOFF {
                 (self.options.progress)(&format!("retrying in {backoff:?}: {error}"));
@@ -170,14 +175,14 @@ impl TestedDriver {
         &self,
         mut has_happened: impl FnMut() -> CaseResult<bool>,
     ) -> CaseResult<bool> {
-        let limit = self.consistency_timeout();
+        let timeout = self.consistency_timeout();
         let start = Instant::now();
         while !self.with_retries(&mut has_happened)? {
-            if start.elapsed() > limit {
+            if start.elapsed() > timeout {
                 return Ok(false);
             }
             self.sleep_unless_stopped(
-                (start.elapsed() / 2).clamp(Duration::from_millis(50), limit / 6),
+                (start.elapsed() / 2).clamp(Duration::from_millis(50), timeout / 6),
             )?;
         }
         Ok(true)
@@ -196,17 +201,17 @@ impl TestedDriver {
     /// Returns the secrets to send with an RPC such as `NodeStageVolume`.
     pub(super) fn secrets(&self, rpc: &str) -> HashMap<String, String> {
         let mut secrets = self.settings.secrets(rpc);
-        let marked = self.marker_secret.lock().clone();
-        secrets.extend(marked.map(|mark| ("csi-verify-password".into(), mark)));
+        let marker = self.marker_secret.lock().clone();
+        secrets.extend(marker.map(|value| ("csi-verify-password".into(), value)));
         secrets
     }
 
     /// Returns [`CaseError::Interrupted`] if the user has stopped the run, unless a cleanup is
     /// running.
     pub(super) fn fail_if_stopped(&self) -> CaseResult {
-        let goes_on =
+        let may_continue =
             self.is_cleaning_up.load(Ordering::SeqCst) || !self.is_stopped.load(Ordering::SeqCst);
-        if goes_on { Ok(()) } else { Err(CaseError::Interrupted) }
+        if may_continue { Ok(()) } else { Err(CaseError::Interrupted) }
     }
 
     /// Runs a cleanup function, whose calls work even after the user has stopped the run.
@@ -226,16 +231,15 @@ impl TestedDriver {
     /// process of the driver at once.
     pub(super) fn kill(&self) -> CaseResult {
         if let Some(command) = &self.options.restart_command {
-            return user_commands::restart(command, &self.endpoint, self.options.timeout).or_else(
-                |error| {
-                    not_tested(format!(
-                        "--restart-command failed: {}",
-                        self.text_for_report(&error.to_string())
-                    ))
-                },
-            );
+            let restarted = user_commands::restart(command, &self.endpoint, self.options.timeout);
+            return restarted.or_else(|error| {
+                let reason = self.text_for_report(&error.to_string());
+                not_tested(format!("--restart-command failed: {reason}"))
+            });
         }
-        self.container.iter().for_each(|container| container.lock().kill());
+        if let Some(container) = &self.container {
+            container.lock().kill();
+        }
         match UnixStream::connect(self.endpoint.path()) {
             Ok(_) => not_tested("the driver is not a process of --command; use --restart-command"),
             Err(_) => Ok(()),
@@ -244,7 +248,9 @@ impl TestedDriver {
 
     /// Starts a new container unless one is running, and waits until the driver is ready.
     pub(super) fn start(&self) -> CaseResult {
-        if let Some(container) = self.container.as_ref().filter(|_| !self.is_running()) {
+        if let Some(container) = &self.container
+            && !self.is_running()
+        {
             container.lock().start().map_err(|error| CaseError::NotTested(error.to_string()))?;
         }
         let Options { launch, retry_for, controller, timeout, .. } = &self.options;
@@ -262,9 +268,9 @@ impl TestedDriver {
                 };
                 // If the socket has no server and this run does not start the driver, a long wait
                 // is useless.
-                let may_come = self.can_be_killed() || UnixStream::connect(socket.path()).is_ok();
-                let limit = if may_come { launch.timeout } else { *retry_for };
-                if start.elapsed() > limit || !self.is_running() {
+                let may_start = self.can_be_killed() || UnixStream::connect(socket.path()).is_ok();
+                let ready_timeout = if may_start { launch.timeout } else { *retry_for };
+                if start.elapsed() > ready_timeout || !self.is_running() {
                     let output = self.last_output();
                     let text = format!("the driver is not ready at {socket}: {reason}{output}");
                     return Err(CaseError::failed(text));
@@ -308,10 +314,11 @@ impl TestedDriver {
     /// Returns the last lines of the driver's log as a suffix for an error message, or an empty
     /// string if the log is empty.
     pub(super) fn last_output(&self) -> String {
-        match self.log_lines(0).join(" ") {
-            lines if lines.is_empty() => lines,
-            lines => format!("; it wrote: {}", self.text_for_report(&lines)),
+        let output = self.log_lines(0).join(" ");
+        if output.is_empty() {
+            return output;
         }
+        format!("; it wrote: {}", self.text_for_report(&output))
     }
 
     /// Returns a path through which this process sees `path` as the driver's mount namespace has
@@ -329,24 +336,25 @@ impl TestedDriver {
         let text = self.options.classes.hide_secrets(&without_colors(text));
         let text: Vec<char> =
             text.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();
-        let (start, end) = SHOWN;
-        if text.len() <= start + end + 3 {
+        if text.len() <= KEPT_AT_START + KEPT_AT_END + 3 {
             return String::from_iter(text);
         }
-        text[..start].iter().chain(&['.'; 3]).chain(&text[text.len() - end..]).collect()
+        let start = &text[..KEPT_AT_START];
+        let end = &text[text.len() - KEPT_AT_END..];
+        start.iter().chain(&['.'; 3]).chain(end).collect()
     }
 
     /// Calls an RPC once on this socket, and converts a failure to [`CaseError::CallFailed`].
     fn call_at<T: Message + Default>(
         &self,
         socket: &Endpoint,
-        limit: Duration,
+        timeout: Duration,
         rpc: &str,
         request: impl Message,
     ) -> CaseResult<T> {
         self.fail_if_stopped()?;
         let name = rpc.rsplit('/').next().unwrap_or_default();
-        call_once(socket, limit, rpc, &request).map_err(|failure| {
+        call_once(socket, timeout, rpc, &request).map_err(|failure| {
             let Failure::Error { code, message, .. } = failure else {
                 let text = format!("{name}: {failure}");
                 return CaseError::CallFailed {
@@ -374,9 +382,9 @@ impl TestedDriver {
                 plugin_capability::Type::Service(service) => {
                     Some(Capability::Service(service.r#type()))
                 }
-                plugin_capability::Type::VolumeExpansion(way) => {
-                    (way.r#type() == VolumeExpansion::Online).then_some(Capability::OnlineExpansion)
-                }
+                plugin_capability::Type::VolumeExpansion(expansion) => (expansion.r#type()
+                    == VolumeExpansion::Online)
+                    .then_some(Capability::OnlineExpansion),
             });
         }
         let node: NodeGetCapabilitiesResponse = self.call("Node/NodeGetCapabilities", ())?;
@@ -407,10 +415,10 @@ impl TestedDriver {
 }
 
 /// Converts an error from before the first case into the error with which the whole run fails.
-pub(super) fn to_io_error(stop: CaseError) -> io::Error {
-    match stop {
+pub(super) fn to_io_error(error: CaseError) -> io::Error {
+    match error {
         CaseError::Interrupted => io::ErrorKind::Interrupted.into(),
-        stop => io::Error::other(stop.to_string()),
+        error => io::Error::other(error.to_string()),
     }
 }
 
@@ -419,7 +427,7 @@ fn without_colors(text: &str) -> String {
     let mut parts = text.split("\x1b[");
     let first = parts.next().unwrap_or_default();
     let others = parts.map(|part| {
-        part.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';')
+        part.trim_start_matches(|character: char| character.is_ascii_digit() || character == ';')
             .strip_prefix('m')
             .unwrap_or(part)
     });

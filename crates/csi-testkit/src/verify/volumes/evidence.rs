@@ -41,24 +41,26 @@ pub(super) struct CaseEvidence {
 impl CaseRecord {
     /// Returns how the driver has broken the rule, or `None` if the case has not failed.
     pub(super) fn violation(&self) -> Option<&RuleViolation> {
-        if let Err(CaseError::Failed(finding)) = &self.result { Some(finding) } else { None }
+        if let Err(CaseError::Failed(violation)) = &self.result { Some(violation) } else { None }
     }
 
     /// Whether the case fails the run even without `--strict`.
     pub(super) fn fails_run(&self) -> bool {
-        let finding = self.violation();
-        finding
-            .is_some_and(|finding| finding.is_data_loss || self.rule.severity != Severity::Advice)
+        let violation = self.violation();
+        violation.is_some_and(|violation| {
+            violation.is_data_loss || self.rule.severity != Severity::Advice
+        })
     }
 
     /// Whether the failure of this case is blamed on the capability `subject`. A failure is not
     /// blamed on it if the failed RPC belongs to another tested capability, or if an earlier rule
     /// has the same failure.
     pub(super) fn counts_against(&self, subject: Capability) -> bool {
-        let Some(finding) = self.violation().filter(|_| self.duplicate_of.is_none()) else {
+        let Some(violation) = self.violation() else { return false };
+        if self.duplicate_of.is_some() {
             return false;
-        };
-        let owner: Option<Capability> = match finding.rpc().unwrap_or_default() {
+        }
+        let owner: Option<Capability> = match violation.rpc().unwrap_or_default() {
             "CreateVolume" | "DeleteVolume" => Some(CreateDeleteVolume.into()),
             "ControllerPublishVolume" | "ControllerUnpublishVolume" => {
                 Some(PublishUnpublishVolume.into())
@@ -74,9 +76,10 @@ impl CaseRecord {
 
     /// Returns the value for `--skip` or `--only` that selects this case.
     pub(super) fn selector(&self) -> String {
-        match self.is_one_of_several {
-            true => format!("{}:{}", self.rule.id, self.case.name()),
-            false => self.rule.id.to_owned(),
+        if self.is_one_of_several {
+            format!("{}:{}", self.rule.id, self.case.name())
+        } else {
+            self.rule.id.to_owned()
         }
     }
 }

@@ -66,10 +66,9 @@ impl HostNode {
     /// namespace. The kernel removes all mounts of that namespace when the thread and its children
     /// end, even after a kill.
     pub(super) fn new(root: PathBuf, has_mount_namespace: bool) -> io::Result<Self> {
-        let preexisting_devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
-        let preexisting_devices = preexisting_devices
-            .filter_map(|device| LoopDevice::from_sysfs(&device.path()))
-            .collect();
+        let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
+        let preexisting_devices =
+            devices.filter_map(|device| LoopDevice::from_sysfs(&device.path())).collect();
         fs::create_dir(&root)
             .map_err(|error| with_context(&format!("create {}", root.display()), error))?;
         let host = Self {
@@ -119,16 +118,25 @@ impl HostNode {
     /// Returns the loop device whose whole filesystem is mounted at a target path, or whose device
     /// file is the target path.
     pub(super) fn loop_device_at(&self, target: &Path) -> Option<LoopDevice> {
+        let device = self.device_number_at(target)?;
+        LoopDevice::from_sysfs(&fs::canonicalize(linux::sysfs_directory(device)?).ok()?)
+    }
+
+    /// Returns the number of the device that a target path exposes as a whole. A bind mount of a
+    /// subdirectory does not count.
+    fn device_number_at(&self, target: &Path) -> Option<u64> {
         let mounts = read_mount_table().unwrap_or_default();
-        let device = match mounts.at(target) {
-            Some(mount) if mount.root.parent().is_none() => Some(mount.device),
-            _ if target.starts_with(self.root.join("pods")) => None,
-            _ => fs::metadata(target)
-                .ok()
-                .filter(|it| it.file_type().is_block_device())
-                .map(|it| it.rdev()),
-        };
-        LoopDevice::from_sysfs(&fs::canonicalize(linux::sysfs_directory(device?)?).ok()?)
+        if let Some(mount) = mounts.at(target)
+            && mount.root.parent().is_none()
+        {
+            return Some(mount.device);
+        }
+        // The target paths of raw block volumes are outside this directory.
+        if target.starts_with(self.root.join("pods")) {
+            return None;
+        }
+        let metadata = fs::metadata(target).ok()?;
+        metadata.file_type().is_block_device().then(|| metadata.rdev())
     }
 
     /// Returns the block device with the filesystem that is mounted at a target path.
@@ -140,7 +148,11 @@ impl HostNode {
     /// Records a loop device for the cleanup, unless the device was attached before the run. Call
     /// this only for the device of a volume that the run has created.
     pub(super) fn record_own_device(&self, device: LoopDevice) {
-        if !self.preexisting_devices.iter().any(LoopDevice::is_attached_as(&device)) {
+        if !self
+            .preexisting_devices
+            .iter()
+            .any(|preexisting| preexisting.is_same_attachment(&device))
+        {
             self.own_devices.lock().insert(device);
         }
     }
@@ -161,11 +173,12 @@ impl HostNode {
     pub(super) fn detach_devices(&self) -> Vec<String> {
         let mut own_devices = std::mem::take(&mut *self.own_devices.lock());
         own_devices.retain(LoopDevice::is_still_attached);
-        let names = own_devices.into_iter().map(|device| format!("/dev/{}", device.name));
-        let detach = |name: &String| {
-            let _ = Command::new("losetup").args(["--detach", name]).stderr(Stdio::null()).status();
-        };
-        names.inspect(detach).collect()
+        let paths: Vec<_> =
+            own_devices.into_iter().map(|device| format!("/dev/{}", device.name)).collect();
+        for path in &paths {
+            let _ = Command::new("losetup").args(["--detach", path]).stderr(Stdio::null()).status();
+        }
+        paths
     }
 }
 
@@ -211,21 +224,19 @@ impl LoopDevice {
     /// Whether `file` is the backing file of this device. Only the ends of the paths are compared,
     /// because the kernel shows a shortened path if the file's mount has vanished with a container.
     pub(super) fn has_file(&self, file: &Path) -> bool {
-        let ends_with = |a: &Path, b: &Path| a.ends_with(b.strip_prefix("/").unwrap_or(b));
+        let ends_with =
+            |path: &Path, suffix: &Path| path.ends_with(suffix.strip_prefix("/").unwrap_or(suffix));
         ends_with(&self.file, file) || ends_with(file, &self.file)
     }
 
     fn is_still_attached(&self) -> bool {
-        Self::from_sysfs(&Path::new("/sys/block").join(&self.name))
-            .iter()
-            .any(Self::is_attached_as(self))
+        let current = Self::from_sysfs(&Path::new("/sys/block").join(&self.name));
+        current.is_some_and(|current| current.is_same_attachment(self))
     }
 
-    fn is_attached_as(earlier: &Self) -> impl Fn(&Self) -> bool {
-        |it| {
-            (&it.name, &it.sequence) == (&earlier.name, &earlier.sequence)
-                && it.has_file(&earlier.file)
-        }
+    /// Whether both values describe the same loop device with the same backing file.
+    fn is_same_attachment(&self, other: &Self) -> bool {
+        self.name == other.name && self.sequence == other.sequence && self.has_file(&other.file)
     }
 }
 
@@ -245,6 +256,6 @@ fn read_mount_table() -> io::Result<Mounts> {
 }
 
 /// Prefixes an error with the action that has failed.
-fn with_context(what: &str, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("cannot {what}: {error}"))
+fn with_context(action: &str, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {action}: {error}"))
 }

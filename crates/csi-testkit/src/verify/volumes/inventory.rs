@@ -7,6 +7,7 @@ use csi_identity::ControllerCapability::{ListSnapshots, ListVolumes};
 
 use super::case_error::{CaseError, CaseResult, not_tested};
 use super::driver::TestedDriver;
+use super::lookups::ListedVolume;
 use super::user_commands;
 
 /// The source of a list of volumes or snapshots. Snapshots sort first, because they are deleted
@@ -66,16 +67,18 @@ impl StorageInventory {
             (ListSource::Volumes, driver.declares(ListVolumes)),
             (ListSource::Command, driver.options.list_command.is_some()),
         ] {
-            match is_available.then(|| driver.with_retries(|| inventory.list(driver, source))) {
-                None => {}
-                Some(Ok(entries)) => {
+            if !is_available {
+                continue;
+            }
+            match driver.with_retries(|| inventory.list(driver, source)) {
+                Ok(entries) => {
                     inventory.sources.push(source);
                     inventory.before.extend(entries.into_keys());
                 }
-                Some(Err(CaseError::Interrupted)) => return Err(CaseError::Interrupted),
-                Some(Err(stop)) if source == ListSource::Command => return Err(stop),
-                Some(Err(stop)) => {
-                    (driver.options.progress)(&format!("this list cannot show leaks: {stop}"));
+                Err(CaseError::Interrupted) => return Err(CaseError::Interrupted),
+                Err(error) if source == ListSource::Command => return Err(error),
+                Err(error) => {
+                    (driver.options.progress)(&format!("this list cannot show leaks: {error}"));
                 }
             }
         }
@@ -112,8 +115,8 @@ impl StorageInventory {
         driver: &TestedDriver,
         source: ListSource,
     ) -> CaseResult<BTreeMap<ListEntry, bool>> {
-        let entry = |id: String, has_our_context: bool| {
-            let is_from_this_run = has_our_context || id.contains(&self.tag);
+        let entry = |id: String, has_tag_in_context: bool| {
+            let is_from_this_run = has_tag_in_context || id.contains(&self.tag);
             (ListEntry { source, id }, is_from_this_run)
         };
         Ok(match source {
@@ -122,37 +125,38 @@ impl StorageInventory {
                 snapshots.map(|snapshot| entry(snapshot.snapshot_id, false)).collect()
             }
             ListSource::Volumes => {
-                let volumes = driver.list_volumes()?.into_iter().map(|(volume, _)| {
-                    let mut context = volume.volume_context.values();
-                    entry(volume.volume_id, context.any(|value| value.contains(&self.tag)))
-                });
+                let volumes =
+                    driver.list_volumes()?.into_iter().map(|ListedVolume { volume, .. }| {
+                        let mut context = volume.volume_context.values();
+                        entry(volume.volume_id, context.any(|value| value.contains(&self.tag)))
+                    });
                 volumes.collect()
             }
             ListSource::Command => {
-                let command = driver.options.list_command.as_deref().unwrap_or_default();
-                let output =
-                    user_commands::list(command, driver.options.timeout).or_else(|error| {
-                        not_tested(format!(
-                            "--list-command failed: {}",
-                            driver.text_for_report(&error.to_string())
-                        ))
-                    })?;
-                // Equal lines stand for several volumes with one name.
-                let mut counts = BTreeMap::<_, u32>::new();
-                let lines = output.lines().filter(|line| !line.trim().is_empty()).map(|line| {
-                    // The width of a table's columns changes with its rows.
-                    let line = line.split_whitespace().collect::<Vec<_>>().join(" ");
-                    let count = counts.entry(line.clone()).or_default();
-                    *count += 1;
-                    entry(
-                        if *count == 1 { line } else { format!("{line} (number {count})") },
-                        false,
-                    )
-                });
-                lines.collect()
+                let lines = list_command_lines(driver)?.into_iter();
+                lines.map(|line| entry(line, false)).collect()
             }
         })
     }
+}
+
+/// Runs `--list-command`, and returns its lines in a form that can be compared between calls.
+fn list_command_lines(driver: &TestedDriver) -> CaseResult<Vec<String>> {
+    let command = driver.options.list_command.as_deref().unwrap_or_default();
+    let output = user_commands::list(command, driver.options.timeout).or_else(|error| {
+        not_tested(format!("--list-command failed: {}", driver.text_for_report(&error.to_string())))
+    })?;
+    let mut counts = BTreeMap::<_, u32>::new();
+    let mut lines = Vec::new();
+    for line in output.lines().filter(|line| !line.trim().is_empty()) {
+        // Spaces are normalized, because the width of a table's columns changes with its rows.
+        let line = line.split_whitespace().collect::<Vec<_>>().join(" ");
+        // Equal lines get numbers, because they stand for several volumes with one name.
+        let count = counts.entry(line.clone()).or_default();
+        *count += 1;
+        lines.push(if *count == 1 { line } else { format!("{line} (number {count})") });
+    }
+    Ok(lines)
 }
 
 impl ListEntry {
@@ -161,7 +165,7 @@ impl ListEntry {
         let is_whole = |(start, _): (usize, &str)| {
             !self.id[..start].ends_with(char::is_alphanumeric)
                 && !self.id[start + id.len()..]
-                    .starts_with(|c: char| c.is_alphanumeric() || c == '-')
+                    .starts_with(|character: char| character.is_alphanumeric() || character == '-')
         };
         self.id == id
             || (self.source == ListSource::Command && self.id.match_indices(id).any(is_whole))

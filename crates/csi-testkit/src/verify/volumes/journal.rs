@@ -69,12 +69,12 @@ impl RunJournal {
             }
         }
         rows.sort_by_key(|row| row.rule.id);
-        notes.incomplete = match was_stopped {
-            true => Some(Incomplete::Stopped),
-            false => self
-                .why_nothing_was_tested()
+        notes.incomplete = if was_stopped {
+            Some(Incomplete::Stopped)
+        } else {
+            self.why_nothing_was_tested()
                 .or_else(|| self.why_incomplete())
-                .map(Incomplete::NotChecked),
+                .map(Incomplete::NotChecked)
         };
         if !notes.details.is_empty() || notes.incomplete.is_some() {
             notes.log = self.options.launch.log.as_ref().and_then(|log| log.keep());
@@ -93,19 +93,19 @@ impl RunJournal {
     /// Returns the result of the rule with this ID, or `None` if the rule has not run. The rule
     /// fails if one case fails, and otherwise passes if one case passes.
     pub(super) fn row(&self, id: &str) -> Option<Row> {
-        let cases = self.records.iter().filter(|case| case.rule.id == id);
-        let first = cases.clone().next()?;
+        let records = self.records.iter().filter(|record| record.rule.id == id);
+        let first = records.clone().next()?;
         if let Some(row) = Row::from_findings(&self.findings(id), ". ") {
             return Some(row);
         }
-        let mut selected = cases.filter(|case| case.is_selected);
-        let result = if let Some(other) = selected.clone().find_map(|case| case.duplicate_of) {
+        let mut selected = records.filter(|record| record.is_selected);
+        let result = if let Some(other) = selected.clone().find_map(|record| record.duplicate_of) {
             Err(Problem::NotTested(format!("it runs into the same error as {other}")))
-        } else if selected.clone().any(|case| case.result.is_ok()) {
+        } else if selected.clone().any(|record| record.result.is_ok()) {
             Ok(())
         } else {
-            let case = selected.next().unwrap_or(first);
-            case.result.clone().map_err(|stop| Problem::NotTested(stop.to_string()))
+            let record = selected.next().unwrap_or(first);
+            record.result.clone().map_err(|error| Problem::NotTested(error.to_string()))
         };
         Some(Row { rule: first.rule, result })
     }
@@ -113,29 +113,33 @@ impl RunJournal {
     /// Returns a finding for each failed case of a rule, except for failures that an earlier rule
     /// has already reported.
     fn findings(&self, id: &str) -> Vec<Finding> {
-        let cases =
-            self.records.iter().filter(|case| case.rule.id == id && case.duplicate_of.is_none());
-        let finding = |case: &CaseRecord| {
-            let Err(stop @ CaseError::Failed(_)) = &case.result else { return None };
-            let rule = if stop.is_data_loss() {
-                rules::raised_for_data_loss(case.rule)
+        let records = self
+            .records
+            .iter()
+            .filter(|record| record.rule.id == id && record.duplicate_of.is_none());
+        let finding = |record: &CaseRecord| {
+            let Err(error @ CaseError::Failed(_)) = &record.result else { return None };
+            let rule = if error.is_data_loss() {
+                rules::raised_for_data_loss(record.rule)
             } else {
-                case.rule
+                record.rule
             };
-            let mut message = stop.to_string();
-            if id == BASIC_RULE && !case.is_selected {
+            let mut message = error.to_string();
+            if id == BASIC_RULE && !record.is_selected {
                 message += " (this case always runs, because all others depend on it)";
             }
-            let log = case.evidence.log.clone();
-            Some(Finding { case: case.selector(), log, ..Finding::new(rule, message) })
+            let log = record.evidence.log.clone();
+            Some(Finding { case: record.selector(), log, ..Finding::new(rule, message) })
         };
-        cases.filter_map(finding).collect()
+        records.filter_map(finding).collect()
     }
 
     /// Returns the reason why the run did only part of its work, such as a full storage system.
     fn why_incomplete(&self) -> Option<String> {
-        let exhausted = self.records.iter().find_map(|case| match &case.result {
-            Err(stop @ CaseError::NoCapacity(_)) => Some(format!("{}: {stop}", case.selector())),
+        let exhausted = self.records.iter().find_map(|record| match &record.result {
+            Err(error @ CaseError::NoCapacity(_)) => {
+                Some(format!("{}: {error}", record.selector()))
+            }
             _ => None,
         });
         exhausted.or_else(|| self.unchecked.clone())
@@ -144,22 +148,20 @@ impl RunJournal {
     /// Returns the reason if the run could test no volume or none of the selected rules. Such a run
     /// must not pass, because it says nothing about the driver.
     fn why_nothing_was_tested(&self) -> Option<String> {
-        let reason = |case: &CaseRecord| case.result.as_ref().err()?.why_not_tested();
-        // Inline volumes do not make up for the volumes that the driver declares.
-        let base = self.records.iter().find(|case| case.rule.id == BASIC_RULE).and_then(reason);
+        let reason = |record: &CaseRecord| record.result.as_ref().err()?.why_not_tested();
+        let basic_record = self.records.iter().find(|record| record.rule.id == BASIC_RULE);
         let selected =
-            self.records.iter().filter(|case| case.is_selected && case.rule.id != LEAK_RULE);
+            self.records.iter().filter(|record| record.is_selected && record.rule.id != LEAK_RULE);
+        // This is `None` if at least one selected case was tested.
         let reasons: Option<Vec<_>> = selected.map(reason).collect();
-        match (base, reasons) {
-            (Some(reason), reasons)
-                if reasons.is_some() || self.declared.contains(&CreateDeleteVolume.into()) =>
-            {
-                Some(format!("no volume could be tested: {reason}"))
-            }
-            (_, reasons) => {
-                let first = reasons?.into_iter().next()?;
-                Some(format!("none of the selected rules with volumes could be tested: {first}"))
-            }
+        // If the driver declares CREATE_DELETE_VOLUME, tests of inline volumes alone are not
+        // enough.
+        if let Some(reason) = basic_record.and_then(reason)
+            && (reasons.is_some() || self.declared.contains(&CreateDeleteVolume.into()))
+        {
+            return Some(format!("no volume could be tested: {reason}"));
         }
+        let first = reasons?.into_iter().next()?;
+        Some(format!("none of the selected rules with volumes could be tested: {first}"))
     }
 }

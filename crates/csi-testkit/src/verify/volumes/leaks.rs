@@ -46,17 +46,17 @@ impl LeakSearch<'_> {
 
     /// Deletes this run's leaks at the end of the run, and returns the result of the rule about
     /// leaks. If `precondition` is an error, this only cleans up and returns that error.
-    pub(super) fn finish(&mut self, obstacle: CaseResult) -> CaseResult {
-        let is_current = obstacle.clone().and_then(|()| self.wait_for_lists());
+    pub(super) fn finish(&mut self, precondition: CaseResult) -> CaseResult {
+        let is_current = precondition.clone().and_then(|()| self.wait_for_lists());
         let leaks = self.testbed.driver.during_cleanup(|| self.find_and_delete_leaks());
         let mut journal = self.journal.lock();
-        let mut leaks = leaks.or_else(|stop| {
+        let mut leaks = leaks.or_else(|error| {
             let reason =
-                format!("leaks could not be found, because a list fails at the end: {stop}");
+                format!("leaks could not be found, because a list fails at the end: {error}");
             journal.unchecked = Some(reason.clone());
             not_tested(reason)
         })?;
-        obstacle?;
+        precondition?;
 
         // A leak from a failed case is not reported again, because that case's finding explains it.
         let origin = |leak: &NewEntry| journal.records.get(leak.case_index);
@@ -82,14 +82,16 @@ impl LeakSearch<'_> {
         }
         let cases: BTreeSet<_> =
             leaks.values().filter_map(origin).map(CaseRecord::selector).collect();
-        let mut seen = format!("the storage has new entries after the run: {}", counts.join(", "));
+        let mut message =
+            format!("the storage has new entries after the run: {}", counts.join(", "));
         if !cases.is_empty() {
-            seen += &format!("; they were first listed after {}", Vec::from_iter(cases).join(", "));
+            message +=
+                &format!("; they were first listed after {}", Vec::from_iter(cases).join(", "));
         }
         if leaks.values().any(|leak| !leak.is_from_this_run) {
-            seen += "; check that nobody else has used the storage during the run";
+            message += "; check that nobody else has used the storage during the run";
         }
-        Err(CaseError::failed(seen))
+        Err(CaseError::failed(message))
     }
 
     /// Creates one more volume as a marker, and waits until every list shows it. A delayed list
@@ -105,10 +107,10 @@ impl LeakSearch<'_> {
         let waited = marker.create_with_retries().and_then(|()| {
             testbed.driver.wait_until(|| {
                 self.update()?;
-                for (entry, newcomer) in &self.inventory.new_entries {
+                for (entry, new_entry) in &self.inventory.new_entries {
                     // The output of --list-command may have neither the volume's name nor its ID.
                     let is_anonymous =
-                        entry.source == ListSource::Command && !newcomer.is_from_this_run;
+                        entry.source == ListSource::Command && !new_entry.is_from_this_run;
                     let is_marker = entry.mentions(&marker.id()) || entry.mentions(marker.name());
                     if is_marker || (is_anonymous && !earlier.contains_key(entry)) {
                         missing.remove(&entry.source);
@@ -117,8 +119,8 @@ impl LeakSearch<'_> {
                 Ok(missing.is_empty())
             })
         });
-        if let Err(stop) = testbed.clean_up().and(waited) {
-            return not_tested(stop.to_string());
+        if let Err(error) = testbed.clean_up().and(waited) {
+            return not_tested(error.to_string());
         }
         let Some(source) = missing.last() else { return Ok(()) };
         let reason = format!("a new volume does not appear in {source}");
@@ -139,23 +141,24 @@ impl LeakSearch<'_> {
             Ok(found.is_empty())
         })?;
         let deletable = |leaks: &Leaks| -> Vec<ListEntry> {
-            let ours = leaks.iter().filter(|(entry, leak)| {
+            let own_leaks = leaks.iter().filter(|(entry, leak)| {
                 leak.is_from_this_run && entry.source != ListSource::Command
             });
-            ours.map(|(entry, _)| entry.clone()).collect()
+            own_leaks.map(|(entry, _)| entry.clone()).collect()
         };
-        let mut ours = deletable(&found);
-        if !ours.is_empty() {
+        let mut own_leaks = deletable(&found);
+        if !own_leaks.is_empty() {
             // There are two rounds, because a source may be deletable only after its restore or
             // clone.
             for _ in 0..2 {
-                ours.retain(|entry| {
+                own_leaks.retain(|entry| {
                     testbed.delete(entry.source == ListSource::Snapshots, &entry.id).is_err()
                 });
             }
             // If the last list fails, the journal keeps the result of the previous list.
-            let _ =
-                testbed.driver.wait_until(|| Ok(deletable(&self.update()?).len() <= ours.len()));
+            let _ = testbed
+                .driver
+                .wait_until(|| Ok(deletable(&self.update()?).len() <= own_leaks.len()));
         }
         Ok(found)
     }

@@ -11,16 +11,31 @@ use super::driver::TestedDriver;
 /// faulty driver may return the same page forever.
 const MAX_PAGES: usize = 1000;
 
+/// One entry of ListVolumes.
+pub(super) struct ListedVolume {
+    pub(super) volume: Volume,
+    /// The IDs of the nodes that the volume is attached to.
+    node_ids: Vec<String>,
+}
+
+/// One page of the response of a list RPC.
+struct Page<T> {
+    entries: Vec<T>,
+    /// The token that requests the next page. It is empty on the last page.
+    next_token: String,
+}
+
 impl TestedDriver {
     /// Returns all volumes from ListVolumes, each with the nodes that it is attached to.
-    pub(super) fn list_volumes(&self) -> CaseResult<Vec<(Volume, Vec<String>)>> {
+    pub(super) fn list_volumes(&self) -> CaseResult<Vec<ListedVolume>> {
         collect_pages("ListVolumes", |starting_token| {
             let request = ListVolumesRequest { starting_token, ..Default::default() };
             let page: ListVolumesResponse = self.call("Controller/ListVolumes", request)?;
             let entries = page.entries.into_iter().filter_map(|entry| {
-                Some((entry.volume?, entry.status.unwrap_or_default().published_node_ids))
+                let node_ids = entry.status.unwrap_or_default().published_node_ids;
+                Some(ListedVolume { volume: entry.volume?, node_ids })
             });
-            Ok((entries.collect(), page.next_token))
+            Ok(Page { entries: entries.collect(), next_token: page.next_token })
         })
     }
 
@@ -36,13 +51,13 @@ impl TestedDriver {
             };
             let page: ListSnapshotsResponse = self.call("Controller/ListSnapshots", request)?;
             let snapshots = page.entries.into_iter().filter_map(|entry| entry.snapshot);
-            Ok((snapshots.collect(), page.next_token))
+            Ok(Page { entries: snapshots.collect(), next_token: page.next_token })
         })
     }
 
     /// Whether ListVolumes shows a volume with this ID.
     pub(super) fn is_listed(&self, id: &str) -> CaseResult<bool> {
-        Ok(self.list_volumes()?.iter().any(|(volume, _)| volume.volume_id == id))
+        Ok(self.list_volumes()?.iter().any(|listed| listed.volume.volume_id == id))
     }
 
     /// Whether the driver declares that ListVolumes shows the nodes that each volume is attached
@@ -54,8 +69,9 @@ impl TestedDriver {
     /// Whether ListVolumes shows the volume as attached to the driver's node.
     pub(super) fn is_listed_as_attached(&self, id: &str) -> CaseResult<bool> {
         let mut volumes = self.list_volumes()?.into_iter();
-        Ok(volumes
-            .any(|(volume, nodes)| volume.volume_id == id && nodes.contains(&self.node.node_id)))
+        Ok(volumes.any(|listed| {
+            listed.volume.volume_id == id && listed.node_ids.contains(&self.node.node_id)
+        }))
     }
 
     /// Whether ControllerGetVolume returns a volume with this ID.
@@ -80,17 +96,17 @@ impl TestedDriver {
 /// Reads all pages of a list RPC. `read_page` takes the starting token of a page.
 fn collect_pages<T>(
     rpc: &str,
-    page: impl Fn(String) -> CaseResult<(Vec<T>, String)>,
+    read_page: impl Fn(String) -> CaseResult<Page<T>>,
 ) -> CaseResult<Vec<T>> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     let mut token = String::new();
     for _ in 0..MAX_PAGES {
-        let (entries, next) = page(token)?;
-        all.extend(entries);
-        if next.is_empty() {
-            return Ok(all);
+        let page = read_page(token)?;
+        entries.extend(page.entries);
+        if page.next_token.is_empty() {
+            return Ok(entries);
         }
-        token = next;
+        token = page.next_token;
     }
     not_tested(format!("{rpc} returns more than {MAX_PAGES} pages"))
 }

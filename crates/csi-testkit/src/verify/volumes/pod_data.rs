@@ -41,26 +41,34 @@ impl VolumeData {
 
     /// Describes how the data in `found` differs from this expected data. Only missing files and
     /// the listed `properties` are compared. Returns `None` if there is no difference.
-    pub(super) fn difference(&self, found: &Self, kinds: &[&str]) -> Option<String> {
+    pub(super) fn difference(&self, found: &Self, properties: &[&str]) -> Option<String> {
         let missing = self.0.keys().filter(|name| !found.0.contains_key(*name)).count();
         let mut changes = Vec::new();
-        for (name, facts) in &self.0 {
-            let Some(now) = found.0.get(name) else { continue };
-            let changed = kinds.iter().filter(|kind| facts.get(**kind) != now.get(**kind));
-            changes.extend(changed.map(|kind| {
-                let [old, new] = [facts, now].map(|it| it.get(*kind).map_or("none", |it| it));
-                format!("{name} had {kind} {old}, and has {new}")
-            }));
-        }
-        let (all, changed) = (self.0.len(), changes.len());
-        match kinds {
-            _ if missing == 0 && changed == 0 => None,
-            _ if self.0.contains_key("") => Some("the device has other data".to_owned()),
-            _ if missing > 0 || kinds == CONTENT => {
-                Some(format!("of {all} files, {missing} are missing and {changed} differ"))
+        for (name, expected) in &self.0 {
+            let Some(actual) = found.0.get(name) else { continue };
+            for &property in properties {
+                let old = expected.get(property);
+                let new = actual.get(property);
+                if old != new {
+                    let old = old.map_or("none", String::as_str);
+                    let new = new.map_or("none", String::as_str);
+                    changes.push(format!("{name} had {property} {old}, and has {new}"));
+                }
             }
-            _ => Some(changes[..changed.min(4)].join("; ")),
         }
+        let changed = changes.len();
+        if missing == 0 && changed == 0 {
+            return None;
+        }
+        let is_device = self.0.contains_key("");
+        if is_device {
+            return Some("the device has other data".to_owned());
+        }
+        if missing > 0 || properties == CONTENT {
+            let all = self.0.len();
+            return Some(format!("of {all} files, {missing} are missing and {changed} differ"));
+        }
+        Some(changes[..changed.min(4)].join("; "))
     }
 }
 
@@ -69,21 +77,25 @@ impl VolumeData {
 /// first MiB instead.
 pub(super) fn write(
     target: &Path,
-    name: &str,
-    files: usize,
-    each: usize,
+    name_prefix: &str,
+    file_count: usize,
+    file_size: usize,
 ) -> io::Result<VolumeData> {
     if is_device(target) {
         write_random_file(target, MIB)?;
         return read(target);
     }
-    let folder = target.join(DATA_DIRECTORY);
-    // It must not make a target that is gone.
-    fs::create_dir(&folder).or_else(|error| if folder.is_dir() { Ok(()) } else { Err(error) })?;
-    (0..files).try_for_each(|number| {
-        write_random_file(&folder.join(format!("{name}-{number:03}")), each)
-    })?;
-    sync_directories(&[&folder, target]);
+    let directory = target.join(DATA_DIRECTORY);
+    // `create_dir_all` would hide a bug, because it would create a target path that has vanished.
+    if let Err(error) = fs::create_dir(&directory)
+        && !directory.is_dir()
+    {
+        return Err(error);
+    }
+    for number in 0..file_count {
+        write_random_file(&directory.join(format!("{name_prefix}-{number:03}")), file_size)?;
+    }
+    sync_directories(&[&directory, target]);
     read(target)
 }
 
@@ -134,13 +146,15 @@ pub(super) fn read(target: &Path) -> io::Result<VolumeData> {
 pub(super) fn unrelated_content(target: &Path) -> io::Result<Option<String>> {
     if is_device(target) {
         let mut blkid = Command::new("blkid");
-        let found = blkid.args(["--probe", "--output=export"]).arg(target).output();
-        return Ok(found.is_ok_and(|it| it.status.success()).then(|| "a signature".to_owned()));
+        let output = blkid.args(["--probe", "--output=export"]).arg(target).output();
+        let has_signature = output.is_ok_and(|output| output.status.success());
+        return Ok(has_signature.then(|| "a signature".to_owned()));
     }
     for entry in fs::read_dir(target)? {
         let entry = entry?;
         let name = entry.file_name().display().to_string();
-        let is_empty = || fs::read_dir(entry.path()).is_ok_and(|mut it| it.next().is_none());
+        let is_empty =
+            || fs::read_dir(entry.path()).is_ok_and(|mut entries| entries.next().is_none());
         if !(name.starts_with('.')
             || name.starts_with(DATA_DIRECTORY)
             || name == "lost+found"
@@ -173,7 +187,11 @@ pub(super) fn has_space(target: &Path, bytes: u64) -> io::Result<bool> {
     // On XFS, truncating the file frees the space at once, but removing the file does not.
     file.set_len(0)?;
     fs::remove_file(path)?;
-    filled.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
+    match filled {
+        Ok(()) => Ok(true),
+        Err(error) if is_full(&error) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Tries to write a file, and returns whether the volume allows that.
@@ -192,38 +210,39 @@ pub(super) fn accepts_writes(target: &Path) -> io::Result<bool> {
 }
 
 pub(super) fn is_device(target: &Path) -> bool {
-    fs::metadata(target).is_ok_and(|it| it.file_type().is_block_device())
+    fs::metadata(target).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
 /// Adds the properties of everything in a directory and its subdirectories to `data`. `prefix` is
 /// the directory's relative path.
-fn read_directory(folder: &Path, prefix: &str, data: &mut VolumeData) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn read_directory(directory: &Path, prefix: &str, data: &mut VolumeData) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let (path, file) = (entry.path(), entry.metadata()?);
+        let path = entry.path();
+        let metadata = entry.metadata()?;
         let name = format!("{prefix}{}", entry.file_name().display());
-        let mut facts = FileProperties::from([("owner", format!("{}:{}", file.uid(), file.gid()))]);
-        if file.is_symlink() {
-            facts.insert("link to", fs::read_link(&path)?.display().to_string());
+        let mut properties = FileProperties::new();
+        properties.insert("owner", format!("{}:{}", metadata.uid(), metadata.gid()));
+        if metadata.is_symlink() {
+            properties.insert("link to", fs::read_link(&path)?.display().to_string());
         } else {
-            facts.insert("mode", format!("{:04o}", file.mode() & 0o7777));
+            properties.insert("mode", format!("{:04o}", metadata.mode() & 0o7777));
         }
-        if file.is_dir() {
+        if metadata.is_dir() {
             read_directory(&path, &format!("{name}/"), data)?;
-        } else if file.is_file() {
+        } else if metadata.is_file() {
             let mut value = [0; 16];
-            let attribute = lgetxattr(&path, EXTENDED_ATTRIBUTE, &mut value).ok();
-            facts.extend(
-                attribute
-                    .map(|len| ("extended attribute", value[..len].escape_ascii().to_string())),
-            );
-            facts.extend((name == "old").then(|| ("time", file.mtime().to_string())));
-            facts.extend([
-                ("content", hash(&fs::read(&path)?)),
-                ("hard links", file.nlink().to_string()),
-            ]);
+            if let Ok(len) = lgetxattr(&path, EXTENDED_ATTRIBUTE, &mut value) {
+                properties.insert("extended attribute", value[..len].escape_ascii().to_string());
+            }
+            // Only this file has a fixed modification time, from `add_attributes`.
+            if name == "old" {
+                properties.insert("time", metadata.mtime().to_string());
+            }
+            properties.insert("content", hash(&fs::read(&path)?));
+            properties.insert("hard links", metadata.nlink().to_string());
         }
-        data.0.insert(name, facts);
+        data.0.insert(name, properties);
     }
     Ok(())
 }
@@ -231,19 +250,23 @@ fn read_directory(folder: &Path, prefix: &str, data: &mut VolumeData) -> io::Res
 /// Writes a whole file with random content, and syncs it. Object stores cannot change a part of a
 /// file, and some cannot even replace a file, so this removes the old file if necessary.
 fn write_random_file(path: &Path, bytes: usize) -> io::Result<()> {
-    let mut file = File::create(path).or_else(|error| match path.is_file() {
-        true => fs::remove_file(path).map_err(|_| error).and_then(|()| File::create(path)),
-        false => Err(error),
-    })?;
+    let mut file = match File::create(path) {
+        Ok(file) => file,
+        Err(error) if path.is_file() => {
+            fs::remove_file(path).map_err(|_| error)?;
+            File::create(path)?
+        }
+        Err(error) => return Err(error),
+    };
     file.write_all(&random_bytes(bytes))?;
     file.sync_all()
 }
 
 /// Syncs directories to storage. Errors are ignored, because some network filesystems cannot sync a
 /// directory.
-fn sync_directories(folders: &[&Path]) {
-    for folder in folders {
-        let _ = File::open(folder).and_then(|it| it.sync_all());
+fn sync_directories(directories: &[&Path]) {
+    for directory in directories {
+        let _ = File::open(directory).and_then(|file| file.sync_all());
     }
 }
 

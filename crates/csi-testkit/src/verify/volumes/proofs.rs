@@ -63,40 +63,59 @@ fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'st
 }
 
 /// Returns a proof for each capability that the driver declares or that a case has tested.
-pub(super) fn proofs(declared: &BTreeSet<Capability>, evidence: &[CaseRecord]) -> Vec<Proof> {
-    let subjects = evidence.iter().flat_map(|case| &case.evidence.subjects);
+pub(super) fn proofs(declared: &BTreeSet<Capability>, records: &[CaseRecord]) -> Vec<Proof> {
+    let subjects = records.iter().flat_map(|record| &record.evidence.subjects);
     let all: BTreeSet<_> = declared.iter().chain(subjects).collect();
-    all.into_iter().map(|capability| proof(*capability, evidence)).collect()
+    all.into_iter().map(|capability| proof(*capability, records)).collect()
 }
 
 /// Decides from the finished cases whether one capability is proved, has failed, or was not tested.
-fn proof(capability: Capability, evidence: &[CaseRecord]) -> Proof {
+fn proof(capability: Capability, records: &[CaseRecord]) -> Proof {
     let effect = proving_rules(capability).map_err(str::to_owned).and_then(|rules| {
-        rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, evidence))
+        rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, records))
     });
-    let cases = evidence.iter().filter(|case| case.evidence.subjects.contains(&capability));
-    let failed = cases.clone().filter(|case| case.counts_against(capability));
-    let failed = failed.filter_map(|case| match case.fails_run() {
-        true => Some(case.rule.id.to_owned()),
-        false => effect.is_err().then(|| format!("{} (only ADVICE)", case.rule.id)),
-    });
-    let failed: BTreeSet<_> = failed.collect();
-    let result = match effect {
-        _ if !failed.is_empty() => Err(Problem::Failed(Vec::from_iter(failed).join(", "))),
-        effect => effect.map_err(Problem::NotTested),
-    };
-
-    // That a driver has no raw block volumes is said once, in their own row.
-    let has_block = evidence.iter().any(|case| case.case.is_block() && case.result.is_ok());
-    let cases = cases.filter(|case| result.is_ok() && (has_block || !case.case.is_block()));
-    let gaps = cases.filter_map(|case| match &case.result {
-        Err(stop) => Some(format!("{}: {}", case.selector(), stop.why_not_tested()?)),
-        _ => {
-            case.duplicate_of.map(|other| format!("{}: {other} has to pass first", case.selector()))
+    let mut failed_rules = BTreeSet::new();
+    for record in records_about(capability, records) {
+        if !record.counts_against(capability) {
+            continue;
         }
-    });
-    let gaps = gaps.collect();
+        if record.fails_run() {
+            failed_rules.insert(record.rule.id.to_owned());
+        } else if effect.is_err() {
+            failed_rules.insert(format!("{} (only ADVICE)", record.rule.id));
+        }
+    }
+    let result = if failed_rules.is_empty() {
+        effect.map_err(Problem::NotTested)
+    } else {
+        Err(Problem::Failed(Vec::from_iter(failed_rules).join(", ")))
+    };
+    let gaps = if result.is_ok() { untested_cases(capability, records) } else { Vec::new() };
     Proof { capability: capability.to_string(), result, gaps }
+}
+
+/// Returns the records of the cases that test a capability.
+fn records_about(
+    capability: Capability,
+    records: &[CaseRecord],
+) -> impl Iterator<Item = &CaseRecord> {
+    records.iter().filter(move |record| record.evidence.subjects.contains(&capability))
+}
+
+/// Returns a line for each case of a capability that could not be tested, with the reason.
+fn untested_cases(capability: Capability, records: &[CaseRecord]) -> Vec<String> {
+    // If the driver has no raw block volumes, only the row for raw block volumes says so.
+    let has_block = records.iter().any(|record| record.case.is_block() && record.result.is_ok());
+    records_about(capability, records)
+        .filter(|record| has_block || !record.case.is_block())
+        .filter_map(|record| match &record.result {
+            Err(error) => Some(format!("{}: {}", record.selector(), error.why_not_tested()?)),
+            Ok(()) => {
+                let other = record.duplicate_of?;
+                Some(format!("{}: {other} has to pass first", record.selector()))
+            }
+        })
+        .collect()
 }
 
 /// Succeeds if a case of the rule has passed and has observed the effect of the capability. The
@@ -104,22 +123,23 @@ fn proof(capability: Capability, evidence: &[CaseRecord]) -> Proof {
 fn effect_in_rule(
     capability: Capability,
     rule: &str,
-    evidence: &[CaseRecord],
+    records: &[CaseRecord],
 ) -> Result<(), String> {
-    let mut cases: Vec<_> = evidence.iter().filter(|case| case.rule.id == rule).collect();
+    let mut rule_records: Vec<_> = records.iter().filter(|record| record.rule.id == rule).collect();
     // One rule tests both clones and snapshots, and only its clone cases prove CLONE_VOLUME.
-    cases.retain(|case| case.case.is_clone() == (capability == Controller::CloneVolume.into()));
+    rule_records
+        .retain(|record| record.case.is_clone() == (capability == Controller::CloneVolume.into()));
     // The cases that test the capability come first, because they give the best reason.
-    cases.sort_by_key(|case| !case.evidence.subjects.contains(&capability));
+    rule_records.sort_by_key(|record| !record.evidence.subjects.contains(&capability));
     let mut first_reason = None;
-    for case in cases {
-        let reason = match (&case.result, case.evidence.effects.get(&capability)) {
+    for record in rule_records {
+        let reason = match (&record.result, record.evidence.effects.get(&capability)) {
             (Ok(()), Some(Ok(()))) => return Ok(()),
             (_, Some(Err(reason))) => reason.clone(),
             (Err(CaseError::Failed(_)), _) => {
-                format!("{} fails", case.duplicate_of.unwrap_or(rule))
+                format!("{} fails", record.duplicate_of.unwrap_or(rule))
             }
-            (Err(stop), _) => stop.to_string(),
+            (Err(error), _) => error.to_string(),
             (Ok(()), None) => continue,
         };
         first_reason.get_or_insert(reason);

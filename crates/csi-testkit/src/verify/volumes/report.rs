@@ -55,9 +55,9 @@ impl Report {
     /// `capabilities`, `left` and `stopped`.
     pub fn json(&self) -> Value {
         let capabilities = self.capabilities.iter().map(|proof| {
-            let (result, seen) = result_and_reason(proof);
+            let (result, message) = result_and_reason(proof);
             let result = result.replace(' ', "_");
-            json!({"name": proof.capability, "result": result, "seen": seen, "gaps": proof.gaps})
+            json!({"name": proof.capability, "result": result, "seen": message, "gaps": proof.gaps})
         });
         let mut report = self.annotated().json();
         report["capabilities"] = capabilities.collect();
@@ -104,9 +104,10 @@ impl Report {
         let names = self.capabilities.iter().map(|proof| proof.capability.len());
         let width = names.max().unwrap_or_default();
         for proof in &self.capabilities {
-            let (result, seen) = result_and_reason(proof);
-            let seen = seen.map(|seen| format!(": {}", printable(seen))).unwrap_or_default();
-            text += &format!("  {:width$}  {result}{seen}\n", proof.capability);
+            let (result, message) = result_and_reason(proof);
+            let message =
+                message.map(|message| format!(": {}", printable(message))).unwrap_or_default();
+            text += &format!("  {:width$}  {result}{message}\n", proof.capability);
             for gap in &proof.gaps {
                 text += &format!("  {:width$}    except {}\n", "", printable(gap));
             }

@@ -129,11 +129,11 @@ impl Testbed {
     /// reason that the report shows for the capability.
     pub(super) fn mark_proved_if(
         &self,
-        was_seen: bool,
+        was_observed: bool,
         capability: impl Into<Capability>,
         reason: &str,
     ) {
-        let effect = if was_seen { Ok(()) } else { Err(reason.to_owned()) };
+        let effect = if was_observed { Ok(()) } else { Err(reason.to_owned()) };
         self.evidence.lock().effects.insert(capability.into(), effect);
     }
 
@@ -197,6 +197,17 @@ impl Testbed {
         volume.write(0).map(|data| (volume, data))
     }
 
+    /// Creates a volume with a filesystem, and mounts it for pod 0.
+    pub(super) fn create_mounted_filesystem(&self) -> CaseResult<StorageResource<'_>> {
+        self.create_mounted_volume(false)
+    }
+
+    /// Creates a volume with a filesystem, mounts it for pod 0, and writes a few files to it.
+    /// Returns the volume and the fingerprint of its data.
+    pub(super) fn create_filled_filesystem(&self) -> CaseResult<(StorageResource<'_>, VolumeData)> {
+        self.create_filled_volume(false)
+    }
+
     /// Skips the case if the driver has rejected every snapshot so far, and the likely reason is
     /// that the user gave no VolumeSnapshotClass.
     pub(super) fn skip_if_snapshot_class_is_missing(&self) -> CaseResult {
@@ -228,10 +239,12 @@ impl Testbed {
         is_snapshot: bool,
         source: Option<Arc<LedgerEntry>>,
     ) -> StorageResource<'_> {
-        let prefix = match is_snapshot {
-            true => "snapshot",
-            false if spec.is_inline => "csi",
-            false => "pvc",
+        let prefix = if is_snapshot {
+            "snapshot"
+        } else if spec.is_inline {
+            "csi"
+        } else {
+            "pvc"
         };
         let name =
             format!("{prefix}-{}-{}", self.tag, self.counter.fetch_add(1, Ordering::SeqCst) + 1);
@@ -255,12 +268,12 @@ impl Testbed {
     ) -> CaseResult<T> {
         self.driver.fail_if_stopped()?;
         let path = path.to_owned();
-        let limit = self.driver.options.timeout;
-        match run_with_timeout("pod", limit, move || access(&path)) {
+        let timeout = self.driver.options.timeout;
+        match run_with_timeout("pod", timeout, move || access(&path)) {
             Ok(accessed) => Ok(accessed?),
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                Err(CaseError::failed(format!("a pod's access to its volume hangs for {limit:?}")))
-            }
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(CaseError::failed(
+                format!("a pod's access to its volume hangs for {timeout:?}"),
+            )),
             Err(error) => not_tested(format!("cannot act as a pod: {error}")),
         }
     }
@@ -274,8 +287,8 @@ impl<'a> StorageResource<'a> {
 
     /// Returns a new clone of this volume, or a new restore of this snapshot, without calling the
     /// driver yet. Its size is `size_factor` times the size of the source.
-    pub(super) fn new_copy(&self, times: u64) -> StorageResource<'a> {
-        let spec = VolumeSpec { size: Some(self.size() * times), ..self.entry.spec.clone() };
+    pub(super) fn new_copy(&self, size_factor: u64) -> StorageResource<'a> {
+        let spec = VolumeSpec { size: Some(self.size() * size_factor), ..self.entry.spec.clone() };
         self.testbed.add(spec, false, Some(Arc::clone(&self.entry)))
     }
 
@@ -283,10 +296,12 @@ impl<'a> StorageResource<'a> {
     /// created. The ID of an inline volume is its name.
     pub(super) fn id(&self) -> String {
         let state = self.entry.state.lock();
-        match self.entry.is_snapshot {
-            _ if self.entry.spec.is_inline => self.entry.name.clone(),
-            true => state.snapshot.snapshot_id.clone(),
-            false => state.volume.volume_id.clone(),
+        if self.entry.spec.is_inline {
+            self.entry.name.clone()
+        } else if self.entry.is_snapshot {
+            state.snapshot.snapshot_id.clone()
+        } else {
+            state.volume.volume_id.clone()
         }
     }
 
@@ -298,7 +313,10 @@ impl<'a> StorageResource<'a> {
     /// with the number of a LUN. An ID with eight hex digits in a row, such as this run's tag,
     /// counts as unique.
     pub(super) fn id_can_be_reused(&self) -> bool {
-        !self.id().split(|c: char| !c.is_ascii_hexdigit()).any(|digits| digits.len() >= 8)
+        !self
+            .id()
+            .split(|character: char| !character.is_ascii_hexdigit())
+            .any(|digits| digits.len() >= 8)
     }
 
     /// Records that the driver's deletions have no effect. The report then lists all volumes
@@ -321,11 +339,13 @@ impl<'a> StorageResource<'a> {
     /// Returns the size in bytes, which is the requested size or the larger size that the driver
     /// has returned. A snapshot has the size of its volume.
     pub(super) fn size(&self) -> u64 {
-        let wanted = self.entry.spec.size.unwrap_or(self.testbed.driver.options.size);
-        match self.source().filter(|_| self.entry.is_snapshot) {
-            Some(volume) => volume.size(),
-            None => wanted.max(self.csi_volume().capacity_bytes.max(0).cast_unsigned()),
+        if self.entry.is_snapshot
+            && let Some(volume) = self.source()
+        {
+            return volume.size();
         }
+        let requested = self.entry.spec.size.unwrap_or(self.testbed.driver.options.size);
+        requested.max(self.csi_volume().capacity_bytes.max(0).cast_unsigned())
     }
 
     /// Writes or overwrites a few files as this pod, and returns the fingerprint of the volume's
@@ -333,9 +353,9 @@ impl<'a> StorageResource<'a> {
     pub(super) fn write(&self, pod: u8) -> CaseResult<VolumeData> {
         // Each write has another file size, because rsync skips a file whose size and time in
         // seconds are unchanged.
-        let each = (64 << 10) + self.testbed.counter.fetch_add(1, Ordering::SeqCst) as usize;
+        let file_size = (64 << 10) + self.testbed.counter.fetch_add(1, Ordering::SeqCst) as usize;
         self.testbed.access_as_pod(&self.target_path(pod), move |path| {
-            pod_data::write(path, "file", 4, each)
+            pod_data::write(path, "file", 4, file_size)
         })
     }
 
@@ -350,9 +370,11 @@ impl<'a> StorageResource<'a> {
 
     /// Reads the volume as this pod, and reports a loss of data unless the content matches `data`.
     pub(super) fn expect_data(&self, pod: u8, data: &VolumeData, situation: &str) -> CaseResult {
-        let found = self.read(pod).map_err(|stop| stop.in_situation(situation))?;
-        let difference = data.difference(&found, CONTENT);
-        difference.map_or(Ok(()), |text| Err(CaseError::lost_data(text).in_situation(situation)))
+        let found = self.read(pod).map_err(|error| error.in_situation(situation))?;
+        match data.difference(&found, CONTENT) {
+            Some(difference) => Err(CaseError::lost_data(difference).in_situation(situation)),
+            None => Ok(()),
+        }
     }
 
     /// Reads the volume as this pod, and returns the fingerprint of its data.
@@ -365,7 +387,7 @@ impl<'a> StorageResource<'a> {
     /// `None`, because a retry will show them again.
     pub(super) fn find_refusal(&self) -> CaseResult<Option<String>> {
         let created = self.create();
-        let is_clear = |error: &CaseError| match error.code() {
+        let is_refusal = |error: &CaseError| match error.code() {
             Some(Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition) => true,
             Some(Code::ResourceExhausted) => false,
             _ => created.is_err() && error.is_final(),
@@ -373,7 +395,7 @@ impl<'a> StorageResource<'a> {
         let steps = created.clone().and_then(|()| self.attach()).and_then(|()| self.stage());
         match steps.and_then(|()| self.publish(0, false)) {
             // The volume's name is replaced, so that a report can group equal reasons.
-            Err(error) if is_clear(&error) => {
+            Err(error) if is_refusal(&error) => {
                 Ok(Some(error.to_string().replace(&self.entry.name, "NAME")))
             }
             Ok(()) | Err(CaseError::CallFailed { .. }) => Ok(None),

@@ -73,9 +73,10 @@ pub(super) fn all() -> Vec<&'static VolumeCheck> {
     let mut all: Vec<_> = tables.into_iter().flatten().collect();
     all.sort_by_key(|check| {
         let id = check.rule.id;
-        let foundation = PREREQUISITE_RULES.iter().position(|first| *first == id);
+        let prerequisite_position =
+            PREREQUISITE_RULES.iter().position(|prerequisite| *prerequisite == id);
         let last_needed = check.test.relies_on.iter().copied().max().unwrap_or_default();
-        (foundation.unwrap_or(usize::MAX), id.max(last_needed), last_needed > id, id)
+        (prerequisite_position.unwrap_or(usize::MAX), id.max(last_needed), last_needed > id, id)
     });
     all
 }
@@ -129,14 +130,14 @@ fn require_clone_or_snapshot(testbed: &Testbed, case: TestCase) -> CaseResult {
 
 /// Creates a snapshot, restore or clone while pod 0 uses the volume `source`. If the driver refuses
 /// because the volume is in use, this unmounts the volume, retries, and mounts the volume again.
-fn create_from_source(source: &StorageResource, new: &StorageResource) -> CaseResult {
-    match new.create() {
+fn create_from_source(source: &StorageResource, resource: &StorageResource) -> CaseResult {
+    match resource.create() {
         Err(refusal) if refusal.code() == Some(Code::FailedPrecondition) => {
             source.unmount()?;
-            new.create_with_retries()?;
+            resource.create_with_retries()?;
             source.mount(0)
         }
-        Err(_) => new.create_with_retries(),
+        Err(_) => resource.create_with_retries(),
         created => created,
     }
 }

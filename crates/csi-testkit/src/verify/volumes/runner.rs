@@ -52,12 +52,15 @@ pub(super) fn run(
     for cases in plan.chunk_by(PlannedCase::has_same_rule) {
         let began = Instant::now();
         for planned in cases {
-            let evidence = run_case(planned, &mut search);
-            journal.lock().records.push(evidence);
+            let record = run_case(planned, &mut search);
+            journal.lock().records.push(record);
         }
         let row = journal.lock().row(cases[0].check.rule.id);
         let is_selected = cases.iter().any(|case| case.is_selected);
-        if let Some(row) = row.filter(|_| is_selected && driver.fail_if_stopped().is_ok()) {
+        if let Some(row) = row
+            && is_selected
+            && driver.fail_if_stopped().is_ok()
+        {
             let seconds = began.elapsed().as_secs_f64();
             let line = format!(
                 "{} {:<10} {seconds:>5.1}s  {}",
@@ -123,7 +126,7 @@ fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
         // out which case has leaked.
         let _ = search.update();
     }
-    let mut evidence = CaseRecord {
+    let mut record = CaseRecord {
         rule: &check.rule,
         case,
         is_one_of_several: check.test.cases.len() > 1,
@@ -132,11 +135,11 @@ fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
         duplicate_of: None,
         evidence: take(&mut *testbed.evidence.lock()),
     };
-    if evidence.evidence.log.is_empty() {
-        evidence.evidence.log = log;
+    if record.evidence.log.is_empty() {
+        record.evidence.log = log;
     }
-    evidence.duplicate_of = earlier_rule_with_same_cause(&evidence, &journal.lock().records);
-    evidence
+    record.duplicate_of = earlier_rule_with_same_cause(&record, &journal.lock().records);
+    record
 }
 
 /// Skips a case that cannot run with these options, or that would only repeat the failure of an
@@ -147,24 +150,23 @@ fn check_preconditions(
     earlier: &[CaseRecord],
 ) -> CaseResult {
     let PlannedCase { check, case, .. } = *planned;
-    for evidence in earlier {
-        let id = evidence.rule.id;
+    for record in earlier {
+        let id = record.rule.id;
         let is_named = check.test.relies_on.contains(&id);
         let is_needed = is_named || PREREQUISITE_RULES.contains(&id);
         // The rule about leaks depends on every case of the rules that it names.
-        if !(evidence.case.covers(case) || (is_named && check.rule.id == LEAK_RULE)) {
+        if !(record.case.covers(case) || (is_named && check.rule.id == LEAK_RULE)) {
             continue;
         }
-        match &evidence.result {
+        match &record.result {
             Err(CaseError::Failed(_)) if is_needed && id != check.rule.id => {
-                let cause =
-                    evidence.duplicate_of.map_or_else(|| evidence.selector(), str::to_owned);
+                let cause = record.duplicate_of.map_or_else(|| record.selector(), str::to_owned);
                 return not_tested(format!("{cause} has to pass first"));
             }
-            Err(stop @ (CaseError::NotTested(_) | CaseError::NoCapacity(_)))
-                if (id, evidence.case) == (BASIC_RULE, TestCase::Filesystem) =>
+            Err(error @ (CaseError::NotTested(_) | CaseError::NoCapacity(_)))
+                if (id, record.case) == (BASIC_RULE, TestCase::Filesystem) =>
             {
-                return Err(stop.clone());
+                return Err(error.clone());
             }
             _ => {}
         }
@@ -177,8 +179,9 @@ fn check_preconditions(
 
 /// Returns the ID of another rule that already fails the run with the same cause as the `new` case.
 fn earlier_rule_with_same_cause(new: &CaseRecord, earlier: &[CaseRecord]) -> Option<&'static str> {
-    let finding = new.violation()?;
+    let violation = new.violation()?;
     let mut reported = earlier.iter().filter(|old| old.fails_run() && old.duplicate_of.is_none());
-    let same = reported.find(|old| old.violation().is_some_and(|old| finding.has_cause_of(old)))?;
+    let same =
+        reported.find(|old| old.violation().is_some_and(|old| violation.has_cause_of(old)))?;
     (same.rule.id != new.rule.id).then_some(same.rule.id)
 }

@@ -13,14 +13,14 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::DriverLog;
 
 /// Runs the user's command that lists volumes, and returns its output.
-pub(super) fn list(command: &str, limit: Duration) -> io::Result<String> {
+pub(super) fn list(command: &str, timeout: Duration) -> io::Result<String> {
     // A command that ends in grep exits with 1 if there is no volume.
-    run_shell(command, limit, Some(1))
+    run_shell(command, timeout, Some(1))
 }
 
 /// Runs a shell command, and returns its standard output. The error contains its standard error.
 /// The exit code `empty_exit_code` counts as a success if the command prints nothing at all.
-fn run_shell(command: &str, limit: Duration, empty_exit_code: Option<i32>) -> io::Result<String> {
+fn run_shell(command: &str, timeout: Duration, empty_exit_code: Option<i32>) -> io::Result<String> {
     // The output goes to files. With pipes, reading would wait for any daemon that the command has
     // started.
     let stdout = DriverLog::temporary()?;
@@ -34,7 +34,7 @@ fn run_shell(command: &str, limit: Duration, empty_exit_code: Option<i32>) -> io
     // Ctrl-C must not reach the command, because the cleanup still needs the command's result.
     let mut shell = shell.process_group(0).spawn()?;
     let start = Instant::now();
-    while start.elapsed() < limit {
+    while start.elapsed() < timeout {
         match shell.try_wait()? {
             Some(status) if status.success() => return Ok(stdout.read_since(0, u64::MAX)),
             Some(status)
@@ -52,17 +52,17 @@ fn run_shell(command: &str, limit: Duration, empty_exit_code: Option<i32>) -> io
     }
     kill_process_group(Pid::from_child(&shell), Signal::KILL)?;
     shell.wait()?;
-    Err(io::Error::other(format!("it did not finish within {limit:?}")))
+    Err(io::Error::other(format!("it did not finish within {timeout:?}")))
 }
 
 /// Runs a command that restarts the driver, and waits until the old process has closed its socket.
-pub(super) fn restart(command: &str, driver: &Endpoint, limit: Duration) -> io::Result<()> {
-    let witness = UnixStream::connect(driver.path());
-    run_shell(command, limit, None)?;
-    let Ok(mut witness) = witness else { return Ok(()) };
+pub(super) fn restart(command: &str, driver: &Endpoint, timeout: Duration) -> io::Result<()> {
+    let old_connection = UnixStream::connect(driver.path());
+    run_shell(command, timeout, None)?;
+    let Ok(mut old_connection) = old_connection else { return Ok(()) };
     // A server closes an idle connection by itself after some time, so this wait has to be short.
-    witness.set_read_timeout(Some(Duration::from_secs(3)))?;
-    match witness.read_to_end(&mut Vec::new()) {
+    old_connection.set_read_timeout(Some(Duration::from_secs(3)))?;
+    match old_connection.read_to_end(&mut Vec::new()) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             Err(io::Error::other("the old process of the driver is still running"))
         }

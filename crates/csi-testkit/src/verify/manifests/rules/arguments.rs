@@ -11,7 +11,7 @@ use csi_manifests::objects::text;
 use csi_manifests::sidecar::{Job, Origin, Sidecar};
 use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
-use csi_manifests::workload::Container;
+use csi_manifests::workload::{Container, Workload};
 
 /// The flags that the upstream sidecars removed before the oldest versions in the table of flags.
 const REMOVED_FLAGS: [&str; 5] = [
@@ -31,29 +31,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "the main function of each upstream sidecar",
         reason: "The sidecar exits when it starts.",
         fix: "Correct or remove the flag, or use a version of the sidecar that has it.",
-        test: |all, findings| {
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            for workload in &installation.workloads {
                 for (container, sidecar) in workload.sidecars() {
                     let case = FindingCase::for_container(workload, container);
-                    match (sidecar.origin, &sidecar.jobs[..]) {
-                        (Origin::BuiltIn, _) | (_, []) => {}
-                        _ if sidecar.flags.is_hidden() => findings.not_tested(format!(
-                            "the manifests do not show all flags of {}",
-                            workload.label
-                        )),
-                        (Origin::Other, _) => findings.not_tested(format!(
-                            "the rules do not know the sidecar version in {}",
-                            text(&container.spec["image"])
-                        )),
-                        (Origin::Agent | Origin::StandIn, _) => {
-                            check_csi_identity_arguments(
-                                &case, container, sidecar, all.parser, findings,
-                            );
-                        }
-                        (_, &[job, ..]) => {
-                            check_upstream_arguments(&case, container, sidecar, job, findings);
-                        }
-                    }
+                    check_arguments(workload, container, sidecar, installation.parser, findings);
                     check_required_variables(&case, container, sidecar, findings);
                 }
             }
@@ -66,8 +48,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "the release notes of external-attacher and external-snapshotter",
         reason: "The sidecar cannot watch its objects, except in an old cluster.",
         fix: "Upgrade the sidecar, and check its RBAC permissions again.",
-        test: |all, findings| {
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            for workload in &installation.workloads {
                 for (job, api) in [
                     (Job::Attacher, "a beta API that Kubernetes 1.22 has removed"),
                     (Job::Snapshotter, "an API that the snapshot CRDs no longer serve"),
@@ -89,9 +71,48 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 ];
 
 /// Whether `word` differs from the name of a known flag only by a typing error.
-fn is_misspelling(word: &str, of: &str) -> bool {
-    word != of
-        && strsim::osa_distance(&word.to_lowercase(), &of.to_lowercase()) <= (of.len() / 6).min(2)
+fn is_misspelling(word: &str, known: &str) -> bool {
+    let distance = strsim::osa_distance(&word.to_lowercase(), &known.to_lowercase());
+    word != known && distance <= (known.len() / 6).min(2)
+}
+
+/// Whether an argument has a part that the manifests do not show, such as the value of a variable.
+fn has_hidden_part(argument: &str) -> bool {
+    argument.contains(HIDDEN) || argument.contains("${")
+}
+
+/// Whether Go's flag parser rejects `value` for a flag of this kind. A hidden value is accepted.
+fn is_invalid_value(kind: &str, value: &str) -> bool {
+    !has_hidden_part(value) && go::normalize(kind, value.trim_start_matches('-')).is_none()
+}
+
+/// Checks the arguments of one sidecar, in the way that fits the sidecar's image.
+fn check_arguments(
+    workload: &Workload<'_>,
+    container: &Container<'_>,
+    sidecar: &Sidecar,
+    parser: Option<Parser>,
+    findings: &mut RuleFindings,
+) {
+    if sidecar.origin == Origin::BuiltIn {
+        return;
+    }
+    let Some(&job) = sidecar.jobs.first() else { return };
+    if sidecar.flags.is_hidden() {
+        findings.not_tested(format!("the manifests do not show all flags of {}", workload.label));
+        return;
+    }
+    let case = FindingCase::for_container(workload, container);
+    match sidecar.origin {
+        Origin::Other => findings.not_tested(format!(
+            "the rules do not know the sidecar version in {}",
+            text(&container.spec["image"])
+        )),
+        Origin::Agent | Origin::StandIn => {
+            check_csi_identity_arguments(&case, container, sidecar, parser, findings);
+        }
+        _ => check_upstream_arguments(&case, container, sidecar, job, findings),
+    }
 }
 
 /// Checks the arguments of a container that runs csi-identity, as the agent or under a sidecar's
@@ -115,7 +136,7 @@ fn check_csi_identity_arguments(
     let parse = parser.unwrap_or(|_, _| Ok(()));
     let mut shown: Vec<String> = Vec::new();
     for argument in container.arguments() {
-        if !argument.contains(HIDDEN) && !argument.contains("${") {
+        if !has_hidden_part(argument) {
             shown.push(argument.clone());
         } else if !argument.starts_with('-') {
             // The hidden argument may be the value of the previous flag, which is then left out
@@ -129,16 +150,16 @@ fn check_csi_identity_arguments(
         let validate = |argument: &str| parse(&["agent".to_owned(), argument.to_owned()], false);
         Translation::new(sidecar.jobs[0], &shown, &|_| None, &validate).map(drop)
     };
-    let Err(reason) = result else { return findings.pass() };
-    // What follows the name of a malformed flag may be a password.
-    let reason = sidecar.flags.values.iter().fold(reason, |reason, flag| {
-        match go::leading_name(&flag.name) {
-            word if word == flag.name => reason,
-            word => reason.replace(&flag.name, &format!("{word}...")),
+    let Err(mut reason) = result else { return findings.pass() };
+    // The text after the name of a malformed flag may be a password, so it is removed.
+    for flag in &sidecar.flags.values {
+        let word = go::leading_name(&flag.name);
+        if word != flag.name {
+            reason = reason.replace(&flag.name, &format!("{word}..."));
         }
-    });
-    let named = reason.split([' ', '\'', ':', '=', '[']).find(|word| word.starts_with('-'));
-    let case = case.clone().located_at_key(container.argument(named.unwrap_or_default()));
+    }
+    let rejected_flag = reason.split([' ', '\'', ':', '=', '[']).find(|word| word.starts_with('-'));
+    let case = case.clone().located_at_key(container.argument(rejected_flag.unwrap_or_default()));
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
 }
 
@@ -152,93 +173,153 @@ fn check_upstream_arguments(
 ) {
     findings.pass();
     let has_version = sidecar.origin != Origin::Unversioned && !container.image.has_vendor_name();
-    let exists = |flag: &Flag| match sidecar.origin {
-        Origin::Upstream(version) if has_version => flag.exists_upstream(job, version),
-        _ => true,
-    };
-    let release = format!("the {} {}", job.name(), container.image.tag);
-    let release = release.trim_end();
-    // A vendor's build, which has a suffix in its tag, may have flags of its own.
-    let may_have_more =
+    // A vendor's build, which has a suffix in its tag, may have additional flags.
+    let may_have_more_flags =
         !has_version || sidecar.has_unknown_version() || container.image.tag.contains(['-', '_']);
-    let is_wrong = |kind, value: &str| {
-        !value.contains(HIDDEN)
-            && !value.contains("${")
-            && go::normalize(kind, value.trim_start_matches('-')).is_none()
-    };
-    let has_endpoint = sidecar.flags.get("http-endpoint").given().is_some();
-    for Argument { name, value, .. } in &sidecar.flags.values {
-        let value = value.as_deref().unwrap_or("true");
-        let argument = container.argument(name);
-        // What follows the name may be a password.
-        let word = go::leading_name(name);
-        let is_removed = has_version && REMOVED_FLAGS.contains(&word);
-        let has_one_dash = name.len() > 1 && text(argument).starts_with(&format!("-{name}"));
-        let is_typo =
-            || name.starts_with('-') || Flag::of(job).any(|known| is_misspelling(name, known.name));
-        let problem = match Flag::named(name).find(|flag| flag.is_for(job)) {
-            // pflag reads -v5 as -v=5.
-            None if job == Job::Provisioner
-                && has_one_dash
-                && name.trim_end_matches(char::is_numeric) == "v" =>
-            {
-                continue;
+    let release = format!("the {} {}", job.name(), container.image.tag).trim_end().to_owned();
+    let upstream =
+        UpstreamSidecar { container, sidecar, job, release, has_version, may_have_more_flags };
+    upstream.check_flags(case, findings);
+    upstream.check_feature_gates(case, findings);
+}
+
+/// A container that runs an upstream sidecar, with what its image shows about the version.
+struct UpstreamSidecar<'a> {
+    container: &'a Container<'a>,
+    sidecar: &'a Sidecar,
+    job: Job,
+    /// The sidecar's name and tag for messages, such as `the provisioner v6.4.1`.
+    release: String,
+    /// Whether the tag of the image is an upstream version.
+    has_version: bool,
+    /// Whether the image may have flags that the table of known flags lacks.
+    may_have_more_flags: bool,
+}
+
+/// The result of checking one flag of an upstream sidecar.
+enum FlagCheck {
+    Accepted,
+    /// The table of known flags lacks the flag, but this build of the sidecar may have it.
+    Unknown,
+    /// The sidecar rejects the flag. The text completes a sentence about the sidecar.
+    Rejected(String),
+}
+
+impl UpstreamSidecar<'_> {
+    /// Whether this version of the sidecar has a flag. Returns true if the version is unknown.
+    fn has_flag(&self, flag: &Flag) -> bool {
+        match self.sidecar.origin {
+            Origin::Upstream(version) if self.has_version => {
+                flag.exists_upstream(self.job, version)
             }
-            None if word != name => format!("needs = after the flag {word}"),
-            None if may_have_more && !is_removed && !is_typo() => {
-                findings.not_tested(format!(
-                    "the rules do not know whether {release} has the flag {name}"
-                ));
-                continue;
-            }
-            flag if !flag.is_some_and(exists) => format!("does not know the flag {name}"),
-            Some(flag) if is_wrong(flag.kind, value) => {
-                format!("rejects the value {value:?} for {name}")
-            }
-            _ if job == Job::Provisioner && has_one_dash => {
-                format!("needs two dashes before {name}")
-            }
-            Some(flag)
-                if has_endpoint
-                    && ["metrics-address", "health-port"].contains(&word)
-                    && !value.contains(HIDDEN)
-                    && value != flag.default.unwrap_or_default() =>
-            {
-                format!("accepts only one of {name} and http-endpoint")
-            }
-            _ => continue,
-        };
-        findings.fail(
-            case.clone().with_suffix(word).located_at_key(argument),
-            format!("{release} {problem}"),
-        );
+            _ => true,
+        }
     }
-    let has_gates = job.is_controller()
-        && Flag::of(job).any(|flag| flag.name == "feature-gates" && exists(flag));
-    for (name, value) in
-        sidecar.flags.gates().filter(|(name, _)| has_gates && !name.contains(HIDDEN))
-    {
-        let is_meant =
-            |gate: &Flag| (gate.name == name && !may_have_more) || is_misspelling(name, gate.name);
-        let problem = match Flag::gate(job, name) {
+
+    /// Reports each flag that the sidecar would reject at its start.
+    fn check_flags(&self, case: &FindingCase, findings: &mut RuleFindings) {
+        let release = &self.release;
+        for Argument { name, value, .. } in &self.sidecar.flags.values {
+            match self.check_flag(name, value.as_deref().unwrap_or("true")) {
+                FlagCheck::Accepted => {}
+                FlagCheck::Unknown => findings.not_tested(format!(
+                    "the rules do not know whether {release} has the flag {name}"
+                )),
+                FlagCheck::Rejected(problem) => {
+                    // The text after the name of a malformed flag may be a password.
+                    let case = case.clone().with_suffix(go::leading_name(name));
+                    let case = case.located_at_key(self.container.argument(name));
+                    findings.fail(case, format!("{release} {problem}"));
+                }
+            }
+        }
+    }
+
+    /// Decides whether the sidecar accepts one flag with this value.
+    fn check_flag(&self, name: &str, value: &str) -> FlagCheck {
+        let word = go::leading_name(name);
+        let argument = text(self.container.argument(name));
+        let has_one_dash = name.len() > 1 && argument.starts_with(&format!("-{name}"));
+        // The provisioner parses its flags with pflag, where one dash starts a short flag.
+        let is_read_as_short_flag = self.job == Job::Provisioner && has_one_dash;
+        let unknown_flag = || FlagCheck::Rejected(format!("does not know the flag {name}"));
+
+        let Some(flag) = Flag::named(name).find(|flag| flag.is_for(self.job)) else {
+            // pflag reads -v5 as -v=5.
+            if is_read_as_short_flag && name.trim_end_matches(char::is_numeric) == "v" {
+                return FlagCheck::Accepted;
+            }
+            if word != name {
+                return FlagCheck::Rejected(format!("needs = after the flag {word}"));
+            }
+            let is_removed = self.has_version && REMOVED_FLAGS.contains(&word);
+            let is_typo = name.starts_with('-')
+                || Flag::of(self.job).any(|known| is_misspelling(name, known.name));
+            if self.may_have_more_flags && !is_removed && !is_typo {
+                return FlagCheck::Unknown;
+            }
+            return unknown_flag();
+        };
+        if !self.has_flag(flag) {
+            return unknown_flag();
+        }
+        if is_invalid_value(flag.kind, value) {
+            return FlagCheck::Rejected(format!("rejects the value {value:?} for {name}"));
+        }
+        if is_read_as_short_flag {
+            return FlagCheck::Rejected(format!("needs two dashes before {name}"));
+        }
+        let conflicts_with_endpoint = self.sidecar.flags.get("http-endpoint").given().is_some()
+            && ["metrics-address", "health-port"].contains(&word)
+            && !value.contains(HIDDEN)
+            && value != flag.default.unwrap_or_default();
+        if conflicts_with_endpoint {
+            return FlagCheck::Rejected(format!("accepts only one of {name} and http-endpoint"));
+        }
+        FlagCheck::Accepted
+    }
+
+    /// Reports each entry of `--feature-gates` that the sidecar would reject at its start.
+    fn check_feature_gates(&self, case: &FindingCase, findings: &mut RuleFindings) {
+        let has_gates = self.job.is_controller()
+            && Flag::of(self.job).any(|flag| flag.name == "feature-gates" && self.has_flag(flag));
+        if !has_gates {
+            return;
+        }
+        let release = &self.release;
+        for (name, value) in self.sidecar.flags.gates() {
+            if name.contains(HIDDEN) {
+                continue;
+            }
+            let gate = Flag::gate(self.job, name);
             // The sidecars also accept the gates of Kubernetes' libraries, which the table does not
             // list.
-            None if !Job::all()
-                .flat_map(Flag::of)
-                .filter(|flag| flag.kind == "gate")
-                .any(is_meant) =>
-            {
+            if gate.is_none() && !self.is_meant_as_sidecar_gate(name) {
                 findings.not_tested(format!(
                     "the rules do not know whether {release} has the feature gate {name}"
                 ));
                 continue;
             }
-            gate if !gate.is_some_and(exists) => "does not know",
-            _ if is_wrong("gate", value) => "needs =true or =false after",
-            _ => continue,
-        };
-        let case = case.clone().with_suffix(name).located_at(container.argument("feature-gates"));
-        findings.fail(case, format!("{release} {problem} the feature gate {name}"));
+            let problem = if !gate.is_some_and(|gate| self.has_flag(gate)) {
+                "does not know"
+            } else if is_invalid_value("gate", value) {
+                "needs =true or =false after"
+            } else {
+                continue;
+            };
+            let case =
+                case.clone().with_suffix(name).located_at(self.container.argument("feature-gates"));
+            findings.fail(case, format!("{release} {problem} the feature gate {name}"));
+        }
+    }
+
+    /// Whether an unknown feature gate is surely a mistake, because it is misspelled or belongs to
+    /// another sidecar.
+    fn is_meant_as_sidecar_gate(&self, name: &str) -> bool {
+        let mut gates = Job::all().flat_map(Flag::of).filter(|flag| flag.kind == "gate");
+        gates.any(|gate| {
+            (gate.name == name && !self.may_have_more_flags) || is_misspelling(name, gate.name)
+        })
     }
 }
 
@@ -250,15 +331,15 @@ fn check_required_variables(
     sidecar: &Sidecar,
     findings: &mut RuleFindings,
 ) {
-    let is_since = |job, first| {
+    let is_at_least = |job, min_version| {
         sidecar.does(job)
             && match sidecar.origin {
-                Origin::Upstream(version) => version >= first,
+                Origin::Upstream(version) => version >= min_version,
                 other => other == Origin::Unversioned,
             }
     };
-    let is_provisioner = is_since(Job::Provisioner, (2, 2, 0));
-    let is_snapshotter = is_since(Job::Snapshotter, (5, 0, 0));
+    let is_provisioner = is_at_least(Job::Provisioner, (2, 2, 0));
+    let is_snapshotter = is_at_least(Job::Snapshotter, (5, 0, 0));
     let level = sidecar.flags.get("capacity-ownerref-level").or(Setting::Given("1"));
     let has_owner = level.given().is_some_and(|level| !level.starts_with('-'));
     for (applies, flag, variable, field) in [

@@ -24,14 +24,19 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "Kubernetes ignores the CSIDriver, and the sidecars ignore classes with its name.",
         fix: "Use the name that GetPluginInfo returns. If a flag sets that name, start the driver \
             with the same flag as in the manifests.",
-        test: |all, findings| {
-            let Some(running) = all.running.name() else {
+        test: |installation, findings| {
+            let Some(running) = installation.running.name() else {
                 return findings.not_tested(NEEDS_DRIVER);
             };
-            let names: Vec<_> = all.objects.of_kind("CSIDriver").map(name).collect();
-            if let Some(first) = all.objects.of_kind("CSIDriver").next() {
-                let seen = format!("GetPluginInfo returns the name {running}, not {}", name(first));
-                findings.fail_if(!names.contains(&running), FindingCase::for_object(first), &seen);
+            let names: Vec<_> = installation.objects.of_kind("CSIDriver").map(name).collect();
+            if let Some(first) = installation.objects.of_kind("CSIDriver").next() {
+                let message =
+                    format!("GetPluginInfo returns the name {running}, not {}", name(first));
+                findings.fail_if(
+                    !names.contains(&running),
+                    FindingCase::for_object(first),
+                    &message,
+                );
             }
         },
     },
@@ -42,8 +47,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "CSI specification, ControllerPublishVolume; CSIDriver.spec.attachRequired",
         reason: "ControllerPublishVolume is never called, so the node does not find the volume.",
         fix: "Set attachRequired: true and add the attacher, or do not declare the capability.",
-        test: |all, findings| {
-            let Some(driver) = running_driver(all, findings) else { return };
+        test: |installation, findings| {
+            let Some(driver) = running_driver(installation, findings) else { return };
             match driver.declared.controller(Rpc::PublishUnpublishVolume) {
                 Some(attaches) => findings.fail_if(
                     attaches && *driver.spec("attachRequired") == false,
@@ -61,8 +66,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "the main function of external-resizer and csi-snapshotter",
         reason: "The sidecar exits when it starts, so the pod never becomes ready.",
         fix: "Remove the sidecar, or implement and declare the capability.",
-        test: |all, findings| {
-            let Some(driver) = running_driver(all, findings) else { return };
+        test: |installation, findings| {
+            let Some(driver) = running_driver(installation, findings) else { return };
             let modifies = driver.declared.controller(Rpc::ModifyVolume) == Some(true);
             for (job, capability, is_declared) in [
                 (
@@ -102,8 +107,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "CSI specification, ControllerGetCapabilities",
         reason: "Users cannot use the capability in Kubernetes.",
         fix: "Add the sidecar or the flag. If the capability is left out on purpose, accept the finding.",
-        test: |all, findings| {
-            if let Some(driver) = running_driver(all, findings) {
+        test: |installation, findings| {
+            if let Some(driver) = running_driver(installation, findings) {
                 check_declared_capabilities_are_deployed(driver, findings);
             }
         },
@@ -117,17 +122,29 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             cannot reach their volume. With the gate but no node with a topology, PVCs stay Pending.",
         fix: "Set --feature-gates=Topology=true or false in the provisioner. The default is true \
             since v5.0.",
-        test: |all, findings| {
-            let Some(driver) = running_driver(all, findings) else { return };
+        test: |installation, findings| {
+            let Some(driver) = running_driver(installation, findings) else { return };
             for (workload, container, sidecar) in driver.doing(Job::Provisioner) {
-                let asks_nodes = sidecar.flags.switch("immediate-topology", true) == Some(true)
+                let reads_node_topology = sidecar.flags.switch("immediate-topology", true)
+                    == Some(true)
                     || driver.waits_for_consumer();
                 let case = FindingCase::for_container(workload, container);
-                match (driver.declared.topology(), driver.declared.node_has_topology(), sidecar.uses_topology()) {
-                    (Some(true), Some(true), Some(false)) => findings.fail(case, "the driver reports a topology, but the feature gate Topology is off"),
-                    (Some(true), Some(false), Some(true)) if asks_nodes => findings.fail(case, "the feature gate Topology is on, but NodeGetInfo returns no topology"),
+                let declares_topology = driver.declared.topology();
+                let node_has_topology = driver.declared.node_has_topology();
+                match (declares_topology, node_has_topology, sidecar.uses_topology()) {
+                    (Some(true), Some(true), Some(false)) => findings.fail(
+                        case,
+                        "the driver reports a topology, but the feature gate Topology is off",
+                    ),
+                    (Some(true), Some(false), Some(true)) if reads_node_topology => findings.fail(
+                        case,
+                        "the feature gate Topology is on, but NodeGetInfo returns no topology",
+                    ),
                     (Some(false), ..) | (Some(true), Some(_), Some(_)) => findings.pass(),
-                    _ => findings.not_tested("needs the result of NodeGetInfo, and the version and flags of the provisioner"),
+                    _ => findings.not_tested(
+                        "needs the result of NodeGetInfo, and the version and flags of the \
+                         provisioner",
+                    ),
                 }
             }
         },
@@ -137,14 +154,15 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 /// Returns the driver in the manifests that has the name of the running driver. If there is none,
 /// this records why the rule is not tested.
 fn running_driver<'a>(
-    all: &'a Installation<'a>,
+    installation: &'a Installation<'a>,
     findings: &mut RuleFindings,
 ) -> Option<Driver<'a>> {
-    let driver = all.drivers().find(|driver| driver.declared.name().is_some());
-    match all.running.name() {
-        _ if driver.is_some() => {}
-        Some(name) => findings.not_tested(format!("the manifests have no driver named {name}")),
-        None => findings.not_tested(NEEDS_DRIVER),
+    let driver = installation.drivers().find(|driver| driver.declared.name().is_some());
+    if driver.is_none() {
+        match installation.running.name() {
+            Some(name) => findings.not_tested(format!("the manifests have no driver named {name}")),
+            None => findings.not_tested(NEEDS_DRIVER),
+        }
     }
     driver
 }
@@ -188,7 +206,8 @@ fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut R
         && provisioners.peek().is_some()
         && provisioners.all(|(_, _, sidecar)| sidecar.publishes_capacity() == Some(false))
     {
-        let seen = "the driver declares GET_CAPACITY, but the provisioner lacks --enable-capacity";
-        findings.fail(FindingCase::for_driver(driver).with_suffix("capacity"), seen);
+        let message =
+            "the driver declares GET_CAPACITY, but the provisioner lacks --enable-capacity";
+        findings.fail(FindingCase::for_driver(driver).with_suffix("capacity"), message);
     }
 }

@@ -34,7 +34,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "the source code of external-provisioner and csi-snapshotter",
         reason: "The sidecar refuses every PVC or VolumeSnapshot of the class.",
         fix: "Correct the name of the parameter, remove the parameter, or upgrade the sidecar.",
-        test: |all, findings| for_each_class(all, findings, check_reserved_parameters),
+        test: |installation, findings| for_each_class(
+            installation,
+            findings,
+            check_reserved_parameters
+        ),
     },
     Rule {
         id: "CSI-ID-341",
@@ -43,7 +47,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "the source code of external-provisioner and csi-snapshotter",
         reason: "The sidecar refuses the PVCs or VolumeSnapshots of the class.",
         fix: "Set both parameters to a value that is not empty, or remove both.",
-        test: |all, findings| for_each_class(all, findings, check_secret_parameters),
+        test: |installation, findings| for_each_class(
+            installation,
+            findings,
+            check_secret_parameters
+        ),
     },
     Rule {
         id: "CSI-ID-342",
@@ -53,8 +61,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "Kubernetes accepts a larger size in the PVC, but the volume never grows.",
         fix: "Add the resizer, which is also needed if only the node expands volumes. If the \
             driver cannot expand volumes, remove allowVolumeExpansion.",
-        test: |all, findings| {
-            for driver in all.drivers() {
+        test: |installation, findings| {
+            for driver in installation.drivers() {
                 for class in driver
                     .classes("StorageClass")
                     .filter(|class| class["allowVolumeExpansion"] == true)
@@ -65,8 +73,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                         (_, Some(false)) => {
                             findings.fail(case, "the driver does not declare EXPAND_VOLUME");
                         }
-                        (Ok(has), _) => {
-                            findings.fail_if(!has, case, "no container runs a resizer");
+                        (Ok(has_sidecar), _) => {
+                            findings.fail_if(!has_sidecar, case, "no container runs a resizer");
                         }
                         (Err(reason), _) => findings.not_tested(reason),
                     }
@@ -82,7 +90,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The PVCs of the class stay Pending, or its VolumeSnapshots never become ready.",
         fix: "Add csi-provisioner or csi-snapshotter next to the driver, or remove the class. The \
             snapshot-controller does not call the driver. If you create all PVs by hand, accept the finding.",
-        test: |all, findings| for_each_class(all, findings, check_class_has_sidecar),
+        test: |installation, findings| for_each_class(
+            installation,
+            findings,
+            check_class_has_sidecar
+        ),
     },
     Rule {
         id: "CSI-ID-344",
@@ -92,18 +104,21 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "Unless the class is for another driver, nothing handles its PVCs or snapshots, or \
             the settings of the CSIDriver do not apply.",
         fix: "Use the name that GetPluginInfo returns in the CSIDriver and in each class.",
-        test: |all, findings| {
-            let drivers: Vec<_> = all.drivers().filter(|driver| driver.object.is_some()).collect();
+        test: |installation, findings| {
+            let drivers: Vec<_> =
+                installation.drivers().filter(|driver| driver.object.is_some()).collect();
             // With several CSIDrivers, the input may be a whole cluster, which has many classes
             // that belong to no CSIDriver.
             let [driver] = drivers[..] else { return };
             for (kind, field) in
                 [("StorageClass", "provisioner"), ("VolumeSnapshotClass", "driver")]
             {
-                for class in
-                    all.objects.of_kind(kind).filter(|class| !text(&class[field]).contains('/'))
+                for class in installation
+                    .objects
+                    .of_kind(kind)
+                    .filter(|class| !text(&class[field]).contains('/'))
                 {
-                    let seen = format!(
+                    let message = format!(
                         "expected the {field} {}, got {}",
                         driver.name,
                         text(&class[field])
@@ -111,7 +126,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                     findings.fail_if(
                         class[field] != driver.name,
                         FindingCase::for_object(class).located_at(&class[field]),
-                        &seen,
+                        &message,
                     );
                 }
             }
@@ -122,22 +137,22 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 /// Calls `check` for each StorageClass and VolumeSnapshotClass of each driver. If the manifests
 /// name no driver, the classes are recorded as not tested.
 fn for_each_class(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     findings: &mut RuleFindings,
-    report: fn(Driver<'_>, &ClassKind, &Value, &mut RuleFindings),
+    check: fn(Driver<'_>, &ClassKind, &Value, &mut RuleFindings),
 ) {
-    if all.drivers().next().is_none() {
-        for class in CLASS_KINDS.iter().flat_map(|kind| all.objects.of_kind(kind.name)) {
+    if installation.drivers().next().is_none() {
+        for class in CLASS_KINDS.iter().flat_map(|kind| installation.objects.of_kind(kind.name)) {
             findings.not_tested(format!(
                 "without a CSIDriver, the manifests do not show whether {} is for this driver",
                 label(class)
             ));
         }
     }
-    for driver in all.drivers() {
+    for driver in installation.drivers() {
         for kind in &CLASS_KINDS {
             for class in driver.classes(kind.name) {
-                report(driver, kind, class, findings);
+                check(driver, kind, class, findings);
             }
         }
     }
@@ -176,7 +191,8 @@ fn check_reserved_parameters(
     findings: &mut RuleFindings,
 ) {
     let reader = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar);
-    let origin = reader.filter(|it| !it.has_unknown_version()).map(|sidecar| sidecar.origin);
+    let origin =
+        reader.filter(|sidecar| !sidecar.has_unknown_version()).map(|sidecar| sidecar.origin);
     findings.pass();
     for parameter in parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
         let case = FindingCase::for_object(class)

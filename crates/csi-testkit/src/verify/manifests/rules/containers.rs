@@ -23,16 +23,16 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "the sidecars' flag --leader-election",
         reason: "All replicas call the driver for the same volume at the same time.",
         fix: "Add --leader-election, or run one replica.",
-        test: |all, findings| {
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            for workload in &installation.workloads {
                 let has_replicas = workload.has_replicas();
                 for (container, sidecar) in
                     workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller())
                 {
                     // The provisioner had this flag before version 2.
-                    let old = sidecar.flags.switch("enable-leader-election", false);
+                    let old_flag = sidecar.flags.switch("enable-leader-election", false);
                     match (
-                        old.filter(|is_on| *is_on).or(sidecar.elects_leader()),
+                        old_flag.filter(|is_on| *is_on).or(sidecar.elects_leader()),
                         sidecar.is_per_node(),
                     ) {
                         (Some(false), Some(false)) if has_replicas => findings.fail(
@@ -46,7 +46,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                             ),
                         ),
                         (None, _) if has_replicas => {
-                            findings.not_tested(hidden_flags_reason(workload))
+                            findings.not_tested(hidden_flags_reason(workload));
                         }
                         _ => findings.pass(),
                     }
@@ -61,17 +61,18 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "Kubernetes, the network of a pod",
         reason: "The containers of a pod share their ports, so the second sidecar exits.",
         fix: "Give each sidecar its own port in --http-endpoint or --health-port.",
-        test: |all, findings| {
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            for workload in &installation.workloads {
                 let listeners = http_listeners(workload);
-                for (index, one) in listeners.iter().enumerate() {
-                    let rival = listeners[..index].iter().find(|other| other.overlaps(one));
+                for (index, listener) in listeners.iter().enumerate() {
+                    let rival =
+                        listeners[..index].iter().find(|earlier| earlier.overlaps(listener));
                     match rival {
-                        Some(other) => findings.fail(
-                            one.case(),
+                        Some(earlier) => findings.fail(
+                            listener.case(),
                             format!(
                                 "{} and {} both listen on port {}",
-                                other.container.name, one.container.name, one.port
+                                earlier.container.name, listener.container.name, listener.port
                             ),
                         ),
                         None => findings.pass(),
@@ -89,14 +90,15 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Use the same port in the probe and in --http-endpoint or --health-port. Listen on \
             localhost only with hostNetwork and with host: localhost in the probe. \
             /healthz/leader-election needs --leader-election.",
-        test: |all, findings| {
-            let by_port = listeners_by_port(all);
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            let by_port = listeners_by_port(installation);
+            for workload in &installation.workloads {
                 for container in &workload.containers {
                     check_probe_reaches_sidecar(workload, container, findings);
                 }
-                if let Some((case, seen)) = find_probe_with_port_of_other_pod(workload, &by_port) {
-                    findings.fail(case, seen);
+                if let Some((case, message)) = find_probe_with_port_of_other_pod(workload, &by_port)
+                {
+                    findings.fail(case, message);
                 }
             }
         },
@@ -109,15 +111,15 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "A driver that hangs is never restarted, or a healthy driver is restarted.",
         fix: "Give the driver's container a livenessProbe for /healthz on the port of \
             livenessprobe, or for /livez of csi-identity. Declare a named port in that container.",
-        test: |all, findings| {
-            let by_port = listeners_by_port(all);
-            for workload in all
+        test: |installation, findings| {
+            let by_port = listeners_by_port(installation);
+            for workload in installation
                 .workloads
                 .iter()
                 .filter(|workload| find_probe_with_port_of_other_pod(workload, &by_port).is_none())
             {
                 match find_useless_probe(workload) {
-                    Some((case, seen)) => findings.fail(case, seen),
+                    Some((case, message)) => findings.fail(case, message),
                     None if http_listeners(workload).is_empty() => {}
                     None => findings.pass(),
                 }
@@ -131,19 +133,20 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "Kubernetes, hostNetwork",
         reason: "If both pods are on one node, the second sidecar exits, or its pod stays Pending.",
         fix: "Give each pod its own port in --http-endpoint or --health-port, and in its probes.",
-        test: |all, findings| {
-            let by_port = listeners_by_port(all);
+        test: |installation, findings| {
+            let by_port = listeners_by_port(installation);
             for workload in
-                all.workloads.iter().filter(|workload| workload.pod["hostNetwork"] == true)
+                installation.workloads.iter().filter(|workload| workload.pod["hostNetwork"] == true)
             {
-                for one in http_listeners(workload) {
-                    let mut rivals = by_port[&one.port].iter().filter(|rival| rival.overlaps(&one));
+                for listener in http_listeners(workload) {
+                    let mut rivals =
+                        by_port[&listener.port].iter().filter(|rival| rival.overlaps(&listener));
                     match rivals.find(|rival| shares_nodes_with(rival.workload, workload)) {
                         Some(rival) => findings.fail(
-                            one.case(),
+                            listener.case(),
                             format!(
                                 "{} listens on port {} of the host too",
-                                rival.workload.label, one.port
+                                rival.workload.label, listener.port
                             ),
                         ),
                         None => findings.pass(),
@@ -209,7 +212,7 @@ fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut Rul
             .containers
             .iter()
             .any(|container| !entries(&container.spec["ports"]).is_empty());
-    if let Some(one) = http_listeners(workload).first()
+    if let Some(listener) = http_listeners(workload).first()
         && workload.object["kind"] == "Deployment"
         && overlaps
         && !is_apart
@@ -217,21 +220,24 @@ fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut Rul
         let advice =
             "Run one replica with the strategy Recreate, or declare the port for the scheduler:";
         findings.fail(
-            one.case()
+            listener
+                .case()
                 .with_suffix("update")
-                .with_fix(advice, format!("ports:\n  - containerPort: {}", one.port)),
+                .with_fix(advice, format!("ports:\n  - containerPort: {}", listener.port)),
             format!(
                 "two pods of {} can need port {} of one host, as during an update",
-                workload.label, one.port
+                workload.label, listener.port
             ),
         );
     }
 }
 
 /// Returns the HTTP listeners of all workloads, grouped by port.
-fn listeners_by_port<'a>(all: &'a Installation<'a>) -> HashMap<u16, Vec<HttpListener<'a>>> {
+fn listeners_by_port<'a>(
+    installation: &'a Installation<'a>,
+) -> HashMap<u16, Vec<HttpListener<'a>>> {
     let mut by_port = HashMap::<_, Vec<_>>::new();
-    for listener in all.workloads.iter().flat_map(http_listeners) {
+    for listener in installation.workloads.iter().flat_map(http_listeners) {
         by_port.entry(listener.port).or_default().push(listener);
     }
     by_port
@@ -249,8 +255,12 @@ fn listen_address(sidecar: &Sidecar) -> Setting<'_> {
     match sidecar.origin {
         Origin::BuiltIn => address,
         Origin::Agent => address.or(flag("metrics-address")),
-        _ if sidecar.does(Job::LivenessProbe) => address.or(Setting::Given("9808")),
-        _ => address.or(flag("metrics-address")),
+        _ => {
+            let is_livenessprobe = sidecar.does(Job::LivenessProbe);
+            let fallback =
+                if is_livenessprobe { Setting::Given("9808") } else { flag("metrics-address") };
+            address.or(fallback)
+        }
     }
 }
 
@@ -289,8 +299,8 @@ fn check_probe_reaches_sidecar(
     let on_port: Vec<_> = listeners.iter().filter(|listener| listener.port == port).collect();
     if !on_port.is_empty() {
         return match why_probe_fails(workload, request, port, &on_port) {
-            Some(seen) => findings
-                .fail(FindingCase::for_container(workload, container).located_at(request), seen),
+            Some(message) => findings
+                .fail(FindingCase::for_container(workload, container).located_at(request), message),
             None => findings.pass(),
         };
     }
@@ -324,8 +334,10 @@ fn why_probe_fails(
     listeners: &[&HttpListener<'_>],
 ) -> Option<String> {
     let host = text(&request["host"]);
-    let mut ports = workload.containers.iter().flat_map(|it| entries(&it.spec["ports"]));
-    let is_on_host = workload.pod["hostNetwork"] == true || ports.any(|it| it["hostPort"] == port);
+    let mut ports =
+        workload.containers.iter().flat_map(|container| entries(&container.spec["ports"]));
+    let is_on_host =
+        workload.pod["hostNetwork"] == true || ports.any(|declared| declared["hostPort"] == port);
     let has_no_election = |listener: &&HttpListener<'_>| {
         matches!(listener.sidecar.origin, Origin::Upstream(_))
             && listener.sidecar.elects_leader() == Some(false)
@@ -354,15 +366,16 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
             |field| FindingCase::for_container(workload, container).located_at(&request[field]);
         let Some(port) = probe_port(container, request) else {
             let Some(name) = request["port"].as_str() else { continue };
-            let seen =
+            let message =
                 format!("the probe never runs, because the container has no port named {name}");
-            return Some((case("port"), seen));
+            return Some((case("port"), message));
         };
         let is_ours =
             listeners.iter().any(|listener| listener.port == port && listener.sidecar.is_ours());
         if is_ours && request["path"] == "/readyz" {
-            let seen = "the probe uses /readyz, which also fails while the storage system is down";
-            return Some((case("path"), seen.into()));
+            let message =
+                "the probe uses /readyz, which also fails while the storage system is down";
+            return Some((case("path"), message.into()));
         }
     }
     let HttpListener { container, port, .. } = find_unused_liveness_sidecar(workload)?;

@@ -27,18 +27,17 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "Kubernetes waits for a VolumeAttachment that nothing completes, so pods stay in \
             ContainerCreating. attachRequired is true by default.",
         fix: "Add the attacher, or set attachRequired: false if the driver attaches nothing.",
-        test: |all, findings| {
-            for driver in all.drivers().filter(|driver| driver.object.is_some()) {
-                let is_required = driver
-                    .spec("attachRequired")
-                    .as_bool()
-                    .or(driver.spec("attachRequired").is_null().then_some(true));
+        test: |installation, findings| {
+            for driver in installation.drivers().filter(|driver| driver.object.is_some()) {
+                let attach_required = driver.spec("attachRequired");
+                let is_required = attach_required.is_null() || *attach_required == true;
+                if !is_required || driver.has_only_inline_volumes() {
+                    findings.pass();
+                    continue;
+                }
                 match driver.has(Job::Attacher) {
-                    _ if is_required != Some(true) || driver.has_only_inline_volumes() => {
-                        findings.pass();
-                    }
-                    Ok(has) => findings.fail_if(
-                        !has,
+                    Ok(has_sidecar) => findings.fail_if(
+                        !has_sidecar,
                         FindingCase::for_driver(driver).located_at(driver.spec("attachRequired")),
                         "attachRequired is true, but no container runs an attacher",
                     ),
@@ -55,14 +54,18 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "Unless something else creates the CSIDriver, Kubernetes waits for an attacher, \
             and pods stay in ContainerCreating.",
         fix: "Add a CSIDriver with attachRequired: false, or add the attacher.",
-        test: |all, findings| {
-            let has_attacher =
-                all.workloads.iter().any(|workload| workload.doing(Job::Attacher).count() > 0);
-            if has_attacher || all.objects.has("CSIDriver") {
+        test: |installation, findings| {
+            let has_attacher = installation
+                .workloads
+                .iter()
+                .any(|workload| workload.doing(Job::Attacher).count() > 0);
+            if has_attacher || installation.objects.has("CSIDriver") {
                 return findings.pass();
             }
-            for workload in
-                all.workloads.iter().filter(|workload| workload.doing(Job::Provisioner).count() > 0)
+            for workload in installation
+                .workloads
+                .iter()
+                .filter(|workload| workload.doing(Job::Provisioner).count() > 0)
             {
                 findings.fail(
                     FindingCase::for_object(workload.object),
@@ -80,10 +83,12 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             WaitForFirstConsumer volume stay Pending.",
         fix: "Add --enable-capacity to the provisioner and implement GetCapacity, or set \
             storageCapacity: false.",
-        test: |all, findings| {
-            for driver in all.drivers().filter(|driver| *driver.spec("storageCapacity") == true) {
-                let has_objects = all.objects.has("CSIStorageCapacity");
-                let seen = match (
+        test: |installation, findings| {
+            for driver in
+                installation.drivers().filter(|driver| *driver.spec("storageCapacity") == true)
+            {
+                let has_objects = installation.objects.has("CSIStorageCapacity");
+                let message = match (
                     any_provisioner_publishes_capacity(driver),
                     driver.declared.controller(Rpc::GetCapacity),
                 ) {
@@ -108,11 +113,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 if driver.waits_for_consumer() && !has_objects {
                     findings.fail(
                         FindingCase::for_driver(driver).located_at(driver.spec("storageCapacity")),
-                        seen,
+                        message,
                     );
                 } else {
                     findings.not_tested(format!(
-                        "{seen}, which matters only for a StorageClass with WaitForFirstConsumer"
+                        "{message}, which matters only for a StorageClass with WaitForFirstConsumer"
                     ));
                 }
             }
@@ -125,20 +130,20 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "Kubernetes API, CSIDriver.spec.storageCapacity",
         reason: "The scheduler ignores the CSIStorageCapacities, and chooses nodes without free space.",
         fix: "Set storageCapacity: true in the CSIDriver, or remove --enable-capacity.",
-        test: |all, findings| {
-            for driver in all.drivers().filter(|driver| driver.object.is_some()) {
+        test: |installation, findings| {
+            for driver in installation.drivers().filter(|driver| driver.object.is_some()) {
                 let mut provisioners = driver.doing(Job::Provisioner);
                 if provisioners.any(|(_, _, sidecar)| {
                     sidecar.flags.switch("enable-capacity", false) == Some(true)
                 }) {
-                    let seen =
+                    let message =
                         "the provisioner has --enable-capacity, but storageCapacity is not true";
                     let is_off = driver.spec("storageCapacity").is_null()
                         || *driver.spec("storageCapacity") == false;
                     findings.fail_if(
                         is_off,
                         FindingCase::for_driver(driver).located_at(driver.spec("storageCapacity")),
-                        seen,
+                        message,
                     );
                 }
             }
@@ -153,14 +158,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             ReadWriteOnce and has a filesystem type. Pods that do not run as root cannot write.",
         fix: "Set fsGroupPolicy: File, or None if the storage system does not allow chown. To keep \
             the default, give the provisioner --default-fstype=ext4.",
-        test: |all, findings| {
-            for driver in all.drivers().filter(|driver| driver.object.is_some()) {
-                match why_fs_group_is_ignored(all, driver) {
-                    Some(seen) => {
+        test: |installation, findings| {
+            for driver in installation.drivers().filter(|driver| driver.object.is_some()) {
+                match why_fs_group_is_ignored(installation, driver) {
+                    Some(message) => {
                         findings.fail(
                             FindingCase::for_driver(driver)
                                 .located_at(driver.spec("fsGroupPolicy")),
-                            seen,
+                            message,
                         );
                     }
                     None => findings.pass(),
@@ -173,14 +178,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 /// Whether a provisioner of the driver publishes CSIStorageCapacity objects. Returns `None` if the
 /// manifests have no provisioner, or do not show its flags.
 fn any_provisioner_publishes_capacity(driver: Driver<'_>) -> Option<bool> {
-    let answers =
+    let publishes =
         driver.doing(Job::Provisioner).map(|(_, _, sidecar)| sidecar.publishes_capacity());
-    answers.collect::<Option<Vec<_>>>()?.into_iter().max()
+    publishes.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
 /// Returns the reason why the kubelet ignores a pod's `fsGroup` for the driver's volumes, or `None`
 /// if the manifests show no such problem.
-fn why_fs_group_is_ignored(all: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
+fn why_fs_group_is_ignored(installation: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
     let applies_it_itself = driver.declared.node(NodeRpc::VolumeMountGroup) == Some(true);
     let policy = driver.spec("fsGroupPolicy");
     let is_default = policy.is_null() || policy == DEFAULT_FS_GROUP_POLICY;
@@ -200,7 +205,11 @@ fn why_fs_group_is_ignored(all: &Installation<'_>, driver: Driver<'_>) -> Option
         mounts.any(|mount| mount.source == Place::Host("/dev".into()))
     });
     if has_disks && has_no_default && policy.is_null() && !driver.has_class("StorageClass") {
-        return Some("the provisioner has no --default-fstype, so fsGroup is ignored unless each StorageClass sets a filesystem type".to_owned());
+        return Some(
+            "the provisioner has no --default-fstype, so fsGroup is ignored unless each \
+             StorageClass sets a filesystem type"
+                .to_owned(),
+        );
     }
     driver.classes("StorageClass").find_map(|class| {
         let mut parameters = class["parameters"].as_object().into_iter().flatten();
@@ -208,12 +217,12 @@ fn why_fs_group_is_ignored(all: &Installation<'_>, driver: Driver<'_>) -> Option
             *key == "csi.storage.k8s.io/fstype" || key.eq_ignore_ascii_case("fstype")
         });
         let fs_type = fs_type.map_or("", |(_, value)| text(value));
-        let shared_claim = all.objects.of_kind("PersistentVolumeClaim").find(|claim| {
-            claim["spec"]["storageClassName"] == name(class)
-                && entries(&claim["spec"]["accessModes"]) == ["ReadWriteMany"]
+        let shared_pvc = installation.objects.of_kind("PersistentVolumeClaim").find(|pvc| {
+            pvc["spec"]["storageClassName"] == name(class)
+                && entries(&pvc["spec"]["accessModes"]) == ["ReadWriteMany"]
         });
-        let cause = if let Some(claim) = shared_claim {
-            format!("{} is ReadWriteMany", label(claim))
+        let cause = if let Some(pvc) = shared_pvc {
+            format!("{} is ReadWriteMany", label(pvc))
         } else if SHARED_FILESYSTEMS.contains(&fs_type) {
             format!("{} has the shared filesystem {fs_type}", label(class))
         } else if fs_type.is_empty() && has_no_default {

@@ -23,19 +23,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The driver's mounts stay in its container. Pods get an empty directory on the \
             node's disk in place of their volume, and lose what they write there.",
         fix: "Set mountPropagation: Bidirectional on the driver's volumeMount.",
-        test: |all, findings| {
-            for_each_node_pod(
-                all,
-                findings,
-                |workload, kubelet, findings| match mount_propagation(
-                    workload,
-                    &kubelet.join("pods"),
-                ) {
+        test: |installation, findings| {
+            for_each_node_pod(installation, findings, |workload, kubelet_dir, findings| {
+                match mount_propagation(workload, &kubelet_dir.join("pods")) {
                     MountPropagation::Private(driver) => findings.fail(
-                        case_with_propagation_fix(workload, driver, &kubelet.join("pods")),
+                        case_with_propagation_fix(workload, driver, &kubelet_dir.join("pods")),
                         format!(
                             "{} is mounted without propagation",
-                            kubelet.join("pods").display()
+                            kubelet_dir.join("pods").display()
                         ),
                     ),
                     MountPropagation::Bidirectional => findings.pass(),
@@ -43,8 +38,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                         "the driver of {} may leave mounting to another process",
                         workload.label
                     )),
-                },
-            );
+                }
+            });
         },
     },
     Rule {
@@ -56,23 +51,37 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             container restarts. That is harmless only if another process makes the mounts.",
         fix: "Mount the kubelet's directories pods and plugins, or the directory above them, with \
             mountPropagation: Bidirectional.",
-        test: |all, findings| {
-            for_each_node_pod(all, findings, |workload, kubelet, findings| {
-                let stages = all.driver_of(workload).declared.node(NodeRpc::StageUnstageVolume);
-                let pods = kubelet.join("pods");
-                let staging = kubelet.join("plugins/kubernetes.io/csi");
+        test: |installation, findings| {
+            for_each_node_pod(installation, findings, |workload, kubelet_dir, findings| {
+                let stages =
+                    installation.driver_of(workload).declared.node(NodeRpc::StageUnstageVolume);
+                let pods = kubelet_dir.join("pods");
+                let staging = kubelet_dir.join("plugins/kubernetes.io/csi");
                 match (mount_propagation(workload, &pods), mount_propagation(workload, &staging)) {
                     (MountPropagation::MaybeIntended(driver), _) => findings.fail(
                         case_with_propagation_fix(workload, driver, &pods),
                         format!("{} is not mounted with Bidirectional", pods.display()),
                     ),
-                    (MountPropagation::Bidirectional, MountPropagation::Bidirectional) => findings.pass(),
+                    (MountPropagation::Bidirectional, MountPropagation::Bidirectional) => {
+                        findings.pass();
+                    }
                     (MountPropagation::Bidirectional, _) => match stages {
-                        Some(stages) => findings.fail_if(stages, FindingCase::for_object(workload.object), &format!(
-                            "the driver declares STAGE_UNSTAGE_VOLUME, but {} is not mounted with Bidirectional",
-                            staging.display()
-                        )),
-                        None => findings.not_tested("needs --endpoint or --command, to know whether the driver stages volumes"),
+                        Some(stages) => {
+                            let message = format!(
+                                "the driver declares STAGE_UNSTAGE_VOLUME, but {} is not mounted \
+                                 with Bidirectional",
+                                staging.display()
+                            );
+                            findings.fail_if(
+                                stages,
+                                FindingCase::for_object(workload.object),
+                                &message,
+                            );
+                        }
+                        None => findings.not_tested(
+                            "needs --endpoint or --command, to know whether the driver stages \
+                             volumes",
+                        ),
                     },
                     _ => {}
                 }
@@ -87,8 +96,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The inner mount propagates back to the host. Each restart of the container can \
             double the node's mounts, until no pod starts.",
         fix: "Remove the inner volumeMount, because the outer one has the same files.",
-        test: |all, findings| {
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            for workload in &installation.workloads {
                 for container in &workload.containers {
                     check_no_nested_bidirectional_mounts(workload, container, findings);
                 }
@@ -158,15 +167,15 @@ fn check_no_nested_bidirectional_mounts<'a>(
 
 /// Calls `check` for each workload that has a registrar, with the kubelet's directory on the host.
 fn for_each_node_pod(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     findings: &mut RuleFindings,
     check: impl Fn(&Workload<'_>, &Path, &mut RuleFindings),
 ) {
     for workload in
-        all.workloads.iter().filter(|workload| workload.doing(Job::Registrar).count() > 0)
+        installation.workloads.iter().filter(|workload| workload.doing(Job::Registrar).count() > 0)
     {
         match kubelet_directory(workload) {
-            Some(kubelet) => check(workload, &kubelet, findings),
+            Some(kubelet_dir) => check(workload, &kubelet_dir, findings),
             None if workload.is_for_windows() => {}
             None => findings
                 .not_tested(format!("the manifests do not show all paths of {}", workload.label)),
@@ -190,9 +199,10 @@ fn mount_propagation<'a>(workload: &'a Workload<'a>, directory: &Path) -> MountP
                 return MountPropagation::Bidirectional;
             }
             if is_privileged(driver) && mount.spec["readOnly"] != true && !is_host_path("/") {
-                found = match mount.spec["mountPropagation"] == "HostToContainer" {
-                    true => MountPropagation::MaybeIntended(driver),
-                    false => MountPropagation::Private(driver),
+                found = if mount.spec["mountPropagation"] == "HostToContainer" {
+                    MountPropagation::MaybeIntended(driver)
+                } else {
+                    MountPropagation::Private(driver)
                 };
             }
         }

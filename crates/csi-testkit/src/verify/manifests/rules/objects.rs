@@ -56,11 +56,16 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "YAML, mappings; Kubernetes, field validation",
         reason: "The tool that applies the manifests rejects them, or silently leaves that part out.",
         fix: "Put --- between objects and a dash before each entry of a list, and check the indentation.",
-        test: |all, findings| {
-            report_ignored_yaml(all, findings, false);
-            all.own_workloads()
+        test: |installation, findings| {
+            report_ignored_yaml(installation, findings, false);
+            installation
+                .own_workloads()
                 .for_each(|workload| check_fields_are_in_their_parent(workload, findings));
-            for object in all.objects.of_kind("Secret").chain(all.objects.of_kind("ConfigMap")) {
+            for object in installation
+                .objects
+                .of_kind("Secret")
+                .chain(installation.objects.of_kind("ConfigMap"))
+            {
                 check_keys_are_indented(object, findings);
             }
         },
@@ -72,7 +77,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "YAML, mappings",
         reason: "Only one definition has an effect and is checked. Some tools reject the manifests.",
         fix: "Merge the definitions. Check alternative files in separate runs.",
-        test: |all, findings| report_ignored_yaml(all, findings, true),
+        test: |installation, findings| report_ignored_yaml(installation, findings, true),
     },
     Rule {
         id: "CSI-ID-362",
@@ -81,8 +86,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         source: "Kubernetes API",
         reason: "The API server rejects the object.",
         fix: "Correct the apiVersion.",
-        test: |all, findings| {
-            for object in all.objects.all {
+        test: |installation, findings| {
+            for object in installation.objects.all {
                 check_api_version(object, findings);
             }
         },
@@ -91,9 +96,13 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 
 /// Reports the parts of the YAML that have no effect. `wants_overrides` selects between parts that
 /// a later definition overrides, which may be intended, and all other parts.
-fn report_ignored_yaml(all: &Installation<'_>, findings: &mut RuleFindings, wants_overrides: bool) {
+fn report_ignored_yaml(
+    installation: &Installation<'_>,
+    findings: &mut RuleFindings,
+    wants_overrides: bool,
+) {
     findings.pass();
-    for loss in all.losses.iter().filter(|loss| loss.is_override == wants_overrides) {
+    for loss in installation.losses.iter().filter(|loss| loss.is_override == wants_overrides) {
         findings.fail(
             FindingCase::named(loss.case.clone(), Some(loss.location.clone())),
             &loss.message,
@@ -120,8 +129,8 @@ fn check_fields_are_in_their_parent(workload: &Workload<'_>, findings: &mut Rule
             entries(&container["volumeMounts"]).iter().map(|mount| ("a volumeMount", mount)),
         );
     }
-    for (place, map) in maps {
-        for (parent, fields) in FIELDS_BY_PARENT.iter().filter(|(parent, _)| *parent != place) {
+    for (map_kind, map) in maps {
+        for (parent, fields) in FIELDS_BY_PARENT.iter().filter(|(parent, _)| *parent != map_kind) {
             for field in fields.iter().filter(|field| !map[field].is_null()) {
                 let owner = map["name"].as_str().unwrap_or(&workload.label);
                 let case = FindingCase::for_object(workload.object)
@@ -140,8 +149,11 @@ fn check_keys_are_indented(object: &Value, findings: &mut RuleFindings) {
         ["apiVersion", "kind", "metadata", "type", "immutable", "data", "stringData", "binaryData"];
     let has_others =
         object.as_object().into_iter().flatten().any(|(key, _)| !known.contains(&key.as_str()));
+    if !has_others {
+        return;
+    }
     for field in ["data", "stringData"] {
-        if let Some(value @ Value::Null) = object.get(field).filter(|_| has_others) {
+        if let Some(value @ Value::Null) = object.get(field) {
             let message = format!("the keys of {} are not indented below {field}", label(object));
             findings.fail(
                 FindingCase::for_object(object).with_suffix(field).located_at(value),

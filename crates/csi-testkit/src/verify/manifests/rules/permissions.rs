@@ -26,13 +26,13 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The controllers cannot use the API server, so PVCs stay Pending.",
         fix: "Use the same name and namespace in the pod, the ServiceAccount and the subject of \
             the ClusterRoleBinding. Let the pod mount its token.",
-        test: |all, findings| {
-            for workload in &all.workloads {
+        test: |installation, findings| {
+            for workload in &installation.workloads {
                 if workload.sidecars().any(|(_, sidecar)| sidecar.is_controller()) {
-                    match resolve_service_account(all, workload) {
+                    match resolve_service_account(installation, workload) {
                         Ok(_) => findings.pass(),
-                        Err(AccountError::Misconfigured(seen)) => {
-                            findings.fail(FindingCase::for_service_account(workload), seen);
+                        Err(AccountError::Misconfigured(message)) => {
+                            findings.fail(FindingCase::for_service_account(workload), message);
                         }
                         Err(AccountError::Unknown(reason)) => findings.not_tested(reason),
                     }
@@ -48,7 +48,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The sidecar logs \"forbidden\", and its volumes or snapshots are stuck.",
         fix: "Add the verbs to a role that is bound to the service account. Only a \
             ClusterRoleBinding grants a permission in all namespaces.",
-        test: |all, findings| report_missing_permissions(all, findings, GapSeverity::Breaks),
+        test: |installation, findings| report_missing_permissions(
+            installation,
+            findings,
+            GapSeverity::Breaks
+        ),
     },
     Rule {
         id: "CSI-ID-302",
@@ -59,7 +63,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             finding depends on a capability that the driver does declare, that feature fails.",
         fix: "Add the verbs to a role that is bound to the service account, or turn the feature \
             off. Add --endpoint or --command to compare with the driver's capabilities.",
-        test: |all, findings| report_missing_permissions(all, findings, GapSeverity::Advice),
+        test: |installation, findings| report_missing_permissions(
+            installation,
+            findings,
+            GapSeverity::Advice
+        ),
     },
 ];
 
@@ -95,7 +103,7 @@ struct PermissionGap<'a> {
 /// Returns the service account of a pod with its RBAC bindings. Fails if the account is unusable,
 /// or if the manifests do not show its permissions.
 fn resolve_service_account<'a>(
-    all: &'a Installation<'a>,
+    installation: &'a Installation<'a>,
     workload: &Workload<'_>,
 ) -> Result<Account<'a>, AccountError> {
     let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
@@ -103,17 +111,17 @@ fn resolve_service_account<'a>(
         return Err(AccountError::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
     }
     let account_name = workload.service_account();
-    let account = Account::new(&all.objects, account_name, workload.namespace);
+    let account = Account::new(&installation.objects, account_name, workload.namespace);
     let Some((_, controller)) = workload.sidecars().find(|(_, sidecar)| sidecar.is_controller())
     else {
-        return match account.is_bound_in_cluster {
-            true => Ok(account),
-            false => Err(roles_not_in_manifests(workload)),
-        };
+        if account.is_bound_in_cluster {
+            return Ok(account);
+        }
+        return Err(roles_not_in_manifests(workload));
     };
-    if workload.lacks_token(&all.objects) && !controller.flags.is_hidden() {
-        let seen = "automountServiceAccountToken is false, so the controllers cannot log in";
-        return Err(AccountError::Misconfigured(seen.to_owned()));
+    if workload.lacks_token(&installation.objects) && !controller.flags.is_hidden() {
+        let message = "automountServiceAccountToken is false, so the controllers cannot log in";
+        return Err(AccountError::Misconfigured(message.to_owned()));
     }
     if account.is_bound_in_cluster {
         return Ok(account);
@@ -126,21 +134,23 @@ fn resolve_service_account<'a>(
         Some(Job::Snapshotter) => ("watch", "volumesnapshotcontents.snapshot.storage.k8s.io"),
         _ => ("create", "persistentvolumes"),
     };
-    let role = all
+    let role = installation
         .objects
         .of_kind("ClusterRole")
         .find(|role| !is_built_in(name(role)) && role_allows(role, verb, resource));
-    let has_bindings = all.objects.has("ClusterRoleBinding")
-        || all.objects.of_kind("RoleBinding").any(|binding| {
+    let has_bindings = installation.objects.has("ClusterRoleBinding")
+        || installation.objects.of_kind("RoleBinding").any(|binding| {
             binding["roleRef"]["kind"] == "ClusterRole"
                 && role.is_some_and(|role| binding["roleRef"]["name"] == name(role))
         });
+    if account.may(verb, resource, &Scope::Cluster) == Verdict::Allowed {
+        return Ok(account);
+    }
     match role {
-        _ if account.may(verb, resource, &Scope::Cluster) == Verdict::Allowed => Ok(account),
         Some(role) if has_bindings => Err(AccountError::Misconfigured(format!(
             "no ClusterRoleBinding binds a role such as {} to the service account {account_name}{}",
             label(role),
-            workload.namespace.map(|place| format!(" in {place}")).unwrap_or_default(),
+            workload.namespace.map(|namespace| format!(" in {namespace}")).unwrap_or_default(),
         ))),
         _ => Err(roles_not_in_manifests(workload)),
     }
@@ -154,27 +164,27 @@ fn roles_not_in_manifests(workload: &Workload<'_>) -> AccountError {
 /// Reports the missing RBAC permissions of this severity. Each pod gets one finding for each
 /// resource, however many verbs and containers are affected.
 fn report_missing_permissions(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     findings: &mut RuleFindings,
     level: GapSeverity,
 ) {
-    for workload in &all.workloads {
-        for (resource, gaps) in gaps_by_resource(all, workload, findings) {
-            let (sure, open): (Vec<_>, Vec<_>) = gaps
+    for workload in &installation.workloads {
+        for (resource, gaps) in gaps_by_resource(installation, workload, findings) {
+            let (certain, uncertain): (Vec<_>, Vec<_>) = gaps
                 .iter()
                 .partition(|gap| gap.doubt.is_none() && !matches!(gap.when, When::Unknown(_)));
             let worst = |gaps: &[&PermissionGap<'_>]| gaps.iter().map(|gap| gap.level).max();
-            if worst(&sure) == Some(level) {
-                let seen = format!(
+            if worst(&certain) == Some(level) {
+                let message = format!(
                     "the service account {} lacks {}",
                     workload.service_account(),
-                    describe_gaps(resource, &sure)
+                    describe_gaps(resource, &certain)
                 );
-                findings.fail(case_with_fix(all, workload, resource, &sure), seen);
-            } else if worst(&open) == Some(level) && worst(&sure) < Some(level) {
-                let doubt = open.iter().find_map(|gap| gap.doubt.clone());
+                findings.fail(case_with_fix(installation, workload, resource, &certain), message);
+            } else if worst(&uncertain) == Some(level) && worst(&certain) < Some(level) {
+                let doubt = uncertain.iter().find_map(|gap| gap.doubt.clone());
                 findings.not_tested(doubt.unwrap_or_else(|| {
-                    format!("{} lacks {}", workload.label, describe_gaps(resource, &open))
+                    format!("{} lacks {}", workload.label, describe_gaps(resource, &uncertain))
                 }));
             }
         }
@@ -184,7 +194,7 @@ fn report_missing_permissions(
 /// Returns the case of a finding about missing permissions, with the RBAC rule to paste. The case
 /// is located at the role that should grant the verbs.
 fn case_with_fix(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     workload: &Workload<'_>,
     resource: &str,
     gaps: &[&PermissionGap<'_>],
@@ -201,12 +211,12 @@ fn case_with_fix(
         rule += &format!("\n  resourceNames: [{}]", join_unique(names.into_iter()));
     }
     let scopes = gaps.iter().map(|gap| match &gap.scope {
-        Scope::Object(place, _) => Scope::Namespace(place.clone()),
+        Scope::Object(namespace, _) => Scope::Namespace(namespace.clone()),
         other => other.clone(),
     });
-    let scope = scopes.reduce(|one, other| if one == other { one } else { Scope::Cluster });
+    let scope = scopes.reduce(|first, next| if first == next { first } else { Scope::Cluster });
     let account = workload.service_account();
-    let role = Account::new(&all.objects, account, workload.namespace)
+    let role = Account::new(&installation.objects, account, workload.namespace)
         .role_for(gaps[0].container, &scope.unwrap_or(Scope::Cluster));
     let case = FindingCase::for_service_account(workload).with_suffix(resource);
     match role {
@@ -223,14 +233,14 @@ fn case_with_fix(
 /// Returns the RBAC permissions that a pod's sidecars lack, grouped by resource. Records in
 /// `findings` which sidecars could be tested.
 fn gaps_by_resource<'a>(
-    all: &Installation<'a>,
+    installation: &Installation<'a>,
     workload: &Workload<'a>,
     findings: &mut RuleFindings,
 ) -> BTreeMap<&'static str, Vec<PermissionGap<'a>>> {
     let mut gaps = BTreeMap::<_, Vec<_>>::new();
-    let account = resolve_service_account(all, workload);
+    let account = resolve_service_account(installation, workload);
     for (container, sidecar) in workload.sidecars() {
-        let needs = needs::of(all.driver_of(workload), workload, container, sidecar);
+        let needs = needs::of(installation.driver_of(workload), workload, container, sidecar);
         match (&account, needs) {
             (_, Some(needs)) if needs.is_empty() => {}
             (Err(AccountError::Unknown(reason)), _) => findings.not_tested(reason),
@@ -250,10 +260,9 @@ fn gaps_by_resource<'a>(
                     ));
                 }
                 for need in needs {
-                    let lacking = need
-                        .verbs
-                        .iter()
-                        .filter_map(|verb| find_gap(all, account, container.name, &need, verb));
+                    let lacking = need.verbs.iter().filter_map(|verb| {
+                        find_gap(installation, account, container.name, &need, verb)
+                    });
                     gaps.entry(need.resource).or_default().extend(lacking);
                 }
             }
@@ -265,14 +274,14 @@ fn gaps_by_resource<'a>(
 /// Returns the gap if the account lacks one verb of a needed permission, or `None` if the verb is
 /// granted.
 fn find_gap<'a>(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     account: &Account<'_>,
     container: &'a str,
     need: &Need,
     verb: &'static str,
 ) -> Option<PermissionGap<'a>> {
     let may = |verb| account.may(verb, need.resource, &need.scope);
-    let has_lease = || all.objects.has("Lease");
+    let has_lease = || installation.objects.has("Lease");
     let doubt = match may(verb) {
         Verdict::Allowed => return None,
         Verdict::Denied if (verb, need.resource) == ("create", LEASES) && has_lease() => {
@@ -307,17 +316,17 @@ fn find_gap<'a>(
 fn describe_gaps(resource: &str, gaps: &[&PermissionGap<'_>]) -> String {
     let verbs = join_unique(gaps.iter().map(|gap| gap.verb.to_owned()));
     let containers = join_unique(gaps.iter().map(|gap| gap.container.to_owned()));
-    let places = join_unique(gaps.iter().filter_map(|gap| match &gap.scope {
-        Scope::Object(Some(place), Some(name)) => Some(format!("{place}/{name}")),
-        Scope::Namespace(place) | Scope::Object(place, _) => place.clone(),
+    let namespaces = join_unique(gaps.iter().filter_map(|gap| match &gap.scope {
+        Scope::Object(Some(namespace), Some(name)) => Some(format!("{namespace}/{name}")),
+        Scope::Namespace(namespace) | Scope::Object(namespace, _) => namespace.clone(),
         Scope::Cluster => None,
     }));
-    let places = if places.is_empty() { places } else { format!(" in {places}") };
+    let namespaces = if namespaces.is_empty() { namespaces } else { format!(" in {namespaces}") };
     let condition = match gaps.iter().map(|gap| gap.when).max() {
         Some(When::Likely(condition) | When::Unknown(condition)) => format!(", if {condition}"),
         _ => String::new(),
     };
-    format!("{verbs} on {resource}{places} (for {containers}{condition})")
+    format!("{verbs} on {resource}{namespaces} (for {containers}{condition})")
 }
 
 /// Joins words with commas, and leaves out duplicates.

@@ -26,7 +26,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "A pod does not start without its service account or ConfigMap, and a binding with a \
             wrong name grants nothing.",
         fix: "Use the same name and namespace in the object and in each reference to it.",
-        test: |all, findings| report_broken_references(all, findings, true),
+        test: |installation, findings| report_broken_references(installation, findings, true),
     },
     Rule {
         id: "CSI-ID-304",
@@ -36,7 +36,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "Unless something else provides the missing part, the pod does not start, or lacks \
             permissions or settings.",
         fix: "Add what is missing, or correct the name. If you create it elsewhere, accept the finding.",
-        test: |all, findings| report_broken_references(all, findings, false),
+        test: |installation, findings| report_broken_references(installation, findings, false),
     },
 ];
 
@@ -68,26 +68,34 @@ enum MissingTarget<'a> {
 /// Reports references to missing objects. If `wants_certain` is true, this reports only the
 /// references that surely break something (CSI-ID-303). Otherwise it reports all others
 /// (CSI-ID-304).
-fn report_broken_references(all: &Installation<'_>, findings: &mut RuleFindings, wants_sure: bool) {
+fn report_broken_references(
+    installation: &Installation<'_>,
+    findings: &mut RuleFindings,
+    wants_certain: bool,
+) {
     findings.pass();
     let mut references = Vec::new();
-    for object in all.objects.all {
+    for object in installation.objects.all {
         collect_references(object, "spec", &object["spec"], &mut references);
         collect_references(object, "roleRef", &object["roleRef"], &mut references);
     }
-    let targets = |to: &ObjectReference<'_>| {
-        Vec::from_iter(all.objects.named(to.kind, text(to.name), to.namespace))
+    let targets = |reference: &ObjectReference<'_>| {
+        Vec::from_iter(installation.objects.named(
+            reference.kind,
+            text(reference.name),
+            reference.namespace,
+        ))
     };
     let used: HashSet<_> = references.iter().flat_map(targets).map(ptr::from_ref).collect();
     // Exported objects do not count as unused, because a cluster has many objects that nothing
     // uses.
     let unused = ["ServiceAccount", "ClusterRole", "Role", "ConfigMap", "Secret"]
         .into_iter()
-        .flat_map(|kind| all.objects.of_kind(kind));
+        .flat_map(|kind| installation.objects.of_kind(kind));
     let mut unused: Vec<_> = unused
         .filter(|object| !used.contains(&ptr::from_ref(*object)) && !is_exported(object))
         .collect();
-    let referrers = driver_object_addresses(all);
+    let referrers = driver_object_addresses(installation);
     let mut explained = HashSet::new();
     for reference in &references {
         let ObjectReference { from, kind, .. } = *reference;
@@ -97,46 +105,49 @@ fn report_broken_references(all: &Installation<'_>, findings: &mut RuleFindings,
         let wanted = text(reference.name);
         let case = FindingCase::for_object(from).with_suffix(wanted).located_at(reference.name);
         if let Some(target) = targets(reference).first() {
-            if !wants_sure {
+            if !wants_certain {
                 check_key_exists(case, target, reference.key, findings);
             }
             continue;
         }
         let mut message =
             format!("{} refers to the {kind} {wanted}, which is not in the manifests", label(from));
-        let is_sure = match explain_missing_target(all, reference, &unused) {
+        let is_certain = match explain_missing_target(installation, reference, &unused) {
             // CSI-ID-301 reports the effect of a missing role.
             MissingTarget::NotInCluster => !kind.ends_with("Role"),
             MissingTarget::Replaced(object) => {
                 explained.insert(ptr::from_ref(object));
-                let place = namespace(object).map(|place| format!(" in {place}"));
+                let in_namespace = namespace(object).map(|namespace| format!(" in {namespace}"));
                 message += &format!(", while nothing uses {}", label(object));
-                message += &place.unwrap_or_default();
+                message += &in_namespace.unwrap_or_default();
                 // Classes and drivers use Secrets too, so a Secret may only seem unused.
                 kind != "Secret"
             }
-            MissingTarget::Unproven if is_expected_in_input(all, kind, &unused) => false,
+            MissingTarget::Unproven if is_expected_in_input(installation, kind, &unused) => false,
             MissingTarget::Unproven => continue,
         };
-        if is_sure == wants_sure {
+        if is_certain == wants_certain {
             findings.fail(case, message);
         }
     }
-    if !wants_sure {
+    if !wants_certain {
         unused.retain(|object| !explained.contains(&ptr::from_ref(*object)));
-        report_unbound_roles(all, &unused, findings);
-        check_binding_subjects(all, findings);
-        all.workloads.iter().for_each(|workload| check_variables_are_defined(workload, findings));
+        report_unbound_roles(installation, &unused, findings);
+        check_binding_subjects(installation, findings);
+        installation
+            .workloads
+            .iter()
+            .for_each(|workload| check_variables_are_defined(workload, findings));
     }
 }
 
 /// Returns the memory addresses of the workloads and bindings that belong to CSI drivers. This
 /// leaves out the other software in an export of a cluster.
-fn driver_object_addresses(all: &Installation<'_>) -> HashSet<*const Value> {
-    let workloads = all.own_workloads().map(|workload| workload.object);
-    let rendered = all.objects.bindings().filter(|binding| !is_exported(binding));
-    let exported = all.workloads.iter().flat_map(|workload| {
-        Account::new(&all.objects, workload.service_account(), workload.namespace).bindings
+fn driver_object_addresses(installation: &Installation<'_>) -> HashSet<*const Value> {
+    let workloads = installation.own_workloads().map(|workload| workload.object);
+    let rendered = installation.objects.bindings().filter(|binding| !is_exported(binding));
+    let exported = installation.workloads.iter().flat_map(|workload| {
+        Account::new(&installation.objects, workload.service_account(), workload.namespace).bindings
     });
     workloads.chain(rendered).chain(exported).map(ptr::from_ref).collect()
 }
@@ -154,24 +165,25 @@ fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &m
 /// Decides what the manifests show about the missing object of a reference. `unused` has the
 /// objects that nothing refers to.
 fn explain_missing_target<'a>(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     missing: &ObjectReference<'_>,
     unused: &[&'a Value],
 ) -> MissingTarget<'a> {
-    if is_exported(missing.from) && all.objects.has_exported(missing.kind) {
+    if is_exported(missing.from) && installation.objects.has_exported(missing.kind) {
         return MissingTarget::NotInCluster;
     }
-    let replacement = unused.iter().find(|object| is_meant_to_replace(all, missing, object));
+    let replacement =
+        unused.iter().find(|object| is_meant_to_replace(installation, missing, object));
     replacement.map_or(MissingTarget::Unproven, |object| MissingTarget::Replaced(object))
 }
 
 /// Whether the manifests are expected to contain the objects of this kind that they refer to. Users
 /// often create ConfigMaps and Secrets themselves, so these are expected only if the manifests have
 /// an unused object of the kind.
-fn is_expected_in_input(all: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
+fn is_expected_in_input(installation: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
     match kind {
         "ConfigMap" | "Secret" => unused.iter().any(|object| object["kind"] == kind),
-        _ => all.objects.has(kind),
+        _ => installation.objects.has(kind),
     }
 }
 
@@ -194,16 +206,19 @@ fn collect_references<'a>(
             let is_replaced = |key: &str| {
                 key == "serviceAccount" && !text(&value["serviceAccountName"]).is_empty()
             };
-            let fields =
-                value.as_object().into_iter().flatten().filter(|(key, _)| !is_replaced(key));
-            fields.for_each(|(key, child)| collect_references(from, key, child, found));
-            return entries(value)
-                .iter()
-                .for_each(|child| collect_references(from, "", child, found));
+            for (key, child) in value.as_object().into_iter().flatten() {
+                if !is_replaced(key) {
+                    collect_references(from, key, child, found);
+                }
+            }
+            for child in entries(value) {
+                collect_references(from, "", child, found);
+            }
+            return;
         }
     };
     if !text(name).is_empty() {
-        let namespace = namespace(from).filter(|_| kind != "ClusterRole");
+        let namespace = if kind == "ClusterRole" { None } else { namespace(from) };
         let is_optional = is_built_in || value["optional"] == true;
         found.push(ObjectReference {
             from,
@@ -222,7 +237,7 @@ fn collect_references<'a>(
 /// - The object has the right name, but another namespace or the other kind of role.
 /// - The object is a service account that no pod uses, while the pod's own account has no bindings.
 fn is_meant_to_replace(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     missing: &ObjectReference<'_>,
     unused: &Value,
 ) -> bool {
@@ -233,8 +248,9 @@ fn is_meant_to_replace(
             || (missing.kind.ends_with("Role") && text(&unused["kind"]).ends_with("Role"));
     }
     // A chart that is told to use an existing account binds that account.
-    let is_bound =
-        |account| !Account::new(&all.objects, account, missing.namespace).bindings.is_empty();
+    let is_bound = |account| {
+        !Account::new(&installation.objects, account, missing.namespace).bindings.is_empty()
+    };
     is_same_kind
         && missing.kind == "ServiceAccount"
         && may_be_equal(namespace(unused), missing.namespace)
@@ -243,20 +259,25 @@ fn is_meant_to_replace(
 
 /// Reports the roles that no binding refers to. Charts also offer ClusterRoles to their users, so
 /// an unbound ClusterRole is reported only if a pod of the driver has no ClusterRole.
-fn report_unbound_roles(all: &Installation<'_>, unused: &[&Value], findings: &mut RuleFindings) {
-    let lacks_role = all.workloads.iter().any(|workload| {
+fn report_unbound_roles(
+    installation: &Installation<'_>,
+    unused: &[&Value],
+    findings: &mut RuleFindings,
+) {
+    let lacks_role = installation.workloads.iter().any(|workload| {
         let account = workload.service_account();
         account != "default"
-            && !Account::new(&all.objects, account, workload.namespace).is_bound_in_cluster
+            && !Account::new(&installation.objects, account, workload.namespace).is_bound_in_cluster
     });
     let is_offered = |role: &Value| {
         let mut labels = role["metadata"]["labels"].as_object().into_iter().flatten();
         labels.any(|(key, _)| key.contains("aggregate"))
             || ["view", "edit", "admin", "reader"].iter().any(|word| name(role).contains(word))
     };
-    for role in
-        unused.iter().filter(|role| all.objects.has("ClusterRoleBinding") && !is_offered(role))
-    {
+    if !installation.objects.has("ClusterRoleBinding") {
+        return;
+    }
+    for role in unused.iter().filter(|role| !is_offered(role)) {
         if role["kind"] == "Role" || (role["kind"] == "ClusterRole" && lacks_role) {
             findings.fail(
                 FindingCase::for_object(role),
@@ -268,27 +289,35 @@ fn report_unbound_roles(all: &Installation<'_>, unused: &[&Value], findings: &mu
 
 /// Reports a binding whose subject is a missing service account that differs from a pod's account
 /// only in its name, or only in its namespace.
-fn check_binding_subjects(all: &Installation<'_>, findings: &mut RuleFindings) {
-    let mut homes = HashMap::<_, Vec<_>>::new();
-    for workload in all.own_workloads() {
-        homes.entry(workload.service_account()).or_default().push(workload.namespace);
+fn check_binding_subjects(installation: &Installation<'_>, findings: &mut RuleFindings) {
+    let mut pod_namespaces = HashMap::<_, Vec<_>>::new();
+    for workload in installation.own_workloads() {
+        pod_namespaces.entry(workload.service_account()).or_default().push(workload.namespace);
     }
-    let namespaces: HashSet<_> = homes.values().flatten().collect();
-    for binding in all.objects.bindings().filter(|binding| !is_exported(binding)) {
+    let namespaces: HashSet<_> = pod_namespaces.values().flatten().collect();
+    for binding in installation.objects.bindings().filter(|binding| !is_exported(binding)) {
         let [subject] = entries(&binding["subjects"]) else { continue };
         let account = text(&subject["name"]);
-        let place =
-            subject["namespace"].as_str().filter(|place| !place.is_empty()).or(namespace(binding));
-        let is_near_miss = match homes.get(account) {
-            Some(homes) => !homes.iter().any(|home| may_be_equal(*home, place)),
-            None => namespaces.contains(&place) && account != "default",
+        let given_namespace = subject["namespace"].as_str().filter(|given| !given.is_empty());
+        let subject_namespace = given_namespace.or(namespace(binding));
+        let is_near_miss = match pod_namespaces.get(account) {
+            Some(pod_namespaces) => !pod_namespaces
+                .iter()
+                .any(|pod_namespace| may_be_equal(*pod_namespace, subject_namespace)),
+            None => namespaces.contains(&subject_namespace) && account != "default",
         };
-        let is_missing = all.objects.has("ServiceAccount")
-            && all.objects.named("ServiceAccount", account, place).next().is_none();
+        let is_missing = installation.objects.has("ServiceAccount")
+            && installation
+                .objects
+                .named("ServiceAccount", account, subject_namespace)
+                .next()
+                .is_none();
         if subject["kind"] == "ServiceAccount" && is_near_miss && is_missing {
-            let place = place.map(|place| format!(" in {place}")).unwrap_or_default();
+            let in_namespace =
+                subject_namespace.map(|namespace| format!(" in {namespace}")).unwrap_or_default();
             let message = format!(
-                "{} binds the ServiceAccount {account}{place}, which is not in the manifests",
+                "{} binds the ServiceAccount {account}{in_namespace}, which is not in the \
+                 manifests",
                 label(binding)
             );
             findings.fail(

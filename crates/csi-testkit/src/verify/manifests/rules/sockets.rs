@@ -25,9 +25,9 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The sidecar waits for a socket that never appears.",
         fix: "Mount one volume in the driver and in the sidecar, and let the driver's endpoint \
             and --csi-address lead to the same file in that volume.",
-        test: |all, findings| {
-            for workload in &all.workloads {
-                check_sidecars_reach_driver(all, workload, findings);
+        test: |installation, findings| {
+            for workload in &installation.workloads {
+                check_sidecars_reach_driver(installation, workload, findings);
             }
         },
     },
@@ -39,11 +39,11 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The kubelet cannot connect to the driver, so no volume is mounted on the node.",
         fix: "Put the socket in a hostPath volume, and set --kubelet-registration-path to that \
             hostPath plus the socket's file name.",
-        test: |all, findings| {
-            for (workload, container, sidecar) in registrars(all) {
-                match registration_paths(all, workload, container, sidecar) {
+        test: |installation, findings| {
+            for (workload, container, sidecar) in registrars(installation) {
+                match registration_paths(installation, workload, container, sidecar) {
                     // CSI-ID-313 reports a difference in the kubelet's directory.
-                    Ok((given, real)) => findings.fail_if(
+                    Ok(RegistrationPaths { given, real }) => findings.fail_if(
                         relative_to_kubelet_dir(&given) != relative_to_kubelet_dir(&real),
                         with_registration_path_fix(
                             FindingCase::for_container(workload, container),
@@ -52,8 +52,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                         ),
                         &wrong_path_message(&given, &real),
                     ),
-                    Err(Problem::Failed(seen)) => {
-                        findings.fail(FindingCase::for_container(workload, container), seen);
+                    Err(Problem::Failed(message)) => {
+                        findings.fail(FindingCase::for_container(workload, container), message);
                     }
                     Err(Problem::NotTested(reason)) => findings.not_tested(reason),
                 }
@@ -68,17 +68,17 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "The kubelet never notices the driver, so no volume is mounted on the node.",
         fix: "Mount the hostPath /var/lib/kubelet/plugins_registry at /registration, or at the \
             value of --plugin-registration-path.",
-        test: |all, findings| {
-            report_missing_registrars(all, findings);
-            for (workload, container, sidecar) in registrars(all) {
+        test: |installation, findings| {
+            report_missing_registrars(installation, findings);
+            for (workload, container, sidecar) in registrars(installation) {
                 let place = registration_directory(workload, container, sidecar);
-                let seen = format!("the directory for the registration socket is {place}");
+                let message = format!("the directory for the registration socket is {place}");
                 match &place {
                     Place::Unknown => findings.not_tested(hidden_paths_reason(workload)),
                     Place::Host(path) if path.iter().any(|part| part == "plugins_registry") => {
                         findings.pass();
                     }
-                    _ => findings.fail(FindingCase::for_container(workload, container), seen),
+                    _ => findings.fail(FindingCase::for_container(workload, container), message),
                 }
             }
         },
@@ -92,9 +92,10 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             socket, or the driver's mounts stay in its container and pods write to the node's disk.",
         fix: "Build every path from one value. Mount the kubelet's directory in the driver at \
             the same path as on the host.",
-        test: |all, findings| {
-            for (workload, container, sidecar) in registrars(all) {
-                if let Ok((given, real)) = registration_paths(all, workload, container, sidecar) {
+        test: |installation, findings| {
+            for (workload, container, sidecar) in registrars(installation) {
+                let paths = registration_paths(installation, workload, container, sidecar);
+                if let Ok(RegistrationPaths { given, real }) = paths {
                     let case =
                         FindingCase::for_container(workload, container).with_suffix("registration");
                     let case = case.with_former_name(&workload.label);
@@ -106,7 +107,9 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                     );
                 }
                 match kubelet_directory(workload) {
-                    Some(kubelet) => check_kubelet_dir_is_mounted(workload, &kubelet, findings),
+                    Some(kubelet_dir) => {
+                        check_kubelet_dir_is_mounted(workload, &kubelet_dir, findings);
+                    }
                     None => findings.not_tested(hidden_paths_reason(workload)),
                 }
             }
@@ -116,9 +119,9 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 
 /// Returns each container that registers a driver with the kubelet, with its workload.
 fn registrars<'a>(
-    all: &'a Installation<'a>,
+    installation: &'a Installation<'a>,
 ) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
-    all.workloads.iter().flat_map(|workload| {
+    installation.workloads.iter().flat_map(|workload| {
         workload
             .doing(Job::Registrar)
             .map(move |(container, sidecar)| (workload, container, sidecar))
@@ -127,19 +130,19 @@ fn registrars<'a>(
 
 /// Reports each node pod that has no registrar. A driver whose node pod is not in the manifests is
 /// recorded as not tested.
-fn report_missing_registrars(all: &Installation<'_>, findings: &mut RuleFindings) {
-    let mut names: Vec<_> = all.drivers().map(|driver| Some(driver.name)).collect();
+fn report_missing_registrars(installation: &Installation<'_>, findings: &mut RuleFindings) {
+    let mut names: Vec<_> = installation.drivers().map(|driver| Some(driver.name)).collect();
     if names.is_empty() {
         names.push(None);
     }
     for name in &names {
         // A pod whose driver is unknown may belong to any driver.
         let may_belong = |workload: &Workload<'_>| {
-            let owner = all.driver_of(workload).name;
+            let owner = installation.driver_of(workload).name;
             owner.is_empty() || Some(owner) == *name
         };
         let is_registered = |is_for_windows| {
-            registrars(all).any(|(workload, ..)| {
+            registrars(installation).any(|(workload, ..)| {
                 workload.is_for_windows() == is_for_windows && may_belong(workload)
             })
         };
@@ -147,7 +150,7 @@ fn report_missing_registrars(all: &Installation<'_>, findings: &mut RuleFindings
             names.len() == 1 || name.is_some_and(|name| workload.mentioned().contains(name))
         };
         let mut has_node_pod = is_registered(false) || is_registered(true);
-        for workload in all.workloads.iter().chain(&all.other_workloads) {
+        for workload in installation.workloads.iter().chain(&installation.other_workloads) {
             if !surely_belongs(workload) || !is_node_plugin(workload) {
                 continue;
             }
@@ -170,11 +173,11 @@ fn is_node_plugin(workload: &Workload<'_>) -> bool {
         let mut parts = path.split(['/', '\\']).filter(|part| !part.is_empty());
         parts.any(|part| ["plugins", "csi-plugins"].contains(&part)) && parts.next().is_some()
     });
-    let is_of_csi = workload.sidecars().next().is_some()
+    let is_csi_pod = workload.sidecars().next().is_some()
         || workload.containers.iter().any(|container| {
             mounts(workload, container).iter().any(|mount| mount.is_bidirectional())
         });
-    workload.object["kind"] == "DaemonSet" && has_socket_directory && is_of_csi
+    workload.object["kind"] == "DaemonSet" && has_socket_directory && is_csi_pod
 }
 
 /// Reports a node pod without a registrar, unless its driver may register itself.
@@ -198,16 +201,17 @@ fn report_unregistered(workload: &Workload<'_>, findings: &mut RuleFindings) {
 
 /// Returns the reason why the paths of a workload cannot be checked.
 fn hidden_paths_reason(workload: &Workload<'_>) -> String {
-    match workload.is_for_windows() {
-        true => "paths on Windows are not checked".to_owned(),
-        false => format!("the manifests do not show all paths of {}", workload.label),
+    if workload.is_for_windows() {
+        "paths on Windows are not checked".to_owned()
+    } else {
+        format!("the manifests do not show all paths of {}", workload.label)
     }
 }
 
 /// Reports each sidecar of a workload that does not connect to the driver's socket. If all sidecars
 /// use the same wrong socket, the mistake is probably in the driver, and is reported only once.
 fn check_sidecars_reach_driver(
-    all: &Installation<'_>,
+    installation: &Installation<'_>,
     workload: &Workload<'_>,
     findings: &mut RuleFindings,
 ) {
@@ -215,13 +219,13 @@ fn check_sidecars_reach_driver(
     let clients: Vec<_> =
         workload.sidecars().filter(|(_, sidecar)| sidecar.origin != Origin::BuiltIn).collect();
     for (container, sidecar) in &clients {
-        match expect_sidecar_reaches_driver(all, workload, container, sidecar) {
+        match expect_sidecar_reaches_driver(installation, workload, container, sidecar) {
             Ok(()) => findings.pass(),
-            Err(Problem::Failed(seen)) => {
+            Err(Problem::Failed(message)) => {
                 failed.push((
                     FindingCase::for_container(workload, container)
                         .located_at(container.argument("csi-address")),
-                    seen,
+                    message,
                 ));
             }
             Err(Problem::NotTested(reason)) => findings.not_tested(reason),
@@ -239,8 +243,8 @@ fn check_sidecars_reach_driver(
         failed[0].0 = FindingCase::for_object(workload.object)
             .located_at(clients[0].0.argument("csi-address"));
     }
-    for (case, seen) in failed {
-        findings.fail(case, seen);
+    for (case, message) in failed {
+        findings.fail(case, message);
     }
 }
 
@@ -251,9 +255,11 @@ fn sidecar_socket<'a>(
     container: &Container<'a>,
     sidecar: &Sidecar,
 ) -> Result<(PathBuf, Place), Problem> {
-    let address = container.socket(sidecar).filter(|_| !workload.is_for_windows());
     let unknown = || Problem::NotTested(hidden_paths_reason(workload));
-    let address = address.ok_or_else(unknown)?;
+    if workload.is_for_windows() {
+        return Err(unknown());
+    }
+    let address = container.socket(sidecar).ok_or_else(unknown)?;
     if address.contains("$(") {
         return Err(Problem::Failed(format!(
             "the address {address} uses a variable that the container does not define"
@@ -269,21 +275,28 @@ fn sidecar_socket<'a>(
 /// Checks that a sidecar connects to a socket on which a driver listens. Returns
 /// [`Problem::NotTested`] if the manifests do not show where the driver listens.
 fn expect_sidecar_reaches_driver<'a>(
-    all: &Installation<'a>,
+    installation: &Installation<'a>,
     workload: &Workload<'a>,
     container: &Container<'a>,
     sidecar: &Sidecar,
 ) -> Result<(), Problem> {
     let (path, place) = sidecar_socket(workload, container, sidecar)?;
-    let seen = format!("the sidecar's socket {} is {place}", path.display());
+    let message = format!("the sidecar's socket {} is {place}", path.display());
     if place == Place::Container {
-        return Err(Problem::Failed(seen));
+        return Err(Problem::Failed(message));
     }
     let is_on_host = matches!(place, Place::Host(_));
-    let of_all =
-        || all.workloads.iter().chain(&all.other_workloads).flat_map(possible_sockets).collect();
+    let sockets_of_all_workloads = || {
+        installation
+            .workloads
+            .iter()
+            .chain(&installation.other_workloads)
+            .flat_map(possible_sockets)
+            .collect()
+    };
     if possible_sockets(workload).any(|own| own == place)
-        || (is_on_host && all.sockets.get_or_init(of_all).contains(&place))
+        || (is_on_host
+            && installation.sockets.get_or_init(sockets_of_all_workloads).contains(&place))
     {
         return Ok(());
     }
@@ -292,7 +305,7 @@ fn expect_sidecar_reaches_driver<'a>(
         mounts(workload, driver).iter().any(|mount| mount.source.contains(&place))
     };
     let with_access: Vec<_> = workload.drivers().filter(has_access).collect();
-    let stated: Vec<_> = workload
+    let configured: Vec<_> = workload
         .drivers()
         .filter_map(|driver| Some((driver, configured_endpoint(driver)?)))
         .collect();
@@ -301,20 +314,20 @@ fn expect_sidecar_reaches_driver<'a>(
     let has_file_name = |driver: &Container<'_>| {
         driver.tokens().any(|token| path.file_name().is_some_and(|name| name == token))
     };
-    let is_complete = with_access.iter().all(|driver| {
+    let shows_all_sockets = with_access.iter().all(|driver| {
         configured_endpoint(driver).is_some()
             && !has_file_name(driver)
             && !serves_several_sockets(workload, driver)
     });
-    match stated.first() {
-        Some((driver, own)) if is_complete => Err(Problem::Failed(format!(
-            "{seen}, but the socket {} of the container {} is {}",
+    match configured.first() {
+        Some((driver, own)) if shows_all_sockets => Err(Problem::Failed(format!(
+            "{message}, but the socket {} of the container {} is {}",
             own.display(),
             driver.name,
             locate(workload, driver, own)
         ))),
         None if with_access.is_empty() && !is_on_host => {
-            Err(Problem::Failed(format!("{seen}, which no driver mounts")))
+            Err(Problem::Failed(format!("{message}, which no driver mounts")))
         }
         _ => Err(Problem::NotTested(format!(
             "the manifests do not show where the driver of {} listens",
@@ -359,27 +372,36 @@ fn configured_endpoint(driver: &Container<'_>) -> Option<PathBuf> {
             let flags = driver.flags();
             let flag = flags.get("csi-endpoint").or(flags.get("endpoint"));
             // A shell script may build the path at run time.
-            let is_script = driver.tokens().any(|token| token == "-c");
-            let address =
-                flag.or(driver.variable("CSI_ENDPOINT")).given().filter(|_| !is_script)?;
-            address.to_owned()
+            if driver.tokens().any(|token| token == "-c") {
+                return None;
+            }
+            flag.or(driver.variable("CSI_ENDPOINT")).given()?.to_owned()
         }
     };
     let has_placeholder =
         ["$", "{", "%s", "replace", HIDDEN].iter().any(|mark| address.contains(mark));
-    socket_path(&address).filter(|_| !has_placeholder)
+    if has_placeholder { None } else { socket_path(&address) }
 }
 
-/// Returns the path that the kubelet is given, and the real path of the socket on the host.
+/// The two paths of a driver's socket that have to be equal for the registration to work.
+struct RegistrationPaths {
+    /// The path that the registrar gives to the kubelet.
+    given: PathBuf,
+    /// The real path of the socket on the host.
+    real: PathBuf,
+}
+
+/// Returns the socket path that a registrar gives to the kubelet, and the socket's real path on the
+/// host.
 fn registration_paths<'a>(
-    all: &Installation<'a>,
+    installation: &Installation<'a>,
     workload: &Workload<'a>,
     container: &Container<'a>,
     sidecar: &Sidecar,
-) -> Result<(PathBuf, PathBuf), Problem> {
+) -> Result<RegistrationPaths, Problem> {
     if sidecar.origin != Origin::BuiltIn
         && matches!(
-            expect_sidecar_reaches_driver(all, workload, container, sidecar),
+            expect_sidecar_reaches_driver(installation, workload, container, sidecar),
             Err(Problem::Failed(_))
         )
     {
@@ -397,7 +419,7 @@ fn registration_paths<'a>(
         Setting::Hidden => return Err(Problem::NotTested(hidden_paths_reason(workload))),
     };
     match place {
-        Place::Host(real) => Ok((given, real)),
+        Place::Host(real) => Ok(RegistrationPaths { given, real }),
         _ => Err(Problem::Failed(format!(
             "the socket {} is {place}, not on the host",
             path.display()
@@ -439,19 +461,19 @@ fn relative_to_kubelet_dir(path: &Path) -> PathBuf {
 /// paths must be equal, because the kubelet sends host paths in its requests.
 fn check_kubelet_dir_is_mounted(
     workload: &Workload<'_>,
-    kubelet: &Path,
+    kubelet_dir: &Path,
     findings: &mut RuleFindings,
 ) {
     findings.pass();
-    for directory in ["pods", "plugins/kubernetes.io/csi"].map(|name| kubelet.join(name)) {
+    for directory in ["pods", "plugins/kubernetes.io/csi"].map(|name| kubelet_dir.join(name)) {
         let on_host = Place::Host(directory.clone());
         if workload.drivers().any(|driver| locate(workload, driver, &directory) == on_host) {
             continue;
         }
         let usual = Path::new("/var/lib/kubelet")
-            .join(directory.strip_prefix(kubelet).unwrap_or(&directory));
+            .join(directory.strip_prefix(kubelet_dir).unwrap_or(&directory));
         for driver in workload.drivers() {
-            let meant = mounts(workload, driver).into_iter().rfind(|mount| {
+            let intended_mount = mounts(workload, driver).into_iter().rfind(|mount| {
                 let Place::Host(source) = &mount.source else { return false };
                 let is_for_pods = directory.ends_with("pods")
                     && source.parent().is_some()
@@ -461,10 +483,10 @@ fn check_kubelet_dir_is_mounted(
                 directory.starts_with(&mount.path)
                     || (mount.is_bidirectional() && (is_for_pods || usual.starts_with(&mount.path)))
             });
-            let Some(mount) = meant else { continue };
+            let Some(mount) = intended_mount else { continue };
             let message = format!(
                 "the kubelet's directory is {}, but {} in the container {} is {}",
-                kubelet.display(),
+                kubelet_dir.display(),
                 directory.display(),
                 driver.name,
                 locate(workload, driver, &directory)

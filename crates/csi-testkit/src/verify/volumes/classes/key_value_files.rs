@@ -52,7 +52,10 @@ pub(super) fn read_assignments(text: &str) -> io::Result<Option<StringMap>> {
         }
         let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
         let is_key = |key: &str| {
-            !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+            !key.is_empty()
+                && key.chars().all(|character| {
+                    character.is_ascii_alphanumeric() || "-_./".contains(character)
+                })
         };
         let problem = match assignment.filter(|(key, _)| is_key(key)) {
             None if values.is_empty() => return Ok(None),
@@ -96,7 +99,8 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
         if let Some((key, _)) = map.iter().find(|(_, value)| value.is_object() || value.is_array())
         {
             return Err(invalid(format!(
-                "expected a Kubernetes object, or plain keys and values, got a nested value for {key:?}"
+                "expected a Kubernetes object, or plain keys and values, got a nested value for \
+                 {key:?}"
             )));
         }
         return Ok(Some(KeyValueFile::Values(with_empty_defaults(

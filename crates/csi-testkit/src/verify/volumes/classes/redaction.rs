@@ -17,27 +17,35 @@ pub(super) fn hide<'a>(
     text: &str,
     secrets: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> String {
-    let mut anywhere = Vec::new();
-    let mut as_word = Vec::new();
+    let mut hidden_anywhere = Vec::new();
+    let mut hidden_as_word = Vec::new();
     for (key, value) in secrets {
-        // A secret may be a whole file of settings, of which a driver prints one value.
-        let setting = |line: &'a str| {
-            Some(line.split_once(['=', ':'])?.1.trim().trim_matches(['"', '\'', ',']))
-        };
-        let settings = value
-            .lines()
-            .filter(|line| is_credential(line.split(['=', ':']).next().unwrap_or_default()));
-        let parts =
-            value.lines().chain([&**value]).chain(settings.filter_map(setting)).map(str::trim);
-        anywhere.extend(parts.filter(|part| !may_appear_by_chance(part)).flat_map(encodings));
-        if is_credential(key) && may_appear_by_chance(value.trim()) && !value.trim().is_empty() {
-            as_word.push(value.trim());
+        // A secret may be a whole configuration file, of which a driver prints one line or value.
+        let credentials = value.lines().filter_map(credential_in_line);
+        let parts = value.lines().chain([value.as_str()]).chain(credentials).map(str::trim);
+        hidden_anywhere
+            .extend(parts.filter(|part| !may_appear_by_chance(part)).flat_map(encodings));
+        let value = value.trim();
+        if is_credential(key) && may_appear_by_chance(value) && !value.is_empty() {
+            hidden_as_word.push(value);
         }
     }
-    // One secret may be a part of another.
-    anywhere.sort_by_key(|secret| Reverse(secret.len()));
-    let text = anywhere.iter().fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN));
-    as_word.iter().fold(text, |text, secret| hide_word(&text, secret))
+    // Longer secrets are replaced first, because one secret may be a part of another.
+    hidden_anywhere.sort_by_key(|secret| Reverse(secret.len()));
+    let mut text = text.to_owned();
+    for secret in &hidden_anywhere {
+        text = text.replace(secret, HIDDEN);
+    }
+    for secret in hidden_as_word {
+        text = hide_word(&text, secret);
+    }
+    text
+}
+
+/// Returns the value of a line such as `password = "x"`, if its key looks like a credential.
+fn credential_in_line(line: &str) -> Option<&str> {
+    let (key, value) = line.split_once(['=', ':'])?;
+    is_credential(key).then(|| value.trim().trim_matches(['"', '\'', ',']))
 }
 
 /// Whether a key looks like the name of a password, key or token.
@@ -73,12 +81,14 @@ fn hide_word(text: &str, word: &str) -> String {
 fn encodings(secret: &str) -> [String; 6] {
     let json = Value::from(secret).to_string();
     let json = json[1..json.len() - 1].to_owned();
-    let of_go = json.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e");
-    let in_url =
-        secret.bytes().map(|byte| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            true => char::from(byte).to_string(),
-            false => format!("%{byte:02X}"),
-        });
+    let go_json = json.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e");
+    let in_url = secret.bytes().map(|byte| {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    });
     let debug = secret.escape_debug().to_string();
-    [secret.to_owned(), debug, json, of_go, in_url.collect(), BASE64_STANDARD.encode(secret)]
+    [secret.to_owned(), debug, json, go_json, in_url.collect(), BASE64_STANDARD.encode(secret)]
 }

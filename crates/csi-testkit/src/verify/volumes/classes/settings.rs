@@ -112,21 +112,21 @@ impl Classes {
         remarks: &mut Vec<String>,
     ) -> io::Result<Option<&Value>> {
         let of_kind = self.objects.iter().filter(|object| text_at(object, "/kind") == kind);
-        let (mut ours, others): (Vec<_>, Vec<_>) =
+        let (mut own_classes, others): (Vec<_>, Vec<_>) =
             of_kind.partition(|class| driver_of(class) == driver);
         let is_chosen =
             |class: &&Value| self.chosen_names.iter().any(|name| name == name_of(class));
-        if ours.iter().any(is_chosen) {
-            ours.retain(is_chosen);
+        if own_classes.iter().any(is_chosen) {
+            own_classes.retain(is_chosen);
         }
         // A VolumeSnapshotClass may belong to another driver that has a StorageClass. Any other
         // class with a different driver name is probably misspelled.
-        let is_explained = |class: &&&Value| {
+        let belongs_to_other_driver = |class: &&&Value| {
             let mut siblings =
                 self.objects.iter().filter(|other| text_at(other, "/kind") == "StorageClass");
             kind != "StorageClass" && siblings.any(|other| driver_of(other) == driver_of(class))
         };
-        match (&ours[..], others.iter().find(|class| !is_explained(class))) {
+        match (&own_classes[..], others.iter().find(|class| !belongs_to_other_driver(class))) {
             ([], Some(other)) => Err(invalid(format!(
                 "the {kind} is for {:?}, but the driver is {driver:?}",
                 driver_of(other)
@@ -139,7 +139,8 @@ impl Classes {
             (several, _) => {
                 let names: Vec<_> = several.iter().map(|class| name_of(class)).collect();
                 Err(invalid(format!(
-                    "expected one {kind} for the driver, got {names:?}; select one with --class-name"
+                    "expected one {kind} for the driver, got {names:?}; select one with \
+                     --class-name"
                 )))
             }
         }
@@ -152,9 +153,10 @@ impl Classes {
         references: &[(&'static str, Option<SecretReference>)],
         settings: &mut RequestSettings,
     ) -> io::Result<()> {
-        let all: BTreeSet<_> = references.iter().filter_map(|(_, reference)| *reference).collect();
+        let all_references: BTreeSet<_> =
+            references.iter().filter_map(|(_, reference)| *reference).collect();
         for SecretReference { name, .. } in
-            all.iter().filter(|reference| reference.namespace.is_empty())
+            all_references.iter().filter(|reference| reference.namespace.is_empty())
         {
             let remark = format!(
                 "warning: the sidecars reject a class without the namespace of the Secret {name:?}"
@@ -168,9 +170,9 @@ impl Classes {
                     settings.secrets.insert(rpc, values.clone());
                     continue;
                 }
-                (None, None) if all.is_empty() => self.explicit_secrets().collect(),
+                (None, None) if all_references.is_empty() => self.explicit_secrets().collect(),
                 (None, None) => continue,
-                (None, Some(reference)) => match self.find_secrets(reference, &all) {
+                (None, Some(reference)) => match self.find_secrets(reference, &all_references) {
                     // csi-sanity's file says which RPCs get no secrets.
                     Err(_) if !self.secrets_by_rpc.is_empty() => continue,
                     found => found?,
@@ -208,7 +210,7 @@ impl Classes {
     fn find_secrets(
         &self,
         wanted: SecretReference,
-        all: &BTreeSet<SecretReference>,
+        all_references: &BTreeSet<SecretReference>,
     ) -> io::Result<Vec<&Secret>> {
         let name = wanted.name;
         let mut candidates: Vec<_> =
@@ -225,18 +227,22 @@ impl Classes {
             // A Secret with another name can replace the missing Secret only if no second Secret is
             // missing.
             let is_given = |name: &str| self.secrets.iter().any(|secret| secret.name == name);
-            let missing: BTreeSet<_> =
-                all.iter().map(|other| other.name).filter(|name| !is_given(name)).collect();
+            let missing: BTreeSet<_> = all_references
+                .iter()
+                .map(|other| other.name)
+                .filter(|name| !is_given(name))
+                .collect();
             if missing.len() > 1 {
                 return Err(invalid(format!(
-                    "the classes need the Secrets {:?}; add each as a Secret of that name with --secrets",
+                    "the classes need the Secrets {:?}; add each as a Secret of that name with \
+                     --secrets",
                     Vec::from_iter(missing)
                 )));
             }
             let spare = self
                 .secrets
                 .iter()
-                .filter(|secret| all.iter().all(|other| other.name != secret.name));
+                .filter(|secret| all_references.iter().all(|other| other.name != secret.name));
             candidates = spare
                 .filter(|secret| {
                     secret.is_explicit || (secret.matches_template(name) && !is_elsewhere(secret))
@@ -280,15 +286,16 @@ impl Secret {
 /// are given, or if the sidecars would reject the class.
 fn class_parameters(
     class: Option<&Value>,
-    plain: &Option<StringMap>,
+    plain_parameters: &Option<StringMap>,
     reserved: &Reserved,
 ) -> io::Result<StringMap> {
-    let Some(class) = class else { return Ok(plain.clone().unwrap_or_default()) };
+    let Some(class) = class else { return Ok(plain_parameters.clone().unwrap_or_default()) };
     let kind = text_at(class, "/kind");
     let rejected = |reason: String| invalid(format!("the {kind} {:?}: {reason}", name_of(class)));
-    if plain.is_some() {
+    if plain_parameters.is_some() {
         return Err(invalid(format!(
-            "expected a {kind} or a file of plain parameters, got both; secrets belong after --secrets"
+            "expected a {kind} or a file of plain parameters, got both; secrets belong after \
+             --secrets"
         )));
     }
     let mut fields = class.as_object().into_iter().flat_map(|object| object.keys());
@@ -332,13 +339,14 @@ fn mount_options(class: Option<&Value>) -> io::Result<Vec<String>> {
 /// tries the current keys, then the deprecated keys, and then the keys of the default Secret.
 fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<SecretReference<'a>> {
     let capitalized = |word: &str| word[..1].to_uppercase() + &word[1..];
-    let old = format!("csi{}Secret", purpose.split('-').map(capitalized).collect::<String>());
+    let deprecated =
+        format!("csi{}Secret", purpose.split('-').map(capitalized).collect::<String>());
     let keys = [
         [
             format!("{RESERVED}{purpose}-secret-name"),
             format!("{RESERVED}{purpose}-secret-namespace"),
         ],
-        [format!("{old}Name"), format!("{old}Namespace")],
+        [format!("{deprecated}Name"), format!("{deprecated}Namespace")],
         [format!("{RESERVED}secret-name"), format!("{RESERVED}secret-namespace")],
     ];
     keys.iter().find_map(|[name, namespace]| {
@@ -350,20 +358,21 @@ fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<Secr
 /// Merges the keys and values of several Secrets. Fails if a Secret cannot be decoded, or if a key
 /// has two different values.
 fn merge_secrets(secrets: &[&Secret]) -> io::Result<StringMap> {
-    let mut all = StringMap::new();
+    let mut merged = StringMap::new();
     for secret in secrets {
         let values = secret.values.as_ref();
         for (key, value) in
             values.map_err(|reason| invalid(format!("the Secret {:?}: {reason}", secret.name)))?
         {
-            if all.insert(key.clone(), value.clone()).is_some_and(|other| other != *value) {
+            if merged.insert(key.clone(), value.clone()).is_some_and(|other| other != *value) {
                 return Err(invalid(format!(
-                    "two secrets have different values for {key:?}; let the StorageClass say which RPC gets which Secret"
+                    "two secrets have different values for {key:?}; let the StorageClass say which \
+                     RPC gets which Secret"
                 )));
             }
         }
     }
-    Ok(all)
+    Ok(merged)
 }
 
 fn name_of(object: &Value) -> &str {

@@ -1,4 +1,5 @@
 //! Tests how files with classes, parameters and secrets are read, and how secrets are hidden.
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;

@@ -25,7 +25,9 @@ impl Testbed {
             result = result.and(self.expect_no_mounts());
             if result.is_err() {
                 self.host.unmount_all();
-                resources.iter().for_each(|resource| drop(resource.unmount()));
+                for resource in &resources {
+                    let _ = resource.unmount();
+                }
                 self.host.detach_devices();
             }
             resources.retain(|resource| !resource.entry.state.lock().has_unrelated_content);

@@ -62,12 +62,12 @@ impl StorageResource<'_> {
 
     /// Calls CreateVolume or CreateSnapshot once, with this timeout. If the outcome of the call is
     /// unknown, this records that the resource may exist.
-    pub(in super::super) fn create_with_timeout(&self, limit: Duration) -> CaseResult {
+    pub(in super::super) fn create_with_timeout(&self, timeout: Duration) -> CaseResult {
         self.entry.state.lock().running_creates += 1;
         let created = if self.entry.is_snapshot {
-            self.call_create_snapshot(limit)
+            self.call_create_snapshot(timeout)
         } else {
-            self.call_create_volume(limit)
+            self.call_create_volume(timeout)
         };
         let mut state = self.entry.state.lock();
         state.running_creates -= 1;
@@ -143,7 +143,8 @@ impl StorageResource<'_> {
             self.detach_from(&driver.node.node_id)?;
         }
         let mut state = self.entry.state.lock();
-        (state.needs_detach, state.publish_context) = (false, None);
+        state.needs_detach = false;
+        state.publish_context = None;
         Ok(())
     }
 
@@ -167,7 +168,8 @@ impl StorageResource<'_> {
     /// Calls ControllerExpandVolume with this size. Returns whether the volume also needs
     /// NodeExpandVolume.
     pub(in super::super) fn expand_in_controller(&self, size: u64) -> CaseResult<bool> {
-        let (driver, required_bytes) = (&self.testbed.driver, size.cast_signed());
+        let driver = &self.testbed.driver;
+        let required_bytes = size.cast_signed();
         let request = ControllerExpandVolumeRequest {
             volume_id: self.id(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
@@ -185,22 +187,25 @@ impl StorageResource<'_> {
     ///
     /// `multi_writer` is the capability SINGLE_NODE_MULTI_WRITER of the service that gets the
     /// request. As in Kubernetes, that capability decides which CSI mode stands for ReadWriteOnce.
-    pub(super) fn volume_capability(&self, knows_pods: Capability) -> VolumeCapability {
-        let (driver, spec) = (&self.testbed.driver, &self.entry.spec);
-        let mode = match driver.declares(knows_pods) {
-            _ if driver.options.read_write_many && spec.mode.is_none() => {
-                Mode::MultiNodeMultiWriter
-            }
-            true => spec.mode.unwrap_or(Mode::SingleNodeMultiWriter),
-            false => Mode::SingleNodeWriter,
+    pub(super) fn volume_capability(&self, multi_writer: Capability) -> VolumeCapability {
+        let driver = &self.testbed.driver;
+        let spec = &self.entry.spec;
+        let mode = if driver.options.read_write_many && spec.mode.is_none() {
+            Mode::MultiNodeMultiWriter
+        } else if driver.declares(multi_writer) {
+            spec.mode.unwrap_or(Mode::SingleNodeMultiWriter)
+        } else {
+            Mode::SingleNodeWriter
         };
-        let fs_type = driver.settings.fs_type.clone();
-        let mut mount_flags = driver.settings.mount_options.clone();
-        mount_flags.extend(spec.mount_option.map(str::to_owned));
-        let access = match spec {
-            _ if spec.is_block => AccessType::Block(BlockVolume {}),
-            _ if spec.is_inline => AccessType::Mount(MountVolume::default()),
-            _ => AccessType::Mount(MountVolume { fs_type, mount_flags, ..MountVolume::default() }),
+        let access = if spec.is_block {
+            AccessType::Block(BlockVolume {})
+        } else if spec.is_inline {
+            AccessType::Mount(MountVolume::default())
+        } else {
+            let fs_type = driver.settings.fs_type.clone();
+            let mut mount_flags = driver.settings.mount_options.clone();
+            mount_flags.extend(spec.mount_option.map(str::to_owned));
+            AccessType::Mount(MountVolume { fs_type, mount_flags, ..MountVolume::default() })
         };
         VolumeCapability {
             access_type: Some(access),
@@ -217,14 +222,16 @@ impl StorageResource<'_> {
     fn with_create_metadata(
         &self,
         mut parameters: HashMap<String, String>,
-        user: &str,
-        content: &str,
+        namespaced_kind: &str,
+        cluster_kind: &str,
     ) -> HashMap<String, String> {
         if self.testbed.driver.options.extra_create_metadata {
             let name = &*self.entry.name;
-            for (kind, key, value) in
-                [(user, "name", name), (user, "namespace", "default"), (content, "name", name)]
-            {
+            for (kind, key, value) in [
+                (namespaced_kind, "name", name),
+                (namespaced_kind, "namespace", "default"),
+                (cluster_kind, "name", name),
+            ] {
                 parameters.insert(format!("csi.storage.k8s.io/{kind}/{key}"), value.to_owned());
             }
         }
@@ -232,16 +239,25 @@ impl StorageResource<'_> {
     }
 
     /// Calls CreateVolume once, and records the volume that the driver returns.
-    fn call_create_volume(&self, limit: Duration) -> CaseResult {
-        let (driver, entry) = (&self.testbed.driver, &self.entry);
-        let source = self.source().map(|source| match source.entry.is_snapshot {
-            true => Type::Snapshot(SnapshotSource { snapshot_id: source.id() }),
-            false => Type::Volume(VolumeSource { volume_id: source.id() }),
+    fn call_create_volume(&self, timeout: Duration) -> CaseResult {
+        let driver = &self.testbed.driver;
+        let entry = &self.entry;
+        let source = self.source().map(|source| {
+            if source.entry.is_snapshot {
+                Type::Snapshot(SnapshotSource { snapshot_id: source.id() })
+            } else {
+                Type::Volume(VolumeSource { volume_id: source.id() })
+            }
         });
-        let here = Vec::from_iter(
-            driver.node.accessible_topology.clone().filter(|it| !it.segments.is_empty()),
-        );
-        let places = TopologyRequirement { requisite: here.clone(), preferred: here };
+        let node_topology = driver
+            .node
+            .accessible_topology
+            .clone()
+            .filter(|topology| !topology.segments.is_empty());
+        let accessibility_requirements = node_topology.map(|topology| TopologyRequirement {
+            requisite: vec![topology.clone()],
+            preferred: vec![topology],
+        });
         let required_bytes = entry.spec.size.unwrap_or(driver.options.size).cast_signed();
         let request = CreateVolumeRequest {
             name: entry.name.clone(),
@@ -249,12 +265,13 @@ impl StorageResource<'_> {
             volume_capabilities: vec![self.controller_volume_capability()],
             parameters: self.with_create_metadata(driver.settings.parameters.clone(), "pvc", "pv"),
             secrets: driver.secrets("CreateVolume"),
-            volume_content_source: source.map(|it| VolumeContentSource { r#type: Some(it) }),
-            accessibility_requirements: Some(places).filter(|it| !it.requisite.is_empty()),
+            volume_content_source: source
+                .map(|source| VolumeContentSource { r#type: Some(source) }),
+            accessibility_requirements,
             ..CreateVolumeRequest::default()
         };
         let response: CreateVolumeResponse =
-            driver.call_with_timeout(limit, "Controller/CreateVolume", request)?;
+            driver.call_with_timeout(timeout, "Controller/CreateVolume", request)?;
         let volume = response.volume.unwrap_or_default();
         if volume.volume_id.is_empty() {
             return Err(CaseError::wrong_response("CreateVolume", "OK without an ID"));
@@ -267,11 +284,11 @@ impl StorageResource<'_> {
 
     /// Calls CreateSnapshot once, and records the snapshot that the driver returns. A snapshot that
     /// is not ready yet counts as a failed call.
-    fn call_create_snapshot(&self, limit: Duration) -> CaseResult {
+    fn call_create_snapshot(&self, timeout: Duration) -> CaseResult {
         let driver = &self.testbed.driver;
         let request = CreateSnapshotRequest {
             name: self.entry.name.clone(),
-            source_volume_id: self.source().map(|it| it.id()).unwrap_or_default(),
+            source_volume_id: self.source().map(|source| source.id()).unwrap_or_default(),
             parameters: self.with_create_metadata(
                 driver.settings.snapshot_parameters.clone(),
                 "volumesnapshot",
@@ -281,7 +298,7 @@ impl StorageResource<'_> {
             ..CreateSnapshotRequest::default()
         };
         let response: CaseResult<CreateSnapshotResponse> =
-            driver.call_with_timeout(limit, "Controller/CreateSnapshot", request);
+            driver.call_with_timeout(timeout, "Controller/CreateSnapshot", request);
         if let last @ (None | Some(Err(_))) = &mut *self.testbed.snapshot_result.lock() {
             *last = Some(response.clone().map(drop));
         }
@@ -289,7 +306,8 @@ impl StorageResource<'_> {
         if snapshot.snapshot_id.is_empty() {
             return Err(CaseError::wrong_response("CreateSnapshot", "OK without an ID"));
         }
-        let (mut state, is_ready) = (self.entry.state.lock(), snapshot.ready_to_use);
+        let is_ready = snapshot.ready_to_use;
+        let mut state = self.entry.state.lock();
         state.ids.insert(snapshot.snapshot_id.clone());
         state.snapshot = snapshot;
         if is_ready {

@@ -22,6 +22,11 @@ impl StorageResource<'_> {
         self.mount_as(pod, false)
     }
 
+    /// Mounts the volume for a pod like [`mount`](Self::mount), but read-only.
+    pub(in super::super) fn mount_read_only(&self, pod: u8) -> CaseResult {
+        self.mount_as(pod, true)
+    }
+
     /// Stages and publishes the volume again, as a restarted kubelet does that has forgotten its
     /// earlier calls.
     pub(in super::super) fn mount_again(&self, pod: u8, is_read_only: bool) -> CaseResult {
@@ -34,7 +39,7 @@ impl StorageResource<'_> {
 
     /// Makes the calls that a pod's volume still needs, with retries. Then checks that the volume
     /// has appeared at the target path, and that it belongs to this run.
-    pub(in super::super) fn mount_as(&self, pod: u8, is_read_only: bool) -> CaseResult {
+    fn mount_as(&self, pod: u8, is_read_only: bool) -> CaseResult {
         let driver = &self.testbed.driver;
         let target = self.target_path(pod);
         let state = || self.entry.state.lock();
@@ -68,24 +73,26 @@ impl StorageResource<'_> {
     /// A new volume must have no content at its first mount, and a loop device must keep its
     /// backing file in later mounts.
     fn expect_own_volume(&self, target: &Path) -> CaseResult {
-        let (host, state) = (&self.testbed.host, || self.entry.state.lock());
-        let (device, was_inspected) = (host.loop_device_at(target), state().was_inspected);
+        let host = &self.testbed.host;
+        let state = || self.entry.state.lock();
+        let device = host.loop_device_at(target);
+        let was_inspected = state().was_inspected;
         if !was_inspected {
             if self.entry.source.is_none()
                 && let Some(content) = self.testbed.access_as_pod(target, unrelated_content)?
             {
                 state().has_unrelated_content = true;
                 return not_tested(format!(
-                    "a new volume already has {content}, so it may belong to somebody else; it is neither changed nor deleted"
+                    "a new volume already has {content}, so it may belong to somebody else; it is \
+                     neither changed nor deleted"
                 ));
             }
             let mut state = state();
-            (state.was_inspected, state.loop_file) =
-                (true, device.as_ref().map(|it| it.file.clone()));
+            state.was_inspected = true;
+            state.loop_file = device.as_ref().map(|device| device.file.clone());
         }
         let Some(device) = device else { return Ok(()) };
-        let is_same =
-            state().loop_file.as_ref().is_some_and(|loop_file| device.has_file(loop_file));
+        let is_same = state().loop_file.as_ref().is_some_and(|file| device.has_file(file));
         ensure!(is_same, "a pod gets the loop device of another file, {}", device.file.display());
         host.record_own_device(device);
         Ok(())
@@ -104,12 +111,13 @@ impl StorageResource<'_> {
     pub(in super::super) fn unmount_on_node(&self) -> CaseResult {
         let driver = &self.testbed.driver;
         let state = || self.entry.state.lock();
-        let pods_to_unpublish = state().pods_to_unpublish.clone();
-        for pod in pods_to_unpublish {
+        let pods = state().pods_to_unpublish.clone();
+        for pod in pods {
             driver.with_retries(|| self.unpublish(pod))?;
             self.expect_no_mount(&self.target_path(pod), "NodeUnpublishVolume")?;
         }
-        if let Some(path) = self.staging_path().filter(|_| state().needs_unstage) {
+        let needs_unstage = state().needs_unstage;
+        if needs_unstage && let Some(path) = self.staging_path() {
             driver.with_retries(|| self.unstage())?;
             self.expect_no_mount(&path, "NodeUnstageVolume")?;
         }
@@ -159,9 +167,8 @@ impl StorageResource<'_> {
     /// Calls NodeStageVolume once. Does nothing for an inline volume, or if the driver does not
     /// stage volumes.
     pub(in super::super) fn stage(&self) -> CaseResult {
-        let (Some(path), driver) = (self.staging_path(), &self.testbed.driver) else {
-            return Ok(());
-        };
+        let Some(path) = self.staging_path() else { return Ok(()) };
+        let driver = &self.testbed.driver;
         self.entry.state.lock().needs_unstage = true;
         // Creating the directory fails if a dead mount is there. The kubelet ignores that error
         // too.
@@ -169,7 +176,7 @@ impl StorageResource<'_> {
         let request = NodeStageVolumeRequest {
             volume_id: self.id(),
             publish_context: self.publish_context(),
-            staging_target_path: text(Some(path)),
+            staging_target_path: path.display().to_string(),
             volume_capability: Some(self.node_volume_capability()),
             secrets: driver.secrets("NodeStageVolume"),
             volume_context: self.csi_volume().volume_context,
@@ -181,14 +188,15 @@ impl StorageResource<'_> {
 
     /// Calls NodePublishVolume once for a pod.
     pub(in super::super) fn publish(&self, pod: u8, readonly: bool) -> CaseResult {
-        let (driver, target) = (&self.testbed.driver, self.target_path(pod));
+        let driver = &self.testbed.driver;
+        let target = self.target_path(pod);
         self.entry.state.lock().pods_to_unpublish.insert(pod);
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
         let request = NodePublishVolumeRequest {
             volume_id: self.id(),
             publish_context: self.publish_context(),
-            staging_target_path: text(self.staging_path()),
-            target_path: text(Some(target.clone())),
+            staging_target_path: self.staging_path_for_request(),
+            target_path: self.target_path_for_request(pod),
             volume_capability: Some(self.node_volume_capability()),
             readonly,
             secrets: driver.secrets("NodePublishVolume"),
@@ -204,7 +212,7 @@ impl StorageResource<'_> {
         self.entry.state.lock().published_pods.remove(&pod);
         let request = NodeUnpublishVolumeRequest {
             volume_id: self.id(),
-            target_path: text(Some(self.target_path(pod))),
+            target_path: self.target_path_for_request(pod),
         };
         self.testbed.driver.call::<()>("Node/NodeUnpublishVolume", request)?;
         self.entry.state.lock().pods_to_unpublish.remove(&pod);
@@ -217,7 +225,7 @@ impl StorageResource<'_> {
         self.entry.state.lock().is_staged = false;
         let request = NodeUnstageVolumeRequest {
             volume_id: self.id(),
-            staging_target_path: text(Some(path)),
+            staging_target_path: path.display().to_string(),
         };
         self.testbed.driver.call::<()>("Node/NodeUnstageVolume", request)?;
         self.entry.state.lock().needs_unstage = false;
@@ -228,12 +236,12 @@ impl StorageResource<'_> {
     pub(in super::super) fn expand_on_node(&self, size: u64) -> CaseResult {
         let request = NodeExpandVolumeRequest {
             volume_id: self.id(),
-            volume_path: text(Some(self.target_path(0))),
+            volume_path: self.target_path_for_request(0),
             capacity_range: Some(CapacityRange {
                 required_bytes: size.cast_signed(),
                 limit_bytes: 0,
             }),
-            staging_target_path: text(self.staging_path()),
+            staging_target_path: self.staging_path_for_request(),
             volume_capability: Some(self.node_volume_capability()),
             secrets: self.testbed.driver.secrets("NodeExpandVolume"),
         };
@@ -242,38 +250,50 @@ impl StorageResource<'_> {
 
     /// Returns the path at which the volume is published for a pod.
     pub(in super::super) fn target_path(&self, pod: u8) -> PathBuf {
-        let (root, name, pod) = (&self.testbed.host.root, &self.entry.name, self.pod_uid(pod));
-        match self.entry.spec.is_block {
-            true => root.join(format!("{PLUGINS}/volumeDevices/publish/{name}/{pod}")),
-            false => root.join(format!("pods/{pod}/volumes/kubernetes.io~csi/{name}/mount")),
+        let root = &self.testbed.host.root;
+        let name = &self.entry.name;
+        let pod_uid = self.pod_uid(pod);
+        if self.entry.spec.is_block {
+            root.join(format!("{PLUGINS}/volumeDevices/publish/{name}/{pod_uid}"))
+        } else {
+            root.join(format!("pods/{pod_uid}/volumes/kubernetes.io~csi/{name}/mount"))
         }
     }
 
     /// Returns the path at which the volume is staged, or `None` if the volume is never staged. The
     /// path has the volume's name where a real kubelet uses a hash of the ID.
     pub(in super::super) fn staging_path(&self) -> Option<PathBuf> {
-        let (driver, name, spec) = (&self.testbed.driver, &self.entry.name, &self.entry.spec);
-        let path = match spec.is_block {
-            true => format!("{PLUGINS}/volumeDevices/staging/{name}"),
-            // Other rules are about a name that leads out of the directory.
-            false => format!(
-                "{PLUGINS}/{}/{name}/globalmount",
-                driver.info.name.replace('/', "~").trim_matches('.')
-            ),
+        let driver = &self.testbed.driver;
+        let name = &self.entry.name;
+        if !driver.declares(StageUnstageVolume) || self.entry.spec.is_inline {
+            return None;
+        }
+        let path = if self.entry.spec.is_block {
+            format!("{PLUGINS}/volumeDevices/staging/{name}")
+        } else {
+            // An invalid driver name must not lead out of the directory. Other rules report the
+            // name.
+            let driver_name = driver.info.name.replace('/', "~");
+            format!("{PLUGINS}/{}/{name}/globalmount", driver_name.trim_matches('.'))
         };
-        (driver.declares(StageUnstageVolume) && !spec.is_inline)
-            .then(|| self.testbed.host.root.join(path))
+        Some(self.testbed.host.root.join(path))
     }
 
-    /// The target of pod 0 and the staging path, as requests have them.
-    pub(in super::super) fn paths(&self) -> (String, String) {
-        (text(Some(self.target_path(0))), text(self.staging_path()))
+    /// Returns the target path of a pod as a string for a request.
+    pub(in super::super) fn target_path_for_request(&self, pod: u8) -> String {
+        self.target_path(pod).display().to_string()
+    }
+
+    /// Returns the staging path as a string for a request. The string is empty if the volume is
+    /// never staged.
+    pub(in super::super) fn staging_path_for_request(&self) -> String {
+        self.staging_path().unwrap_or_default().display().to_string()
     }
 
     /// Fails if something is still mounted at `path` after `rpc` has returned OK.
-    fn expect_no_mount(&self, path: &Path, call: &str) -> CaseResult {
+    fn expect_no_mount(&self, path: &Path, rpc: &str) -> CaseResult {
         if !self.testbed.host.mounts(path).is_empty() {
-            return Err(CaseError::wrong_response(call, "OK, but leaves a mount"));
+            return Err(CaseError::wrong_response(rpc, "OK, but leaves a mount"));
         }
         Ok(())
     }
@@ -286,18 +306,23 @@ impl StorageResource<'_> {
         if !is_inline && !driver.settings.has_pod_info {
             return self.csi_volume().volume_context;
         }
-        let (name, uid) = (&self.entry.name, self.pod_uid(pod));
-        let facts = [
+        let name = &self.entry.name;
+        let uid = self.pod_uid(pod);
+        let pod_info = [
             ("ephemeral", if is_inline { "true" } else { "false" }),
             ("pod.name", name),
             ("pod.namespace", "default"),
             ("pod.uid", &uid),
             ("serviceAccount.name", "default"),
         ];
-        let facts =
-            facts.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned()));
-        let attributes = driver.options.inline.iter().flatten().filter(|_| is_inline).cloned();
-        self.csi_volume().volume_context.into_iter().chain(attributes).chain(facts).collect()
+        let pod_info =
+            pod_info.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned()));
+        let mut context = self.csi_volume().volume_context;
+        if is_inline {
+            context.extend(driver.options.inline.iter().flatten().cloned());
+        }
+        context.extend(pod_info);
+        context
     }
 
     /// Returns a UID for a pod that is unique to this volume and pod number.
@@ -313,8 +338,4 @@ impl StorageResource<'_> {
     fn node_volume_capability(&self) -> VolumeCapability {
         self.volume_capability(SingleNodeMultiWriter.into())
     }
-}
-
-fn text(path: Option<PathBuf>) -> String {
-    path.unwrap_or_default().display().to_string()
 }

@@ -132,10 +132,10 @@ impl LedgerEntry {
 impl ResourceState {
     /// Returns the IDs that still exist in the storage system, as far as the run knows.
     fn remaining_ids(&self) -> Vec<String> {
-        self.ids
-            .iter()
-            .chain(self.deleted.iter().filter(|_| self.is_deletion_ineffective))
-            .cloned()
-            .collect()
+        let mut ids: Vec<_> = self.ids.iter().cloned().collect();
+        if self.is_deletion_ineffective {
+            ids.extend(self.deleted.iter().cloned());
+        }
+        ids
     }
 }

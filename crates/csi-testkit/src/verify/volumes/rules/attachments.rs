@@ -37,7 +37,7 @@ pub(super) static RULES: &[VolumeCheck] = checks![
 fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(PublishUnpublishVolume)?;
     let driver = &testbed.driver;
-    let volume = testbed.create_mounted_volume(false)?;
+    let volume = testbed.create_mounted_filesystem()?;
     let is_listed = || driver.is_listed_as_attached(&volume.id());
     let was_listed = driver.lists_published_nodes() && driver.wait_until(is_listed)?;
     let disk = testbed.host.block_device_at(&volume.target_path(0));
@@ -73,7 +73,7 @@ fn test_detach_has_effect(testbed: &Testbed, _: TestCase) -> CaseResult {
 fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(PublishUnpublishVolume)?;
     let driver = &testbed.driver;
-    let (volume, _) = testbed.create_filled_volume(false)?;
+    let (volume, _) = testbed.create_filled_filesystem()?;
     let is_listed = || driver.wait_until(|| driver.is_listed_as_attached(&volume.id()));
     let was_listed = driver.lists_published_nodes() && is_listed()?;
     let other = driver
@@ -91,8 +91,8 @@ fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
         ensure!(!was_listed || is_listed()?, "ListVolumes no longer has the volume's node");
         Ok(())
     };
-    still_works().map_err(|stop: CaseError| {
-        stop.in_situation("after ControllerUnpublishVolume for another node")
+    still_works().map_err(|error: CaseError| {
+        error.in_situation("after ControllerUnpublishVolume for another node")
     })?;
     detached.or_else(|error| {
         not_tested(format!(
@@ -106,7 +106,8 @@ fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
 /// identify the node and the driver may ignore case.
 fn invent_other_node_id(id: &str) -> String {
     let parts = id.split_inclusive([';', ',', '|', '#']).map(|part| {
-        let Some((index, last)) = part.rmatch_indices(|c: char| c.is_ascii_alphanumeric()).next()
+        let Some((index, last)) =
+            part.rmatch_indices(|character: char| character.is_ascii_alphanumeric()).next()
         else {
             return format!("{part}2");
         };

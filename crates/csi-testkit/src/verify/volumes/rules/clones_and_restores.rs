@@ -119,14 +119,21 @@ fn test_copy_keeps_extra_metadata(testbed: &Testbed, case: TestCase) -> CaseResu
 
 /// Tests that the files in a clone or restore have the same `properties`, such as owner and mode,
 /// as in the source.
-fn test_copy_keeps_properties(testbed: &Testbed, case: TestCase, kinds: &[&str]) -> CaseResult {
+fn test_copy_keeps_properties(
+    testbed: &Testbed,
+    case: TestCase,
+    properties: &[&str],
+) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
-    let (volume, files) = testbed.create_filled_volume(false)?;
+    let (volume, files) = testbed.create_filled_filesystem()?;
     let attributes = testbed.access_as_pod(&volume.target_path(0), add_attributes)?;
     let copy = create_copy(&volume, case)?;
     copy.mount(0)?;
     copy.expect_data(0, &files, "in the copy")?;
-    attributes.difference(&copy.read(0)?, kinds).map_or(Ok(()), |text| Err(CaseError::failed(text)))
+    match attributes.difference(&copy.read(0)?, properties) {
+        Some(difference) => Err(CaseError::failed(difference)),
+        None => Ok(()),
+    }
 }
 
 /// Tests that a clone or restore of twice the size has more free space than its source, unless the
@@ -154,17 +161,18 @@ fn test_larger_copy_has_more_space(testbed: &Testbed, case: TestCase) -> CaseRes
 /// remains after the snapshot is deleted.
 fn test_restore_outlives_its_sources(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
-    let (volume, data) = testbed.create_filled_volume(false)?;
+    let (volume, data) = testbed.create_filled_filesystem()?;
     let snapshot = copy_source(&volume, case)?;
     volume.unmount()?;
-    let delete_unless_refused = |what: &StorageResource| match what.delete_id(&what.id()) {
-        Err(refusal) if refusal.code() == Some(Code::FailedPrecondition) => Ok(()),
-        _ => what.delete(),
-    };
+    let delete_unless_refused =
+        |resource: &StorageResource| match resource.delete_id(&resource.id()) {
+            Err(refusal) if refusal.code() == Some(Code::FailedPrecondition) => Ok(()),
+            _ => resource.delete(),
+        };
     delete_unless_refused(&volume)?;
     let copy = snapshot.new_copy(1);
     copy.create_with_retries()
-        .map_err(|stop| stop.in_situation("after DeleteVolume of its source"))?;
+        .map_err(|error| error.in_situation("after DeleteVolume of its source"))?;
     delete_unless_refused(&snapshot)?;
     copy.mount(0)?;
     copy.expect_data(0, &data, "after volume and snapshot were deleted")

@@ -52,25 +52,36 @@ pub(super) static RULES: &[VolumeCheck] = checks![
 /// parse the ID in this RPC, so only NOT_FOUND for an unknown ID shows a real lookup.
 const VALIDATE_RPC: &str = "ValidateVolumeCapabilities";
 
-/// Asks whether the driver still knows a volume or snapshot.
-type Lookup<'a> = (&'static str, Box<dyn Fn(&str) -> CaseResult<bool> + 'a>);
+/// An RPC that can show whether the driver still has a volume or snapshot.
+struct Lookup<'a> {
+    rpc: &'static str,
+    finds: FindById<'a>,
+}
+
+/// A function that calls the driver, and returns whether the driver finds this ID.
+type FindById<'a> = Box<dyn Fn(&str) -> CaseResult<bool> + 'a>;
+
+impl<'a> Lookup<'a> {
+    fn new(rpc: &'static str, finds: impl Fn(&str) -> CaseResult<bool> + 'a) -> Self {
+        Self { rpc, finds: Box::new(finds) }
+    }
+}
 
 /// Tests that the driver neither finds nor mounts a volume after DeleteVolume.
 fn test_deleted_volume_is_gone(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     testbed.mark_tested_if_declared(CreateDeleteVolume);
-    let (volume, _) = testbed.create_filled_volume(false)?;
+    let (volume, _) = testbed.create_filled_filesystem()?;
     volume.unmount()?;
-    let mut lookups: Vec<Lookup> =
-        vec![(VALIDATE_RPC, Box::new(|id| volume.is_found_by_validate(id)))];
+    let mut lookups = vec![Lookup::new(VALIDATE_RPC, |id| volume.is_found_by_validate(id))];
     if driver.declares(ListVolumes) {
-        lookups.push(("ListVolumes", Box::new(|id| driver.is_listed(id))));
+        lookups.push(Lookup::new("ListVolumes", |id| driver.is_listed(id)));
     }
     if driver.declares(GetVolume) {
-        lookups.push(("ControllerGetVolume", Box::new(|id| driver.finds_volume(id))));
+        lookups.push(Lookup::new("ControllerGetVolume", |id| driver.finds_volume(id)));
     }
     let has_data = || Ok(!volume.read_deleted()?.is_empty());
-    expect_deleted(testbed, &volume, lookups, ("mounted, and has its data", has_data))?;
+    expect_deleted(testbed, &volume, lookups, "mounted, and has its data", has_data)?;
     testbed.mark_proved(CreateDeleteVolume);
     Ok(())
 }
@@ -79,17 +90,17 @@ fn test_deleted_volume_is_gone(testbed: &Testbed, _: TestCase) -> CaseResult {
 fn test_deleted_snapshot_is_gone(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
     let driver = &testbed.driver;
-    let (volume, _) = testbed.create_filled_volume(false)?;
+    let (volume, _) = testbed.create_filled_filesystem()?;
     let snapshot = copy_source(&volume, case)?;
     volume.unmount()?;
     let mut lookups: Vec<Lookup> = Vec::new();
     if driver.declares(ListSnapshots) {
         let is_listed =
             |id: &str| Ok(driver.list_snapshots(id)?.iter().any(|found| found.snapshot_id == id));
-        lookups.push(("ListSnapshots", Box::new(is_listed)));
+        lookups.push(Lookup::new("ListSnapshots", is_listed));
     }
     if driver.declares(GetSnapshot) {
-        lookups.push(("GetSnapshot", Box::new(|id| Ok(driver.get_snapshot(id)?.is_some()))));
+        lookups.push(Lookup::new("GetSnapshot", |id| Ok(driver.get_snapshot(id)?.is_some())));
     }
     let restore = snapshot.new_copy(1);
     let has_data = || {
@@ -99,7 +110,7 @@ fn test_deleted_snapshot_is_gone(testbed: &Testbed, case: TestCase) -> CaseResul
         restore.delete()?;
         Ok(!found?.is_empty())
     };
-    expect_deleted(testbed, &snapshot, lookups, ("restored", has_data))?;
+    expect_deleted(testbed, &snapshot, lookups, "restored", has_data)?;
     testbed.mark_proved(CreateDeleteSnapshot);
     Ok(())
 }
@@ -112,52 +123,57 @@ fn expect_deleted(
     testbed: &Testbed,
     resource: &StorageResource,
     mut lookups: Vec<Lookup>,
-    (usage, has_data): (&str, impl Fn() -> CaseResult<bool>),
+    usage: &str,
+    has_data: impl Fn() -> CaseResult<bool>,
 ) -> CaseResult {
     let driver = &testbed.driver;
     let id = resource.id();
     // A lookup that fails, misses this ID or finds every ID proves nothing. Other rules report it.
-    lookups.retain(|(rpc, finds)| {
+    lookups.retain(|Lookup { rpc, finds }| {
         finds(&id).unwrap_or(false) && !finds(&testbed.unknown_id()).unwrap_or(*rpc == VALIDATE_RPC)
     });
     resource.delete()?;
 
-    let lag = driver.consistency_timeout();
-    let mut witness = None;
-    let mut is_shown = false;
-    for (rpc, finds) in lookups {
+    let timeout = driver.consistency_timeout();
+    let mut sign_of_existence = None;
+    let mut is_confirmed = false;
+    for Lookup { rpc, finds } in lookups {
         match driver.wait_until(|| Ok(!finds(&id)?)) {
-            Ok(true) => is_shown = true,
+            Ok(true) => is_confirmed = true,
             Ok(false) => {
-                witness = Some(format!("{rpc} still finds it"));
+                sign_of_existence = Some(format!("{rpc} still finds it"));
                 break;
             }
-            Err(stop) => stop.unless_interrupted()?,
+            Err(error) => error.unless_interrupted()?,
         }
     }
-    if witness.is_none() && !resource.id_can_be_reused() {
-        // Each attempt is expensive, so a slow backend gets one pause and no polling.
-        let attempt = || false_if_missing(testbed, &has_data);
-        match attempt().and_then(|has_data| {
-            Ok(has_data && driver.sleep_unless_stopped(lag).and_then(|()| attempt())?)
-        }) {
-            Ok(true) => witness = Some(format!("it can still be {usage}")),
-            Ok(false) => is_shown = true,
-            Err(stop) => stop.unless_interrupted()?,
+    if sign_of_existence.is_none() && !resource.id_can_be_reused() {
+        // Each attempt is expensive, so a slow storage system gets one more attempt and no polling.
+        let still_has_data = || -> CaseResult<bool> {
+            if !false_if_missing(testbed, &has_data)? {
+                return Ok(false);
+            }
+            driver.sleep_unless_stopped(timeout)?;
+            false_if_missing(testbed, &has_data)
+        };
+        match still_has_data() {
+            Ok(true) => sign_of_existence = Some(format!("it can still be {usage}")),
+            Ok(false) => is_confirmed = true,
+            Err(error) => error.unless_interrupted()?,
         }
     }
-    if let Some(witness) = witness {
+    if let Some(sign) = sign_of_existence {
         resource.distrust_deletions();
         return Err(CaseError::failed(format!(
-            "the deletion returns OK, but {witness} after {lag:?}"
+            "the deletion returns OK, but {sign} after {timeout:?}"
         )));
     }
-    match is_shown {
-        true => Ok(()),
-        false => {
-            not_tested("no call shows whether a deletion has an effect; declare a call that lists")
-        }
+    if !is_confirmed {
+        return not_tested(
+            "no call shows whether a deletion has an effect; declare a call that lists",
+        );
     }
+    Ok(())
 }
 
 /// Calls `has_data` with retries, and returns false if the driver says that the resource is

@@ -114,29 +114,31 @@ fn test_setup_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
 fn test_teardown_is_idempotent(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_lifecycle_tested();
     let driver = &testbed.driver;
-    let volume = testbed.create_mounted_volume(false)?;
-    let twice = |call: &dyn Fn() -> CaseResult, path: Option<_>| {
+    let volume = testbed.create_mounted_filesystem()?;
+    let call_twice = |call: &dyn Fn() -> CaseResult, path: Option<_>| {
         driver.with_retries(call)?;
         // The kubelet removes the directory if the driver has not.
-        path.into_iter().for_each(|path| drop(fs::remove_dir(path)));
-        driver.with_retries(call).map_err(|stop| stop.in_situation("on a retry"))
+        if let Some(path) = path {
+            let _ = fs::remove_dir(path);
+        }
+        driver.with_retries(call).map_err(|error| error.in_situation("on a retry"))
     };
-    twice(&|| volume.unpublish(0), Some(volume.target_path(0)))?;
-    twice(&|| volume.unstage(), volume.staging_path())?;
-    twice(&|| volume.detach(), None)?;
-    twice(&|| volume.delete_id(&volume.id()), None)
+    call_twice(&|| volume.unpublish(0), Some(volume.target_path(0)))?;
+    call_twice(&|| volume.unstage(), volume.staging_path())?;
+    call_twice(&|| volume.detach(), None)?;
+    call_twice(&|| volume.delete_id(&volume.id()), None)
 }
 
 /// Tests that repeating CreateVolume for a clone or restore returns the same volume, and does not
 /// copy the data again.
 fn test_copy_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
-    let (volume, _) = testbed.create_filled_volume(false)?;
+    let (volume, _) = testbed.create_filled_filesystem()?;
     // The source gets links, because a driver that unpacks an archive twice fails for an existing
     // link.
     let data = testbed.access_as_pod(&volume.target_path(0), add_attributes)?;
     let copy = create_copy(&volume, case)?;
-    create_from_source(&volume, &copy).map_err(|stop| stop.in_situation("on a retry"))?;
+    create_from_source(&volume, &copy).map_err(|error| error.in_situation("on a retry"))?;
     ensure!(copy.ids().len() == 1, "a second CreateVolume returns another ID");
     ensure!(
         copy.csi_volume().content_source.is_some(),
@@ -146,7 +148,7 @@ fn test_copy_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     copy.expect_data(0, &data, "after the second call")?;
     let newer = copy.write(0)?;
     create_from_source(&volume, &copy)
-        .map_err(|stop| stop.in_situation("on a retry while a pod uses the volume"))?;
+        .map_err(|error| error.in_situation("on a retry while a pod uses the volume"))?;
     copy.expect_data(0, &newer, "a retry of CreateVolume overwrites what a pod has written")
 }
 
@@ -154,10 +156,10 @@ fn test_copy_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
 /// the first call.
 fn test_snapshot_is_idempotent(testbed: &Testbed, case: TestCase) -> CaseResult {
     require_clone_or_snapshot(testbed, case)?;
-    let (volume, data) = testbed.create_filled_volume(false)?;
+    let (volume, data) = testbed.create_filled_filesystem()?;
     let snapshot = copy_source(&volume, case)?;
     volume.write(0)?;
-    create_from_source(&volume, &snapshot).map_err(|stop| stop.in_situation("on a retry"))?;
+    create_from_source(&volume, &snapshot).map_err(|error| error.in_situation("on a retry"))?;
     ensure!(snapshot.ids().len() == 1, "a second CreateSnapshot returns another ID");
     let copy = snapshot.new_copy(1);
     create_from_source(&volume, &copy)?;
@@ -176,21 +178,21 @@ fn test_concurrent_creates(testbed: &Testbed, _: TestCase) -> CaseResult {
         volume
             .mount(0)
             .and_then(|()| volume.write(0))
-            .map_err(|stop| stop.in_situation(situation))?;
+            .map_err(|error| error.in_situation(situation))?;
         testbed.clean_up()
     };
-    let mut usual = Duration::MAX;
+    let mut fastest_creation = Duration::MAX;
     for _ in 0..RACE_ROUNDS {
         let volume = testbed.new_volume(VolumeSpec::default());
         let start = Instant::now();
         call_concurrently(|| volume.create());
-        usual = usual.min(start.elapsed());
+        fastest_creation = fastest_creation.min(start.elapsed());
         expect_one(&volume, "after four calls at once")?;
     }
     // The ID from a call that has timed out is unknown, so only the rule about leaks can find a
     // second volume.
     let volume = testbed.new_volume(VolumeSpec::default());
-    let _ = volume.create_with_timeout(usual / 2);
+    let _ = volume.create_with_timeout(fastest_creation / 2);
     expect_one(&volume, "after a timeout and a retry")
 }
 
@@ -198,7 +200,7 @@ fn test_concurrent_creates(testbed: &Testbed, _: TestCase) -> CaseResult {
 /// damage the data.
 fn test_concurrent_mounts(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
-    let (volume, data) = testbed.create_filled_volume(false)?;
+    let (volume, data) = testbed.create_filled_filesystem()?;
     let situation = "after four calls at once";
     let round = || {
         driver.with_retries(|| volume.attach())?;
@@ -221,11 +223,8 @@ fn test_concurrent_mounts(testbed: &Testbed, _: TestCase) -> CaseResult {
     if let Err(error) = volume.unmount() {
         return result.and(Err(error));
     }
-    match volume
-        .mount(1)
-        .and_then(|()| volume.expect_data(1, &data, "in the next pod"))
-        .map_err(CaseError::into_final)
-    {
+    let next_pod = volume.mount(1).and_then(|()| volume.expect_data(1, &data, "in the next pod"));
+    match next_pod.map_err(CaseError::into_final) {
         Err(loss) if loss.is_data_loss() => Err(loss.in_situation(situation)),
         Err(failure @ CaseError::Failed(_)) => {
             Err(CaseError::lost_data(format!("no pod can use the volume any more: {failure}"))
@@ -240,7 +239,7 @@ fn test_concurrent_mounts(testbed: &Testbed, _: TestCase) -> CaseResult {
 fn test_volumes_mount_in_parallel(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_lifecycle_tested();
     let filled = [(); 3]
-        .map(|()| testbed.create_filled_volume(false))
+        .map(|()| testbed.create_filled_filesystem())
         .into_iter()
         .collect::<CaseResult<Vec<_>>>()?;
     let situation = "after three volumes were mounted at once";
@@ -253,7 +252,7 @@ fn test_volumes_mount_in_parallel(testbed: &Testbed, _: TestCase) -> CaseResult 
         pods.into_iter()
             .try_for_each(|pod| pod.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
-    .map_err(|stop| stop.in_situation("while three volumes were mounted at once"))?;
+    .map_err(|error| error.in_situation("while three volumes were mounted at once"))?;
     filled.iter().try_for_each(|(volume, data)| volume.expect_data(1, data, situation))
 }
 

@@ -138,62 +138,84 @@ fn test_interrupted_copy(testbed: &Testbed, case: TestCase, kills_driver: bool) 
     let interrupt: InterruptCopy =
         if kills_driver { interrupt_with_kill } else { interrupt_with_timeout };
     require_clone_or_snapshot(testbed, case)?;
-    let (volume, each) = (
-        testbed.create_mounted_volume(false)?,
-        testbed.driver.options.size.min(1 << 30) as usize / 256,
-    );
+    let volume = testbed.create_mounted_filesystem()?;
+    let file_size = testbed.driver.options.size.min(1 << 30) as usize / 256;
     let data = testbed.access_as_pod(&volume.target_path(0), move |path| {
-        pod_data::write(path, "file", FILE_COUNT, each)
+        pod_data::write(path, "file", FILE_COUNT, file_size)
     })?;
     let source =
         if case == TestCase::Snapshot { volume.clone() } else { copy_source(&volume, case)? };
-    let new =
+    let new_copy =
         || if case == TestCase::Snapshot { source.new_snapshot() } else { source.new_copy(1) };
 
-    let (twin, mut start) = (new(), Instant::now());
-    let first = twin.create();
-    let is_in_use =
-        !first.as_ref().is_err_and(|error| error.code() == Some(Code::FailedPrecondition));
-    if !is_in_use {
+    // The first copy is not interrupted. It is the control, and measures how long a copy takes.
+    let control = new_copy();
+    let mut start = Instant::now();
+    let first_attempt = control.create();
+    let must_unmount =
+        first_attempt.as_ref().is_err_and(|error| error.code() == Some(Code::FailedPrecondition));
+    if must_unmount {
         volume.unmount()?;
         start = Instant::now();
     }
-    let made = first.or_else(|_| twin.create_with_retries());
-    let mut usual = start.elapsed();
-    made.and_then(|()| expect_complete_copy(&twin, case, &data))
+    let created = first_attempt.or_else(|_| control.create_with_retries());
+    let mut copy_duration = start.elapsed();
+    created
+        .and_then(|()| expect_complete_copy(&control, case, &data))
         .map_err(failure_without_interruption)?;
 
-    let mut hits = 0;
-    for share in INTERRUPTION_POINTS {
-        let (copy, after) = (new(), usual.mul_f64(share));
-        let hit = interrupt(testbed, &copy, after)?;
-        let situation =
-            format!("{} after {after:.0?} of {usual:.0?}, and retried", hit.unwrap_or("not hit"));
-        // The first retry has no backoff, so that it meets the copy at work, as it would meet a
-        // large one. Another rule is about a retry after OK.
-        let made = match hit.is_some() || copy.ids().is_empty() {
-            true => copy.create().or_else(|_| copy.create_with_retries()),
-            false => Ok(()),
+    let mut interrupted_calls = 0;
+    for fraction in INTERRUPTION_POINTS {
+        let copy = new_copy();
+        let after = copy_duration.mul_f64(fraction);
+        let interruption = interrupt(testbed, &copy, after)?;
+        let situation = format!(
+            "{} after {after:.0?} of {copy_duration:.0?}, and retried",
+            interruption.unwrap_or("not hit")
+        );
+        // The first retry has no backoff, so that it arrives while the driver is still copying, as
+        // it would for a large volume. Another rule tests a retry after a successful call.
+        let created = if interruption.is_some() || copy.ids().is_empty() {
+            copy.create().or_else(|_| copy.create_with_retries())
+        } else {
+            Ok(())
         };
-        made.and_then(|()| expect_complete_copy(&copy, case, &data))
-            .map_err(|stop| stop.in_situation(&situation))?;
-        // The first copy may have been the slowest.
-        (hits, usual) = if hit.is_some() { (hits + 1, usual) } else { (hits, after) };
-    }
-    // A copy may have frozen it.
-    if is_in_use && let Err(stop) = volume.write(0) {
-        // A mount that has ended with the driver is the subject of CSI-ID-243.
-        let again =
-            || volume.unmount().and_then(|()| volume.mount(1)).and_then(|()| volume.write(1));
-        if !kills_driver || volume.read(0).is_ok() || again().is_err() {
-            return Err(stop.in_situation("in the source of an interrupted copy"));
+        created
+            .and_then(|()| expect_complete_copy(&copy, case, &data))
+            .map_err(|error| error.in_situation(&situation))?;
+        if interruption.is_some() {
+            interrupted_calls += 1;
+        } else {
+            // The control may have been slower than later copies, so the next interruption comes
+            // earlier.
+            copy_duration = after;
         }
     }
-    if hits == 0 {
-        not_tested("the call ends too soon to be interrupted, or another process makes the copy")
-    } else {
-        Ok(())
+    if !must_unmount {
+        expect_source_is_writable(&volume, kills_driver)?;
     }
+    if interrupted_calls == 0 {
+        return not_tested(
+            "the call ends too soon to be interrupted, or another process makes the copy",
+        );
+    }
+    Ok(())
+}
+
+/// Checks that pod 0 can still write to the source volume, because an interrupted copy may have
+/// left its filesystem frozen.
+fn expect_source_is_writable(volume: &StorageResource, driver_was_killed: bool) -> CaseResult {
+    let Err(error) = volume.write(0) else { return Ok(()) };
+    let write_in_next_pod = || {
+        volume.unmount()?;
+        volume.mount(1)?;
+        volume.write(1)
+    };
+    // If only the mount has died together with the driver, CSI-ID-243 reports that.
+    if driver_was_killed && volume.read(0).is_err() && write_in_next_pod().is_ok() {
+        return Ok(());
+    }
+    Err(error.in_situation("in the source of an interrupted copy"))
 }
 
 /// Checks that a copy has all of `data`, and then deletes the copy. A snapshot is restored for this
@@ -212,8 +234,8 @@ fn expect_complete_copy(copy: &StorageResource, case: TestCase, data: &VolumeDat
 
 /// Converts a failure of the control run into "not tested", because these rules are only about
 /// interruptions. A loss of data remains a failure.
-fn failure_without_interruption(stop: CaseError) -> CaseError {
-    match stop.into_final() {
+fn failure_without_interruption(error: CaseError) -> CaseError {
+    match error.into_final() {
         loss if loss.is_data_loss() => loss.in_situation("even without an interruption"),
         failure @ CaseError::Failed(_) => {
             CaseError::NotTested(format!("the steps also fail without an interruption: {failure}"))
@@ -235,17 +257,17 @@ fn run_with_control(
         if is_interrupted && result.is_err() {
             testbed.evidence.lock().log = testbed.driver.log_lines(log_start);
         }
-        let cleaned = testbed.clean_up().map_err(|stop| stop.in_situation("during the cleanup"));
+        let cleaned = testbed.clean_up().map_err(|error| error.in_situation("during the cleanup"));
         result.and(cleaned).map_err(CaseError::into_final)
     };
     match run(true) {
         Err(failure @ CaseError::Failed(_)) => {
             match run(false).map_err(failure_without_interruption) {
-                Err(twin) if twin.is_data_loss() => Err(twin),
-                Err(twin @ (CaseError::NotTested(_) | CaseError::NoCapacity(_)))
+                Err(control) if control.is_data_loss() => Err(control),
+                Err(control @ (CaseError::NotTested(_) | CaseError::NoCapacity(_)))
                     if !failure.is_data_loss() =>
                 {
-                    Err(twin)
+                    Err(control)
                 }
                 _ => Err(failure),
             }
@@ -259,12 +281,13 @@ fn run_with_control(
 fn test_kill_during_mount(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseResult {
     let mut hits = 0;
     // After the kill, either the kubelet retries the mount, or the pod has been deleted.
-    for is_repeated in [true, false, true] {
+    for is_retried in [true, false, true] {
         let volume = match case {
             TestCase::Inline => new_inline_volume(testbed)?,
-            TestCase::Stage => testbed
-                .require_capability(StageUnstageVolume)
-                .map(|()| testbed.new_volume(VolumeSpec::default()))?,
+            TestCase::Stage => {
+                testbed.require_capability(StageUnstageVolume)?;
+                testbed.new_volume(VolumeSpec::default())
+            }
             _ => testbed.new_volume(VolumeSpec::default()),
         };
         if case != TestCase::Inline {
@@ -273,7 +296,10 @@ fn test_kill_during_mount(testbed: &Testbed, case: TestCase, is_interrupted: boo
         }
         let path = match volume.staging_path() {
             Some(path) if case == TestCase::Stage => path,
-            _ => testbed.driver.with_retries(|| volume.stage()).map(|()| volume.target_path(0))?,
+            _ => {
+                testbed.driver.with_retries(|| volume.stage())?;
+                volume.target_path(0)
+            }
         };
         let call = || {
             if case == TestCase::Stage {
@@ -289,14 +315,15 @@ fn test_kill_during_mount(testbed: &Testbed, case: TestCase, is_interrupted: boo
         } else {
             testbed.driver.with_retries(call)?;
         }
-        let rest = || {
-            if is_repeated {
+        let retry_and_clean_up = || {
+            if is_retried {
                 volume.mount_again(0, case == TestCase::Inline)?;
                 volume.read(0)?;
             }
             testbed.clean_up()
         };
-        rest().map_err(|stop| stop.in_situation("killed when the mount appeared"))?;
+        retry_and_clean_up()
+            .map_err(|error| error.in_situation("killed when the mount appeared"))?;
     }
     if is_interrupted && hits == 0 {
         not_tested("the call ends too soon after its mount to be hit")
@@ -319,20 +346,20 @@ fn test_driver_restart(testbed: &Testbed, case: TestCase, is_interrupted: bool) 
     if matches!(case, TestCase::RunningPod | TestCase::RunningPodBlock) {
         restart()?;
         volume.expect_data(0, &data, "after a restart")?;
-        volume.add_files(0).map_err(|stop| stop.in_situation("after a restart"))?;
+        volume.add_files(0).map_err(|error| error.in_situation("after a restart"))?;
         return volume
             .unmount()
-            .map_err(|stop| stop.in_situation("for a pod from before the restart"));
+            .map_err(|error| error.in_situation("for a pod from before the restart"));
     }
     volume.unmount()?;
     restart()?;
     let mut situation = "after an unmount and a restart".to_owned();
-    let container = driver.container.as_ref().filter(|_| is_interrupted);
+    let container = if is_interrupted { driver.container.as_ref() } else { None };
     if let Some(name) = container.and_then(|container| container.lock().file_lost_from_home()) {
         situation +=
             &format!(" without $HOME/{}, which the old container had written", name.display());
     }
-    volume.mount(1).map_err(|stop| stop.in_situation(&situation))?;
+    volume.mount(1).map_err(|error| error.in_situation(&situation))?;
     volume.expect_data(1, &data, &situation)
 }
 
@@ -362,14 +389,14 @@ fn test_reboot(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseR
     reboot()?;
     volume
         .mount_again(0, false)
-        .map_err(|stop| stop.in_situation("for a pod that starts again"))?;
+        .map_err(|error| error.in_situation("for a pod that starts again"))?;
     volume.expect_data(0, &data, "in a pod that starts again")?;
-    volume.unmount().map_err(|stop| stop.in_situation("when a restarted pod terminates"))?;
+    volume.unmount().map_err(|error| error.in_situation("when a restarted pod terminates"))?;
     volume.mount(1)?;
     reboot()?;
     volume
         .unmount()
-        .map_err(|stop| stop.in_situation("for a pod that was deleted during the reboot"))
+        .map_err(|error| error.in_situation("for a pod that was deleted during the reboot"))
 }
 
 /// Runs `call` on another thread, kills the driver when `wait` returns, and starts the driver

@@ -140,8 +140,8 @@ fn test_data_is_kept_between_pods(testbed: &Testbed, case: TestCase) -> CaseResu
 /// Tests that a new volume does not have the files of another volume.
 fn test_new_volume_is_empty(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.mark_tested_if_declared(ControllerCapability::CreateDeleteVolume);
-    testbed.create_filled_volume(false)?;
-    let found = testbed.create_mounted_volume(false)?.read(0)?;
+    testbed.create_filled_filesystem()?;
+    let found = testbed.create_mounted_filesystem()?.read(0)?;
     ensure!(found.is_empty(), "a second volume has the files of the first");
     Ok(())
 }
@@ -158,9 +158,9 @@ fn test_unpublish_removes_target(testbed: &Testbed, case: TestCase) -> CaseResul
 
 /// Tests that a read-only pod cannot write to a volume, and that the next pod can write again.
 fn test_read_only_mount(testbed: &Testbed, _: TestCase) -> CaseResult {
-    let (volume, _) = testbed.create_filled_volume(false)?;
+    let (volume, _) = testbed.create_filled_filesystem()?;
     volume.unmount()?;
-    volume.mount_as(1, true)?;
+    volume.mount_read_only(1)?;
     if testbed.access_as_pod(&volume.target_path(1), accepts_writes)? {
         // It is enough if the mount is read-only in the driver's namespace, because the kubelet
         // makes the container's mount read-only itself.
@@ -174,7 +174,7 @@ fn test_read_only_mount(testbed: &Testbed, _: TestCase) -> CaseResult {
     }
     volume.unmount()?;
     volume.mount(2)?;
-    volume.add_files(2).map(drop).map_err(|stop| stop.in_situation("after a read-only pod"))
+    volume.add_files(2).map(drop).map_err(|error| error.in_situation("after a read-only pod"))
 }
 
 /// Tests that the driver either applies the mount option `noexec` or rejects it.
@@ -203,9 +203,9 @@ fn test_mount_options(testbed: &Testbed, _: TestCase) -> CaseResult {
             _ => "noexec is accepted and ignored",
         }));
     }
-    let has_it_anyway = has_noexec(&testbed.create_mounted_volume(false)?.target_path(0))?;
+    let is_always_noexec = has_noexec(&testbed.create_mounted_filesystem()?.target_path(0))?;
     testbed.mark_proved_if(
-        !has_it_anyway,
+        !is_always_noexec,
         Capability::MountOptions,
         "every volume is mounted with noexec",
     );
@@ -215,13 +215,14 @@ fn test_mount_options(testbed: &Testbed, _: TestCase) -> CaseResult {
 /// Tests that a second pod on the node can use a volume, first read-only and then for writing,
 /// without disturbing the first pod.
 fn test_two_pods_share_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
-    let (volume, data) = testbed.create_filled_volume(false)?;
-    let is_promised = testbed.mark_tested_if_declared(NodeCapability::SingleNodeMultiWriter);
+    let (volume, data) = testbed.create_filled_filesystem()?;
+    let declares_multi_writer =
+        testbed.mark_tested_if_declared(NodeCapability::SingleNodeMultiWriter);
     testbed.mark_tested_if_declared(ControllerCapability::SingleNodeMultiWriter);
     // CSI allows a driver to reject a second pod, unless the driver declares
     // SINGLE_NODE_MULTI_WRITER.
     let is_rejected = |pod, is_read_only| {
-        !is_promised
+        !declares_multi_writer
             && volume
                 .publish(pod, is_read_only)
                 .is_err_and(|error| error.code() == Some(Code::FailedPrecondition))
@@ -229,14 +230,15 @@ fn test_two_pods_share_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     if is_rejected(1, true) {
         return not_tested("the driver gives a volume to one pod at a time");
     }
-    volume.mount_as(1, true)?;
+    volume.mount_read_only(1)?;
     // A network filesystem may show the other pod's files with a delay.
     let sees_files = || Ok(data.difference(&volume.read(1)?, CONTENT).is_none());
     ensure!(
         testbed.driver.wait_until(sees_files)?,
         "a second pod does not see the files of the first"
     );
-    let data = volume.add_files(0).map_err(|stop| stop.in_situation("next to a read-only pod"))?;
+    let data =
+        volume.add_files(0).map_err(|error| error.in_situation("next to a read-only pod"))?;
     testbed.driver.with_retries(|| volume.unpublish(1))?;
     volume.expect_data(0, &data, "after the read-only pod has terminated")?;
 
@@ -244,10 +246,10 @@ fn test_two_pods_share_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
         return not_tested("the driver gives a volume to one writing pod at a time");
     }
     let written = volume.mount(2).and_then(|()| volume.add_files(2));
-    let second = written.map_err(|stop| stop.in_situation("for a second pod that writes"))?;
+    let second = written.map_err(|error| error.in_situation("for a second pod that writes"))?;
     let first = volume
         .add_files(0)
-        .map_err(|stop| stop.in_situation("next to a second pod that writes"))?;
+        .map_err(|error| error.in_situation("next to a second pod that writes"))?;
     volume.unmount()?;
     volume.mount(3)?;
     for data in [first, second] {
@@ -272,9 +274,8 @@ fn test_read_write_once_pod(testbed: &Testbed, _: TestCase) -> CaseResult {
     match volume.publish(1, false) {
         Ok(()) => Err(CaseError::failed("NodePublishVolume accepts a second target path")),
         Err(error) if error.is_final() => Ok(()),
-        Err(error) => {
-            error.code().map_or(Err(error), |_| not_tested("the second call has no final result"))
-        }
+        Err(error) if error.code().is_some() => not_tested("the second call has no final result"),
+        Err(error) => Err(error),
     }
 }
 
@@ -287,20 +288,22 @@ fn test_expansion(testbed: &Testbed, case: TestCase) -> CaseResult {
     let size = volume.size();
     // Even if the volume has no size limit, the calls have to work.
     let has_limit = has_size_limit(testbed, &volume, case)?;
-    let (was_online, needs_node) = expand_like_resizer(testbed, &volume, 2 * size)?;
+    let ControllerExpansion { was_online, needs_node } =
+        expand_like_resizer(testbed, &volume, 2 * size)?;
     let has_grown_already = has_limit && holds_more_than(testbed, &volume, size)?;
     let is_node_needed =
         needs_node && testbed.mark_tested_if_declared(NodeCapability::ExpandVolume);
-    let expand_on_node = |needs_node: bool| match needs_node
-        && testbed.driver.declares(NodeCapability::ExpandVolume)
-    {
-        true => testbed.driver.with_retries(|| volume.expand_on_node(2 * size)),
-        false => Ok(()),
+    let expand_on_node = |needs_node: bool| {
+        if needs_node && testbed.driver.declares(NodeCapability::ExpandVolume) {
+            testbed.driver.with_retries(|| volume.expand_on_node(2 * size))
+        } else {
+            Ok(())
+        }
     };
     expand_on_node(needs_node)?;
     expand_like_resizer(testbed, &volume, 2 * size)
-        .and_then(|(_, needs_node)| expand_on_node(needs_node))
-        .map_err(|stop| stop.in_situation("on a retry"))?;
+        .and_then(|retry| expand_on_node(retry.needs_node))
+        .map_err(|error| error.in_situation("on a retry"))?;
     volume.expect_data(0, &data, "after the expansion")?;
     if !has_limit {
         return not_tested(NO_SIZE_LIMIT);
@@ -326,43 +329,51 @@ fn test_expansion(testbed: &Testbed, case: TestCase) -> CaseResult {
     Ok(())
 }
 
-/// Expands a volume that pod 0 has, as external-resizer does. Returns whether the pod could keep
-/// running, and whether the kubelet has to expand the volume too.
+/// The result of the controller's part of a volume expansion.
+struct ControllerExpansion {
+    /// Whether the pod could keep the volume mounted during the expansion.
+    was_online: bool,
+    /// Whether the kubelet has to call NodeExpandVolume too.
+    needs_node: bool,
+}
+
+/// Expands a volume that pod 0 uses, as external-resizer does. If the driver cannot expand a volume
+/// that is in use, the volume is unmounted during the call.
 fn expand_like_resizer(
     testbed: &Testbed,
     volume: &StorageResource,
     size: u64,
-) -> CaseResult<(bool, bool)> {
-    let claims_online = testbed.mark_tested_if_declared(Capability::OnlineExpansion);
+) -> CaseResult<ControllerExpansion> {
+    let mut is_online = testbed.mark_tested_if_declared(Capability::OnlineExpansion);
     if !testbed.driver.declares(ControllerCapability::ExpandVolume) {
-        return Ok((claims_online, true));
+        return Ok(ControllerExpansion { was_online: is_online, needs_node: true });
     }
-    let online = claims_online.then(|| volume.expand_in_controller(size));
-    let is_online = match online {
-        Some(Ok(needs_node)) => return Ok((true, needs_node)),
-        Some(Err(error)) => error.code() != Some(Code::FailedPrecondition),
-        None => false,
-    };
+    if is_online {
+        match volume.expand_in_controller(size) {
+            Ok(needs_node) => return Ok(ControllerExpansion { was_online: true, needs_node }),
+            Err(error) => is_online = error.code() != Some(Code::FailedPrecondition),
+        }
+    }
     if !is_online {
         volume.unmount()?;
     }
     let needs_node = testbed.driver.with_retries(|| volume.expand_in_controller(size))?;
     volume.mount(0)?;
-    Ok((is_online, needs_node))
+    Ok(ControllerExpansion { was_online: is_online, needs_node })
 }
 
 /// Tests that an inline volume is mounted and removed, and that both calls are idempotent.
 fn test_inline_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     let volume = new_inline_volume(testbed)?;
     let target = volume.target_path(0);
-    volume.mount_as(0, true)?;
+    volume.mount_read_only(0)?;
     let has_files =
         testbed.access_as_pod(&target, |path| Ok(fs::read_dir(path)?.next().is_some()))?;
     let mounts = || testbed.host.mounts(&target).len();
     let before = mounts();
     let reason = "the target path has neither a mount nor a file";
     testbed.mark_proved_if(has_files || before > 0, Capability::Inline, reason);
-    volume.mount_again(0, true).map_err(|stop| stop.in_situation("on a retry"))?;
+    volume.mount_again(0, true).map_err(|error| error.in_situation("on a retry"))?;
     ensure!(mounts() == before, "a retry of NodePublishVolume adds a mount");
     volume.unmount()?;
     if target.exists() {
@@ -371,5 +382,5 @@ fn test_inline_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed
         .driver
         .with_retries(|| volume.unpublish(0))
-        .map_err(|stop| stop.in_situation("on a retry"))
+        .map_err(|error| error.in_situation("on a retry"))
 }

@@ -138,7 +138,7 @@ fn test_snapshot_is_listed(testbed: &Testbed, _: TestCase) -> CaseResult {
     if !driver.declares(CreateDeleteSnapshot) {
         return not_tested("the driver takes no snapshots");
     }
-    let volume = testbed.create_mounted_volume(false)?;
+    let volume = testbed.create_mounted_filesystem()?;
     let snapshot = volume.new_snapshot();
     create_from_source(&volume, &snapshot)?;
     let expect_found = |rpc: &str, find: &dyn Fn(&str) -> CaseResult<Option<Snapshot>>| {
@@ -171,13 +171,13 @@ fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
         accessible_topology: driver.node.accessible_topology.clone(),
         ..Default::default()
     };
-    let ask = || {
+    let get_capacity = || {
         driver.with_retries(|| {
             driver.call::<GetCapacityResponse>("Controller/GetCapacity", request.clone())
         })
     };
-    let before = ask()?;
-    let volume = testbed.create_mounted_volume(false)?;
+    let before = get_capacity()?;
+    let volume = testbed.create_mounted_filesystem()?;
     let free = before.maximum_volume_size.unwrap_or(before.available_capacity);
     let size = driver.options.size;
     ensure!(
@@ -186,7 +186,7 @@ fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
     );
     testbed.access_as_pod(&volume.target_path(0), |path| add_ballast(path, BALLAST_BYTES))?;
     let reason = "GetCapacity returns the same numbers after a volume was created and filled";
-    testbed.mark_proved_if(ask()? != before, GetCapacity, reason);
+    testbed.mark_proved_if(get_capacity()? != before, GetCapacity, reason);
     Ok(())
 }
 
@@ -195,16 +195,18 @@ fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
 fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(NodeCapability::GetVolumeStats)?;
     let driver = &testbed.driver;
-    let volume = testbed.create_mounted_volume(false)?;
-    let (volume_path, staging_target_path) = volume.paths();
-    let request =
-        NodeGetVolumeStatsRequest { volume_id: volume.id(), volume_path, staging_target_path };
-    let ask = || -> CaseResult<VolumeUsage> {
+    let volume = testbed.create_mounted_filesystem()?;
+    let request = NodeGetVolumeStatsRequest {
+        volume_id: volume.id(),
+        volume_path: volume.target_path_for_request(0),
+        staging_target_path: volume.staging_path_for_request(),
+    };
+    let get_usage = || -> CaseResult<VolumeUsage> {
         let response: NodeGetVolumeStatsResponse =
             driver.with_retries(|| driver.call("Node/NodeGetVolumeStats", request.clone()))?;
         Ok(response.usage.into_iter().find(|usage| usage.unit() == Unit::Bytes).unwrap_or_default())
     };
-    let before = ask()?;
+    let before = get_usage()?;
     let total = before.total.max(0).cast_unsigned();
     let size = volume.size();
     ensure!(
@@ -212,7 +214,7 @@ fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
         "a volume of {size} bytes has a total of {total}"
     );
     testbed.access_as_pod(&volume.target_path(0), |path| add_ballast(path, BALLAST_BYTES))?;
-    let after = ask()?;
+    let after = get_usage()?;
     // Unchanged numbers are not a failure, because a driver may cache them for minutes.
     let has_changed = after.used > before.used || after.available < before.available;
     let reason = "NodeGetVolumeStats returns the same numbers after a pod has written 4 MiB";
@@ -222,54 +224,54 @@ fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
 
 /// Tests that each declared health RPC succeeds, and reports no problem for a working volume.
 fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult {
-    let [node, storage] = [NodeCapability::GetVolumeHealth, NodeCapability::GetStorageHealth]
-        .map(|it| testbed.mark_tested_if_declared(it));
-    let [controller, list] =
-        [GetVolumeHealth, ListVolumeHealth].map(|it| testbed.mark_tested_if_declared(it));
-    if !(node || storage || controller || list) {
+    let has_node_health = testbed.mark_tested_if_declared(NodeCapability::GetVolumeHealth);
+    let has_storage_health = testbed.mark_tested_if_declared(NodeCapability::GetStorageHealth);
+    let has_controller_health = testbed.mark_tested_if_declared(GetVolumeHealth);
+    let has_health_list = testbed.mark_tested_if_declared(ListVolumeHealth);
+    if !(has_node_health || has_storage_health || has_controller_health || has_health_list) {
         return not_tested("no health call is declared");
     }
     let driver = &testbed.driver;
-    let volume = testbed.create_mounted_volume(false)?;
+    let volume = testbed.create_mounted_filesystem()?;
     let mut reports = Vec::new();
-    if node {
-        let (volume_publish_path, staging_target_path) = volume.paths();
+    if has_node_health {
         let request = NodeGetVolumeHealthRequest {
             volume_id: volume.id(),
-            volume_publish_path,
-            staging_target_path,
+            volume_publish_path: volume.target_path_for_request(0),
+            staging_target_path: volume.staging_path_for_request(),
         };
         let response: NodeGetVolumeHealthResponse =
             driver.with_retries(|| driver.call("Node/NodeGetVolumeHealth", request.clone()))?;
-        reports.extend(response.volume_health.map(|it| ("NodeGetVolumeHealth", it)));
+        reports.extend(response.volume_health.map(|health| ("NodeGetVolumeHealth", health)));
     }
     // The response of NodeGetStorageHealth is ignored, because it may be about storage that this
     // volume does not use.
-    if storage {
+    if has_storage_health {
         let request = NodeGetStorageHealthRequest { secrets: driver.secrets("NodeStageVolume") };
         driver.with_retries(|| driver.call::<()>("Node/NodeGetStorageHealth", request.clone()))?;
     }
     let secrets = driver.secrets("CreateVolume");
-    if controller {
+    if has_controller_health {
         let request =
             ControllerGetVolumeHealthRequest { volume_id: volume.id(), secrets: secrets.clone() };
         let response: ControllerGetVolumeHealthResponse = driver.with_retries(|| {
             driver.call("Controller/ControllerGetVolumeHealth", request.clone())
         })?;
-        reports.extend(response.volume_health.map(|it| ("ControllerGetVolumeHealth", it)));
+        reports.extend(response.volume_health.map(|health| ("ControllerGetVolumeHealth", health)));
     }
-    if list {
+    if has_health_list {
         let request = ControllerListVolumeHealthRequest { secrets, ..Default::default() };
         let response: ControllerListVolumeHealthResponse = driver.with_retries(|| {
             driver.call("Controller/ControllerListVolumeHealth", request.clone())
         })?;
-        let ours = response.entries.into_iter().filter(|it| it.volume_id == volume.id());
-        reports.extend(ours.map(|it| ("ControllerListVolumeHealth", it)));
+        let own_entries =
+            response.entries.into_iter().filter(|health| health.volume_id == volume.id());
+        reports.extend(own_entries.map(|health| ("ControllerListVolumeHealth", health)));
     }
-    for (call, VolumeHealth { health_statuses: faults, .. }) in reports {
+    for (rpc, VolumeHealth { health_statuses: faults, .. }) in reports {
         ensure!(
             faults.is_empty(),
-            "{call} reports {}",
+            "{rpc} reports {}",
             driver.text_for_report(&format!("{faults:?}"))
         );
     }
@@ -281,40 +283,47 @@ fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult 
 /// common words.
 fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
-    let mark = format!("secret-{:016x}", fastrand::u64(..));
+    let marker = format!("secret-{:016x}", fastrand::u64(..));
     let log_start = driver.log_end();
-    *driver.marker_secret.lock() = Some(mark.clone());
-    let life = || -> CaseResult<String> {
-        let volume = testbed.create_mounted_volume(false)?;
+    *driver.marker_secret.lock() = Some(marker.clone());
+    let use_volume = || -> CaseResult<String> {
+        let volume = testbed.create_mounted_filesystem()?;
         if driver.declares(CreateDeleteSnapshot) {
             create_from_source(&volume, &volume.new_snapshot())?;
         }
-        volume.unmount().map(|()| format!("{:?}", volume.csi_volume().volume_context))
+        volume.unmount()?;
+        Ok(format!("{:?}", volume.csi_volume().volume_context))
     };
-    let (context, is_in_arguments) = thread::scope(|scope| {
-        let (life, mut is_found) = (scope.spawn(life), false);
-        while !life.is_finished() {
-            is_found |= driver.container.iter().any(|it| it.lock().command_lines().contains(&mark));
+    let mut is_in_arguments = false;
+    let context = thread::scope(|scope| {
+        let volume_user = scope.spawn(use_volume);
+        while !volume_user.is_finished() {
+            if let Some(container) = &driver.container {
+                is_in_arguments |= container.lock().command_lines().contains(&marker);
+            }
             thread::sleep(Duration::from_millis(2));
         }
-        (life.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), is_found)
+        volume_user.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
     *driver.marker_secret.lock() = None;
-    let places = [
-        ("an error", driver.errors.lock().contains(&mark)),
-        ("the volume's context", context.as_ref().is_ok_and(|it| it.contains(&mark))),
+    let locations = [
+        ("an error", driver.errors.lock().contains(&marker)),
+        ("the volume's context", context.as_ref().is_ok_and(|context| context.contains(&marker))),
         (
             "the log",
-            driver.log.iter().any(|log| log.read_since(log_start, u64::MAX).contains(&mark)),
+            driver.log.iter().any(|log| log.read_since(log_start, u64::MAX).contains(&marker)),
         ),
         ("the arguments of a process", is_in_arguments),
     ];
-    let found: Vec<_> =
-        places.iter().filter(|(_, has_it)| *has_it).map(|(place, _)| *place).collect();
+    let found: Vec<_> = locations
+        .iter()
+        .filter(|(_, has_secret)| *has_secret)
+        .map(|(location, _)| *location)
+        .collect();
     ensure!(found.is_empty(), "a secret is in {}", found.join(" and "));
     match (context, &driver.container) {
         (Err(CaseError::Interrupted), _) => Err(CaseError::Interrupted),
-        (Err(stop), _) => not_tested(format!("with one more secret: {stop}")),
+        (Err(error), _) => not_tested(format!("with one more secret: {error}")),
         (Ok(_), None) => not_tested("needs --command, to read the driver's log"),
         (Ok(_), Some(_)) => Ok(()),
     }
