@@ -54,6 +54,14 @@ struct EarlyOutcome {
     outcome: Outcome,
     /// What the caller does, and why.
     text: String,
+    /// Whether the prediction has ended because the socket has no Controller service.
+    lacks_controller_service: bool,
+}
+
+impl EarlyOutcome {
+    fn new(outcome: Outcome, text: impl Into<String>) -> Self {
+        Self { outcome, text: text.into(), lacks_controller_service: false }
+    }
 }
 
 /// The reason why a controller sidecar is not needed on a socket.
@@ -62,20 +70,20 @@ const NO_CONTROLLER: &str = "the socket has no Controller service";
 /// Predicts how each caller reacts to a driver that has all its services on this socket. Unlike
 /// [`explain()`], this treats a declared service that is not on the socket as missing.
 pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
-    let mut callers = explain(plugin);
-    let is_missing = plugin.capabilities.declares(Service::ControllerService) == Ok(true)
+    let is_controller_missing = plugin.capabilities.declares(Service::ControllerService)
+        == Ok(true)
         && plugin.controller.is_served() == Some(false);
-    if is_missing {
-        for caller in callers.iter_mut().filter(|caller| caller.text == NO_CONTROLLER) {
-            caller.outcome = Outcome::Exits;
-            caller.text = format!("CONTROLLER_SERVICE is declared, but {NO_CONTROLLER}");
-        }
-    }
-    callers
+    predict_callers(plugin, is_controller_missing)
 }
 
 /// Predicts how each caller reacts to the responses of a driver.
 pub fn explain(plugin: &Socket) -> Vec<Caller> {
+    predict_callers(plugin, false)
+}
+
+/// Predicts the reaction of each caller. If `is_controller_missing` is true, the driver declares a
+/// Controller service that it has on no socket, so the callers that need the service exit.
+fn predict_callers(plugin: &Socket, is_controller_missing: bool) -> Vec<Caller> {
     let callers: [(_, PredictReaction); 10] = [
         ("node-driver-registrar", node_driver_registrar),
         ("kubelet", kubelet),
@@ -91,7 +99,10 @@ pub fn explain(plugin: &Socket) -> Vec<Caller> {
     let caller = |(name, predict): (_, PredictReaction)| {
         let (outcome, text) = match predict(plugin) {
             Ok(text) => (Outcome::Works, text.to_owned()),
-            Err(EarlyOutcome { outcome, text }) => (outcome, text),
+            Err(early) if early.lacks_controller_service && is_controller_missing => {
+                (Outcome::Exits, format!("CONTROLLER_SERVICE is declared, but {NO_CONTROLLER}"))
+            }
+            Err(EarlyOutcome { outcome, text, .. }) => (outcome, text),
         };
         Caller { name, outcome, text }
     };
@@ -116,7 +127,7 @@ fn kubelet(plugin: &Socket) -> Reaction {
     if !labels.is_empty() {
         let text =
             format!("registers the driver if an administrator has labelled the Node with {labels}");
-        return Err(EarlyOutcome { outcome: Outcome::Works, text });
+        return Err(EarlyOutcome::new(Outcome::Works, text));
     }
     Ok("registers the driver")
 }
@@ -142,9 +153,8 @@ fn livenessprobe(plugin: &Socket) -> Reaction {
 
 /// Predicts the wait for a successful Probe, with which every upstream sidecar starts.
 fn wait_until_ready(plugin: &Socket) -> Result<(), EarlyOutcome> {
-    let waits = |reason: String| EarlyOutcome {
-        outcome: Outcome::Waits,
-        text: format!("retries every second: {reason}"),
+    let waits = |reason: String| {
+        EarlyOutcome::new(Outcome::Waits, format!("retries every second: {reason}"))
     };
     match plugin.probe.first() {
         Ok(probe) if probe.ready == Some(false) => Err(waits("Probe returns ready=false".into())),
@@ -284,7 +294,7 @@ fn only_needed_if(is_needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> 
     if is_needed {
         return Ok(());
     }
-    Err(EarlyOutcome { outcome: Outcome::NotNeeded, text: otherwise.to_owned() })
+    Err(EarlyOutcome::new(Outcome::NotNeeded, otherwise))
 }
 
 /// Ends the prediction with [`Outcome::NotNeeded`], unless the driver has a Controller service with
@@ -293,8 +303,10 @@ fn only_needed_with_controller(
     plugin: &Socket,
     capabilities: &[ControllerRpc],
 ) -> Result<(), EarlyOutcome> {
-    let served = plugin.controller.is_served() != Some(false);
-    only_needed_if(served, NO_CONTROLLER)?;
+    if plugin.controller.is_served() == Some(false) {
+        let not_needed = EarlyOutcome::new(Outcome::NotNeeded, NO_CONTROLLER);
+        return Err(EarlyOutcome { lacks_controller_service: true, ..not_needed });
+    }
     let declared = |rpc: &ControllerRpc| plugin.controller.declares(*rpc) != Ok(false);
     let names: Vec<_> = capabilities.iter().map(ControllerRpc::as_str_name).collect();
     let otherwise = format!("the Controller service does not declare {}", names.join(" or "));
@@ -327,15 +339,15 @@ fn expect_one_second_in_total(calls: &[Option<Duration>]) -> Result<(), EarlyOut
 }
 
 fn exits(reason: impl Into<String>) -> EarlyOutcome {
-    EarlyOutcome { outcome: Outcome::Exits, text: reason.into() }
+    EarlyOutcome::new(Outcome::Exits, reason)
 }
 
 fn fails(text: impl Into<String>) -> EarlyOutcome {
-    EarlyOutcome { outcome: Outcome::Fails, text: text.into() }
+    EarlyOutcome::new(Outcome::Fails, text)
 }
 
 fn restarts(reason: impl Into<String>) -> EarlyOutcome {
-    EarlyOutcome { outcome: Outcome::Restarts, text: reason.into() }
+    EarlyOutcome::new(Outcome::Restarts, reason)
 }
 
 impl From<NoAnswer<'_>> for EarlyOutcome {

@@ -103,7 +103,13 @@ impl Node {
         let expected = if registered { "registered" } else { "deregistered" };
         // The events that follow a refusal do not contain its reason.
         let follows_refusal = |event: &&Event| {
-            matches!(event.name(), "notified" | "next_retry" | "no_retry" | "removed")
+            matches!(
+                event.kind,
+                EventKind::Notified { .. }
+                    | EventKind::NextRetry { .. }
+                    | EventKind::NoRetry
+                    | EventKind::Removed
+            )
         };
         let events = events.borrow();
         let last = events.iter().rev().find(|event| !follows_refusal(event));

@@ -32,8 +32,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Set the type of each capability. An unset type appears as UNKNOWN.",
         test: EachSocket(|socket| {
             let capabilities = &socket.capabilities.first()?.capabilities;
-            let empty =
-                capabilities.iter().any(|capability| capability_name(capability) == "UNKNOWN(0)");
+            let empty = capabilities.iter().any(has_no_type);
             fails_if!(empty, "GetPluginCapabilities has an entry without a type")
         }),
     },
@@ -411,6 +410,15 @@ fn expect_defined_service_capabilities(socket: &Socket) -> RuleResult {
         }
     }
     fails_if!(!undefined.is_empty(), "{}", undefined.join(", "))
+}
+
+/// Whether the type of a plugin capability is missing, or has protobuf's default value 0.
+fn has_no_type(capability: &PluginCapability) -> bool {
+    match &capability.r#type {
+        Some(Type::Service(service)) => service.r#type == 0,
+        Some(Type::VolumeExpansion(expansion)) => expansion.r#type == 0,
+        None => true,
+    }
 }
 
 /// Whether a plugin capability has a number that the CSI specification does not define.
