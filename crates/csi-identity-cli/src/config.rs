@@ -1,10 +1,10 @@
 //! The configuration file of `serve` and `agent`, and `csi-identity config`.
 
 mod checks;
+mod deserializers;
 mod file;
 mod reload;
-pub(crate) mod text;
-mod values;
+pub(crate) mod text_file;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,9 +21,9 @@ use serde::Deserialize;
 
 use crate::output::write_json;
 use checks::NamedCheck;
+use deserializers::{duration, list, node_id, parsed, plain, segments, taint_key, uids, variable};
 pub(crate) use file::File;
 pub(crate) use reload::Reload;
-use values::{duration, list, node_id, parsed, plain, segments, taint_key, uids, variable};
 
 /// Check a configuration file, or show an example
 #[derive(Debug, clap::Args)]

@@ -2,13 +2,13 @@
 
 mod cluster;
 mod diagnosis;
-mod facts;
+mod filesystem_view;
 mod node;
-mod proc;
+mod observations;
 mod process;
+mod procfs;
 mod report;
 mod sockets;
-mod view;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use std::process::ExitCode;
 
 use csi_identity::PluginName;
 
-use self::facts::Facts;
+use self::observations::Facts;
 use crate::output::Format;
 
 /// Where `kubectl debug node/...` mounts the filesystem of the node.

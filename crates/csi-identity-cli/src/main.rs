@@ -3,10 +3,11 @@
 mod agent;
 mod bench;
 mod capabilities;
+mod completions_and_man;
 mod config;
 mod controllers;
 mod demo;
-#[cfg_attr(not(target_os = "linux"), path = "no_doctor.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "doctor_unsupported.rs")]
 mod doctor;
 mod explain;
 mod info;
@@ -16,7 +17,6 @@ mod output;
 mod probe;
 mod query;
 mod serve;
-mod shell;
 mod sidecars;
 mod status;
 mod switch;
@@ -86,8 +86,8 @@ enum Command {
     Bench(bench::Bench),
     Demo(demo::Demo),
     Config(config::Config),
-    Completions(shell::Completions),
-    Man(shell::Man),
+    Completions(completions_and_man::Completions),
+    Man(completions_and_man::Man),
 }
 
 fn main() -> ExitCode {

@@ -6,7 +6,7 @@ use std::{fs, io};
 use anyhow::{Context, ensure};
 use csi_identity::read_limited;
 
-use crate::config::text::decode;
+use crate::config::text_file::decode;
 
 /// The size limit of each file. The objects of a whole cluster can be large.
 const MAX_FILE_MIB: u32 = 64;

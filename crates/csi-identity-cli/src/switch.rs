@@ -13,7 +13,7 @@ use csi_identity::{Check, read_limited};
 use csi_manifests::sidecars::{Job, Version};
 use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
 
-use crate::config::{File, text};
+use crate::config::{File, text_file};
 use crate::manifest_files::read_each;
 use crate::sidecars::validator;
 
@@ -120,7 +120,7 @@ fn config(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
     let mut config = Config::default();
     config.publishes_identity = settings.publish_identity;
     config.removes_taint = settings.startup_taint.is_some();
-    config.files.insert("config.yaml".to_owned(), text::decode(bytes)?);
+    config.files.insert("config.yaml".to_owned(), text_file::decode(bytes)?);
     for file in settings.ca_files() {
         let shown = file.display();
         if file.is_absolute() && config.files["config.yaml"].contains(&shown.to_string()) {
@@ -132,7 +132,7 @@ fn config(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
             format!("expected a ca_file next to {}, got {shown}", path.display())
         })?;
         Check::validate_ca_file(&*file)?;
-        let certificates = text::decode(read_limited(&*file, 1)?)?;
+        let certificates = text_file::decode(read_limited(&*file, 1)?)?;
         ensure!(
             !certificates.contains("PRIVATE KEY"),
             "{shown} has a private key, which a ConfigMap would reveal"

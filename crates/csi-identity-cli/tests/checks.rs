@@ -9,8 +9,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, free_port, run, wait_for};
+use crate::cli_process::{Program, free_port, run, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 const FAST: &str = "interval: 50ms, failure_threshold: 1";
 

@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, binary, free_port, run, wait_for};
+use crate::cli_process::{Program, binary, free_port, run, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 #[test]
 fn usage_errors_exit_with_2_and_write_only_to_stderr() {

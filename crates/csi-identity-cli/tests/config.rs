@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::node::Node;
-use crate::program::{Output, Program, run, wait_for};
+use crate::cli_process::{Output, Program, run, wait_for};
+use crate::test_node::Node;
 
 const IDENTITY: &str = "plugin_info: {name: disk.acme.io, vendor_version: \"1.2.3\"}\n";
 

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::program::{self, binary, free_port};
+use crate::cli_process::{self, binary, free_port};
 
 /// How a link begins that has to work outside the repository too.
 const REPOSITORY: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
@@ -108,7 +108,7 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
 
 #[test]
 fn readmes_show_lines_that_the_demo_prints() {
-    let output = program::run("demo").stdout;
+    let output = cli_process::run("demo").stdout;
     for page in ["README.md", "README.zh-CN.md"] {
         let blocks = blocks(&root().join(page));
         let (_, excerpt) = blocks.iter().find(|(language, _)| language.is_empty()).unwrap();
@@ -156,9 +156,9 @@ fn readmes_of_crates_show_code_that_compiles() {
 #[test]
 fn the_reference_names_each_command_and_key() {
     let page = fs::read_to_string(root().join("docs/commands.md")).unwrap();
-    let (mut names, schema) = (Vec::new(), program::run("config schema").json());
+    let (mut names, schema) = (Vec::new(), cli_process::run("config schema").json());
     for parent in ["", "config "] {
-        let help = program::run(&format!("{parent}--help")).stdout;
+        let help = cli_process::run(&format!("{parent}--help")).stdout;
         let list = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
         // A long description continues on a line that begins with more spaces.
         let commands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
@@ -183,7 +183,7 @@ fn the_page_of_rules_is_current() {
     let command = "verify --list --format markdown";
     let page = fs::read_to_string(root().join("docs/verify-rules.md")).unwrap();
     assert!(
-        page == program::run(command).stdout,
+        page == cli_process::run(command).stdout,
         "run `cargo run -- {command}=docs/verify-rules.md`"
     );
 }

@@ -13,7 +13,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::program::{Output, Program, binary, run, wait_for};
+use crate::cli_process::{Output, Program, binary, run, wait_for};
 
 const ROOT: &str = "/var/lib/kubelet";
 const NAME: &str = "disk.acme.io";

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, wait_for};
+use crate::cli_process::{Program, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 fn assert_codes(agent: &Program, healthz: u16, livez: u16, readyz: u16) {
     let codes = ["/healthz", "/livez", "/readyz"].map(|path| agent.get(path).0);

@@ -9,7 +9,7 @@ use std::thread;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::program::{Output, Program, free_port, run};
+use crate::cli_process::{Output, Program, free_port, run};
 
 /// A server or proxy that refuses everything, and passes on the head of each request.
 fn listen() -> (String, Receiver<String>) {

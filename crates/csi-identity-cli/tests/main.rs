@@ -6,19 +6,19 @@
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
 mod checks;
+mod cli_process;
 mod commands;
 mod config;
 mod docs;
 mod doctor;
 mod health;
 mod kubeconfig;
-mod node;
-mod peers;
-mod program;
 mod readiness;
 mod registration;
 mod sidecars;
 mod signals;
 mod sockets;
 mod status;
+mod test_node;
 mod version;
+mod wrong_sockets;

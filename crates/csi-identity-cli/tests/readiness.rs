@@ -6,8 +6,8 @@ use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::thread;
 
-use crate::node::Node;
-use crate::program::{free_port, run, wait_for};
+use crate::cli_process::{free_port, run, wait_for};
+use crate::test_node::Node;
 
 /// Starts a plugin with one check, and switches what is checked on, off and on again.
 fn assert_follows(node: &Node, check: &str, mut switch: impl FnMut(bool)) {

@@ -7,8 +7,8 @@ use csi_testkit::{FakePlugin, Fault};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, run, wait_for};
+use crate::cli_process::{Program, run, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 #[test]
 fn a_kubelet_learns_what_it_needs() {
@@ -280,7 +280,7 @@ fn a_host_name_in_the_topology_has_to_be_that_of_the_node() {
 
 #[test]
 fn publishing_without_an_api_server_costs_one_warning() {
-    let unreachable = format!("--master http://127.0.0.1:{}", crate::program::free_port());
+    let unreachable = format!("--master http://127.0.0.1:{}", crate::cli_process::free_port());
     for (server, text, attempts) in [("", "no API server", 1), (&*unreachable, "cannot publish", 3)]
     {
         let node = Node::new();

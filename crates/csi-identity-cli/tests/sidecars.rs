@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::thread;
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, run, wait_for};
+use crate::cli_process::{Program, run, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 const REGISTRAR: &str = "csi-node-driver-registrar";
 const LIVENESSPROBE: &str = "livenessprobe";

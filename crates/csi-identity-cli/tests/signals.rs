@@ -5,8 +5,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 
 use rustix::process::Signal;
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, binary, wait_for};
+use crate::cli_process::{Program, binary, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 /// A gRPC call that is in flight until this is dropped.
 struct OpenCall(UnixStream);

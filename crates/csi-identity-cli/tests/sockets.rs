@@ -5,8 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::path::Path;
 
-use crate::node::Node;
-use crate::program::{Program, run, wait_for};
+use crate::cli_process::{Program, run, wait_for};
+use crate::test_node::Node;
 
 fn serve(socket: &str) -> Program {
     Program::start(&format!("serve -e {socket} --name disk.acme.io --vendor-version 1.2.3"))

@@ -1,11 +1,11 @@
 //! `status` against an API server with fixed answers.
 
+mod driver_pods;
 mod outages;
-mod own_pods;
+mod rolling_updates;
 mod snapshots;
-mod trust;
-mod unusable;
-mod updates;
+mod tenant_isolation;
+mod unusable_pvcs;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +14,7 @@ use std::{fs, thread};
 
 use serde_json::{Value, json};
 
-use crate::program::{Output, Program, free_port, run};
+use crate::cli_process::{Output, Program, free_port, run};
 
 const DRIVER: &str = "disk.acme.io";
 /// The clock of the server, which is far from that of the test.

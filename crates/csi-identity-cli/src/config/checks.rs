@@ -14,7 +14,7 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use tonic::codegen::http::Uri;
 
-use super::values::{duration, expand, plain};
+use super::deserializers::{duration, expand, plain};
 
 /// A check with the name under which Probe reports it.
 #[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]

@@ -8,7 +8,7 @@ use csi_identity::{Check, read_limited};
 use serde::de::IgnoredAny;
 use serde_saphyr::{UserMessageFormatter, render_options};
 
-use super::{Settings, text};
+use super::{Settings, text_file};
 
 /// The size limit of a ConfigMap.
 const MAX_MIB: u32 = 1;
@@ -31,10 +31,10 @@ impl File {
 
     pub(super) fn parse(path: &Path, bytes: Vec<u8>) -> anyhow::Result<Self> {
         let name = path.display().to_string();
-        let text = text::decode(bytes.clone()).with_context(|| name.clone())?;
-        let text = text::without_json_comments(text);
+        let text = text_file::decode(bytes.clone()).with_context(|| name.clone())?;
+        let text = text_file::without_json_comments(text);
         let explain = |error: serde_saphyr::Error| {
-            if let Some(place) = text::odd_space(&text) {
+            if let Some(place) = text_file::odd_space(&text) {
                 return anyhow!("{name}: {place}");
             }
             let options = render_options! {

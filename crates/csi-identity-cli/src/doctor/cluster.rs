@@ -15,7 +15,7 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::facts::{Cluster, MissingPod, User};
+use super::observations::{Cluster, MissingPod, User};
 
 /// For all answers. They are asked for at the same time.
 const TIME_LIMIT: Duration = Duration::from_secs(4);

@@ -11,7 +11,7 @@ use grpc_socket::Authority;
 use serde::Serialize;
 
 use self::driver::Driver;
-use super::facts::{Facts, Limit, Plugin, Registration};
+use super::observations::{Facts, Limit, Plugin, Registration};
 
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

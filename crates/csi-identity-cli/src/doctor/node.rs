@@ -14,12 +14,12 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 use rustix::system::uname;
 
-use super::facts::{Fault, Kubelet, Limit, Lost, LostRegistrar, driver_of};
-use super::proc;
+use super::filesystem_view::{Entry, View};
+use super::observations::{Fault, Kubelet, Limit, Lost, LostRegistrar, driver_of};
 use super::process::{
     Listener, Process, find_kubelet, is_of_kubelet, is_of_registrar, listeners, processes,
 };
-use super::view::{Entry, View};
+use super::procfs;
 
 /// Root directories of kubelets that manifests name.
 const ROOTS: [&str; 6] = [
@@ -163,7 +163,8 @@ fn inspect_kubelet(
     view: &View,
 ) -> (Kubelet, Vec<String>) {
     let arguments = process.read("cmdline");
-    let flag = proc::argument(&arguments, "root-dir").map(Path::new).filter(|it| it.is_absolute());
+    let flag =
+        procfs::argument(&arguments, "root-dir").map(Path::new).filter(|it| it.is_absolute());
     let listens = listeners.iter().map(|listener| &*listener.path);
     let listens = listens.filter(|path| is_of_kubelet(path)).find_map(|it| it.parent()?.parent());
     let registrars = directories.iter().filter_map(|directory| match directory {
@@ -294,7 +295,7 @@ fn used_up(directory: Option<Entry>) -> Option<Limit> {
 fn name(kubelet: &Process) -> String {
     let arguments = kubelet.read("cmdline");
     let name = std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty());
-    let name = name.or_else(|| Some(proc::argument(&arguments, "hostname-override")?.to_owned()));
+    let name = name.or_else(|| Some(procfs::argument(&arguments, "hostname-override")?.to_owned()));
     name.unwrap_or_else(|| uname().nodename().to_string_lossy().to_lowercase())
 }
 

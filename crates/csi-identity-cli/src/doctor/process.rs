@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use csi_identity::Mounts;
 
-use super::proc::{self, FileId};
-use super::view::View;
+use super::filesystem_view::View;
+use super::procfs::{self, FileId};
 
 /// Programs with a kubelet in them.
 const KUBELETS: [&str; 5] = ["kubelet", "kubelite", "k3s-server", "k3s-agent", "hyperkube"];
@@ -56,7 +56,7 @@ pub(super) fn listeners(processes: &[Process]) -> Vec<Listener<'_>> {
             && namespaces.insert(namespace)
         {
             let text = process.read("net/unix");
-            let sockets = proc::listeners(&text);
+            let sockets = procfs::listeners(&text);
             found.extend(
                 sockets
                     .filter(|(_, path)| is_of_kubelet(path) || is_of_registrar(path))
@@ -140,14 +140,14 @@ impl Process {
         for entry in fs::read_dir(self.folder.join("fdinfo"))? {
             // It may be closed by now.
             if let Ok(text) = fs::read_to_string(entry?.path()) {
-                watches.extend(proc::watches(&text));
+                watches.extend(procfs::watches(&text));
             }
         }
         Ok(watches)
     }
 
     fn parent(&self) -> Option<u32> {
-        proc::field(&self.read("status"), "PPid")?.parse().ok()
+        procfs::field(&self.read("status"), "PPid")?.parse().ok()
     }
 
     /// Inodes of its sockets.

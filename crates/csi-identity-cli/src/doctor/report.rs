@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use serde_json::json;
 
 use super::diagnosis::Finding;
-use super::facts::Facts;
+use super::observations::Facts;
 use crate::output::{Format, printable, write_json};
 
 pub(super) fn write(

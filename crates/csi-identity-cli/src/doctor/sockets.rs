@@ -9,9 +9,9 @@ use grpc_socket::{Authority, Channel, ConnectOptions};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::facts::{Answers, Facts, Fault, Plugin, Registration};
+use super::filesystem_view::Entry;
 use super::node::{Node, RegistrationSocket};
-use super::view::Entry;
+use super::observations::{Answers, Facts, Fault, Plugin, Registration};
 
 /// How long a registrar may take for GetInfo, as in a kubelet.
 const GET_INFO_TIMEOUT: Duration = Duration::from_secs(1);

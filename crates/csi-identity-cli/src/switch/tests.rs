@@ -1,6 +1,6 @@
 //! These are unit tests, because they check the result with the parser of our sidecar images.
 
-mod doubts;
+mod compatibility;
 mod kustomize;
 mod metrics;
 

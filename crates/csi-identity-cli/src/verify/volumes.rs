@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use csi_identity::{parse_duration, read_limited};
 use csi_testkit::verify::volumes::{Classes, Options};
 
-use crate::config::text::decode;
+use crate::config::text_file::decode;
 
 /// The size limit of each file with classes or secrets.
 const MAX_FILE_MIB: u32 = 16;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Cause, Finding, shorten};
-use crate::doctor::facts::{Cluster, Facts};
+use crate::doctor::observations::{Cluster, Facts};
 
 /// How many objects to name in a sentence or as evidence.
 const MAX_NAMED: usize = 3;

@@ -9,7 +9,7 @@ use csi_testkit::kubelet::highest_version;
 use humantime::format_duration;
 
 use super::{Cause, Finding, MISSING_POD, cluster, shorten};
-use crate::doctor::facts::{Answers, Facts, Fault, Lost, Plugin, Registration};
+use crate::doctor::observations::{Answers, Facts, Fault, Lost, Plugin, Registration};
 
 /// Longest path of a socket that can be opened.
 const MAX_PATH_LEN: usize = 107;

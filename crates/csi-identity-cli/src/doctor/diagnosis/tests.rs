@@ -9,7 +9,7 @@ use csi_identity::proto::pluginregistration::v1::PluginInfo;
 
 use csi_testkit::kubelet::Version;
 
-use super::super::facts::{
+use super::super::observations::{
     Answers, Cluster, Fault, Kubelet, Limit, Lost, LostRegistrar, MissingPod, Plugin, Registration,
     User,
 };

@@ -11,7 +11,7 @@ use csi_identity::Mounts;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 use rustix::io::Errno;
 
-use super::proc::{self, FileId};
+use super::procfs::{self, FileId};
 
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -65,7 +65,7 @@ impl View {
 
     /// The path here of a directory in another view.
     pub(super) fn translate(&self, other: &Self, path: &Path, id: FileId) -> Option<PathBuf> {
-        let mut paths = proc::translate(path, &other.mounts, &self.mounts).into_iter();
+        let mut paths = procfs::translate(path, &other.mounts, &self.mounts).into_iter();
         paths.find(|path| self.find(path).is_ok_and(|entry| entry.id == id))
     }
 
@@ -119,7 +119,7 @@ impl View {
     /// The device as inotify and the list of mounts have it. For Btrfs, `stat` has another one.
     fn device(&self, file: &OwnedFd, from_stat: u64) -> u64 {
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
-        let mount = info.ok().and_then(|info| proc::field(&info, "mnt_id")?.parse::<u64>().ok());
+        let mount = info.ok().and_then(|info| procfs::field(&info, "mnt_id")?.parse::<u64>().ok());
         let mount = self.mounts.iter().find(|it| Some(it.id) == mount);
         mount.map_or(from_stat, |mount| mount.device)
     }

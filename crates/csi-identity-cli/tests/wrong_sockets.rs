@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use crate::node::{Node, wait_for_state};
-use crate::program::{Program, binary, run, wait_for};
+use crate::cli_process::{Program, binary, run, wait_for};
+use crate::test_node::{Node, wait_for_state};
 
 const COMMANDS: [&str; 5] = ["info", "capabilities", "probe", "explain", "bench"];
 

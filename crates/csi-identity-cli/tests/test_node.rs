@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::program::{Program, retry, wait_for};
+use crate::cli_process::{Program, retry, wait_for};
 
 #[derive(Debug)]
 pub(crate) struct Node {
