@@ -14,14 +14,14 @@ use csi_identity::{AgentOptions, Endpoint};
 use csi_manifests::sidecars::boolean;
 
 use self::config::{AgentConfig, apply_checks};
-use crate::controllers::Controllers;
+use crate::controllers::ControllerFlags;
 
 /// Register a driver with the kubelet, report its health, and run its controllers
 ///
 /// One process replaces the upstream sidecars. The driver can be written in any language, and it
 /// may start later or restart. The agent keeps the driver registered until the agent stops.
 #[derive(Debug, clap::Args)]
-#[command(mut_args = go_boolean, after_help = "\
+#[command(mut_args = accept_go_booleans, after_help = "\
 Examples:
   csi-identity agent -e /csi/csi.sock --http-endpoint :9808 \\
     --kubelet-registration-path /var/lib/kubelet/plugins/disk.acme.io/csi.sock
@@ -29,7 +29,7 @@ Examples:
   csi-identity agent -e /csi/csi.sock --http-endpoint :9808 --config checks.yaml
 
 HTTP paths: /healthz, /livez, /readyz, /registrationz, /metrics. Add ?verbose for details.")]
-pub(crate) struct Agent {
+pub(crate) struct AgentCommand {
     /// Call the driver on this socket, such as unix:///csi/csi.sock
     #[arg(short, long, alias = "csi-address", env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
@@ -47,17 +47,18 @@ pub(crate) struct Agent {
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) metrics_address: Option<String>,
     #[command(flatten)]
-    pub(crate) controllers: Controllers,
+    pub(crate) controllers: ControllerFlags,
 }
 
-impl Agent {
+impl AgentCommand {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { endpoint, config, options, controllers: flags, .. } = self;
-        flags.for_mode()?;
-        let config = config.map(AgentConfig::given).transpose()?.or_else(AgentConfig::find);
+        flags.resolve_mode()?;
+        let config =
+            config.map(AgentConfig::read_required).transpose()?.or_else(AgentConfig::discover);
         let registers = options.register || options.kubelet_registration_path.is_some();
-        let controllers = match config.as_ref().and_then(AgentConfig::file) {
-            Some(file) => flags.clone().with_file(&file.settings, registers),
+        let controllers = match config.as_ref().and_then(AgentConfig::valid_file) {
+            Some(file) => flags.clone().merge_config_file(&file.settings, registers),
             None => flags.clone(),
         };
         ensure!(
@@ -65,19 +66,20 @@ impl Agent {
             "nothing to do: add --register, --http-endpoint or both"
         );
         let agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
-        let mut reload = config.map(|config| config.follow(&agent)).transpose()?;
+        let mut reload = config.map(|config| config.apply_and_watch(&agent)).transpose()?;
         let (checks, monitor) = (agent.checks(), agent.monitor());
-        let start =
-            |wanted: Controllers| wanted.start(endpoint.clone(), options.clone(), monitor.clone());
+        let start = |wanted: ControllerFlags| {
+            wanted.start(endpoint.clone(), options.clone(), monitor.clone())
+        };
         let mut running = start(controllers).await?;
         let follow_file = async {
             let Some(reload) = &mut reload else { return pending::<Infallible>().await };
             loop {
-                let file = reload.changed().await;
+                let file = reload.next_valid_file().await;
                 apply_checks(&file, &checks);
-                let wanted = flags.clone().with_file(&file.settings, registers);
+                let wanted = flags.clone().merge_config_file(&file.settings, registers);
                 if !running.update(&wanted.settings) {
-                    reload.report(start(wanted).await.map(|started| running = started));
+                    reload.record_result(start(wanted).await.map(|started| running = started));
                 }
             }
         };
@@ -86,12 +88,12 @@ impl Agent {
             never = follow_file => match never {},
         };
         running.stop().await;
-        crate::exit_code(ended)
+        crate::into_exit_code(ended)
     }
 }
 
 /// Lets a boolean flag stand alone, or take a value as charts write it: `--leader-election=True`.
-fn go_boolean(flag: Arg) -> Arg {
+fn accept_go_booleans(flag: Arg) -> Arg {
     if flag.get_value_parser().type_id() != TypeId::of::<bool>() {
         return flag;
     }

@@ -14,8 +14,8 @@ use serde::Serialize;
 use tokio::signal::ctrl_c;
 use tokio::time::sleep;
 
-use crate::output::{Format, printable, write_json};
-use crate::query::no_answer;
+use crate::output::{OutputFormat, printable, write_json};
+use crate::query::no_response_error;
 
 /// Measure how fast a driver responds
 ///
@@ -32,13 +32,13 @@ Exit codes:
   0  every call succeeded
   1  some calls failed
   2  no connection")]
-pub(crate) struct Bench {
+pub(crate) struct BenchCommand {
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT")]
     endpoint: Endpoint,
     /// Choose the RPC to call
     #[arg(long, value_enum, default_value = "all")]
-    rpc: Choice,
+    rpc: RpcSelection,
     /// Keep this many calls running, on all connections together
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     concurrency: u16,
@@ -56,11 +56,11 @@ pub(crate) struct Bench {
     timeout: Duration,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Choice {
+enum RpcSelection {
     Info,
     Capabilities,
     Probe,
@@ -69,24 +69,28 @@ enum Choice {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Rpc {
+enum IdentityRpc {
     GetPluginInfo,
     GetPluginCapabilities,
     Probe,
 }
 
-impl Choice {
-    fn rpcs(self) -> &'static [Rpc] {
+impl RpcSelection {
+    fn rpcs(self) -> &'static [IdentityRpc] {
         match self {
-            Self::Info => &[Rpc::GetPluginInfo],
-            Self::Capabilities => &[Rpc::GetPluginCapabilities],
-            Self::Probe => &[Rpc::Probe],
-            Self::All => &[Rpc::GetPluginInfo, Rpc::GetPluginCapabilities, Rpc::Probe],
+            Self::Info => &[IdentityRpc::GetPluginInfo],
+            Self::Capabilities => &[IdentityRpc::GetPluginCapabilities],
+            Self::Probe => &[IdentityRpc::Probe],
+            Self::All => &[
+                IdentityRpc::GetPluginInfo,
+                IdentityRpc::GetPluginCapabilities,
+                IdentityRpc::Probe,
+            ],
         }
     }
 }
 
-impl Rpc {
+impl IdentityRpc {
     async fn call(self, plugin: &Client) -> Result<(), CallError> {
         match self {
             Self::GetPluginInfo => plugin.plugin_info().await.map(drop),
@@ -96,16 +100,16 @@ impl Rpc {
     }
 }
 
-impl Bench {
+impl BenchCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let connect = || Client::new(self.endpoint.clone(), self.timeout);
         let plugins: Vec<_> = (0..self.connections).map(|_| connect()).collect();
         match connect().probe().await {
             Ok(_) | Err(CallError::Status(_)) => {}
-            Err(error) => return Err(no_answer(&self.endpoint, error)),
+            Err(error) => return Err(no_response_error(&self.endpoint, error)),
         }
         let rpcs = self.rpc.rpcs();
-        let stats = rpcs.iter().map(|_| Stats::new()).collect::<Result<Vec<_>, _>>()?;
+        let stats = rpcs.iter().map(|_| CallStats::new()).collect::<Result<Vec<_>, _>>()?;
         let stats = RefCell::new(stats);
         let start = Instant::now() + self.warmup;
         let callers = (0..usize::from(self.concurrency)).map(async |number| {
@@ -130,14 +134,14 @@ impl Bench {
             _ = ctrl_c() => {}
         }
         let seconds = start.elapsed().min(self.duration).as_secs_f64();
-        let mut total = Stats::new()?;
+        let mut total = CallStats::new()?;
         let mut rows = BTreeMap::new();
         for (rpc, stats) in rpcs.iter().zip(stats.into_inner()) {
             total.add(&stats)?;
             rows.insert(format!("{rpc:?}"), stats.summary(seconds));
         }
         ensure!(!total.outcomes.is_empty(), "no call was measured; try a longer --duration");
-        let report = Report {
+        let report = BenchReport {
             endpoint: self.endpoint.to_string(),
             concurrency: self.concurrency,
             connections: self.connections,
@@ -147,15 +151,15 @@ impl Bench {
             first_error: total.first_error,
         };
         match self.output {
-            Format::Text => report.write_text(out)?,
-            Format::Json => write_json(out, &report)?,
+            OutputFormat::Text => report.write_text(out)?,
+            OutputFormat::Json => write_json(out, &report)?,
         }
         Ok(ExitCode::from(u8::from(report.total.failed_calls > 0)))
     }
 }
 
 /// What became of calls, in constant memory.
-struct Stats {
+struct CallStats {
     /// By gRPC code, `timed_out` or `connection_failed`.
     outcomes: BTreeMap<String, u64>,
     /// In nanoseconds, with three digits.
@@ -163,7 +167,7 @@ struct Stats {
     first_error: Option<String>,
 }
 
-impl Stats {
+impl CallStats {
     fn new() -> anyhow::Result<Self> {
         let minute = 60_000_000_000;
         let latencies = Histogram::new_with_bounds(1, minute, 3)?;
@@ -196,7 +200,7 @@ impl Stats {
         Ok(())
     }
 
-    fn summary(&self, seconds: f64) -> Summary {
+    fn summary(&self, seconds: f64) -> CallSummary {
         let calls: u64 = self.outcomes.values().sum();
         let count = |outcome| self.outcomes.get(outcome).copied().unwrap_or(0);
         let answered = calls - count("timed_out") - count("connection_failed");
@@ -204,7 +208,7 @@ impl Stats {
             let nanoseconds = self.latencies.value_at_quantile(quantile) as f64;
             (!self.latencies.is_empty()).then_some(nanoseconds / 1e9)
         };
-        Summary {
+        CallSummary {
             calls,
             failed_calls: calls - count("OK"),
             answered_calls_per_second: answered as f64 / seconds,
@@ -219,18 +223,18 @@ impl Stats {
 }
 
 #[derive(Serialize)]
-struct Report {
+struct BenchReport {
     endpoint: String,
     concurrency: u16,
     connections: u16,
     measured_seconds: f64,
-    total: Summary,
-    rpcs: BTreeMap<String, Summary>,
+    total: CallSummary,
+    rpcs: BTreeMap<String, CallSummary>,
     first_error: Option<String>,
 }
 
 #[derive(Serialize)]
-struct Summary {
+struct CallSummary {
     calls: u64,
     failed_calls: u64,
     answered_calls_per_second: f64,
@@ -242,7 +246,7 @@ struct Summary {
     outcomes: BTreeMap<String, u64>,
 }
 
-impl Report {
+impl BenchReport {
     fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,

@@ -7,16 +7,16 @@ use csi_identity::proto::csi::v1::plugin_capability::{Type, service, volume_expa
 use csi_identity::proto::csi::v1::{GetPluginCapabilitiesResponse, PluginCapability};
 use serde_json::{Value, json};
 
-use crate::query::Query;
+use crate::query::QueryFlags;
 
 /// Show the capabilities that a driver declares
 #[derive(Debug, clap::Args)]
-pub(crate) struct Capabilities {
+pub(crate) struct CapabilitiesCommand {
     #[command(flatten)]
-    query: Query,
+    query: QueryFlags,
 }
 
-impl Capabilities {
+impl CapabilitiesCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let answer = self.query.client().capabilities().await;
         self.query.print(out, answer, to_text, to_json)

@@ -14,12 +14,12 @@ use crate::Cli;
 #[command(after_help = "\
 Example:
   csi-identity completions bash > /etc/bash_completion.d/csi-identity")]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsCommand {
     /// Print the script for this shell
     shell: Shell,
 }
 
-impl Completions {
+impl CompletionsCommand {
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         // `generate` panics when it cannot write.
         let mut script = Vec::new();
@@ -35,12 +35,12 @@ impl Completions {
 Examples:
   csi-identity man | man -l -
   csi-identity man serve > csi-identity-serve.1")]
-pub(crate) struct Man {
+pub(crate) struct ManCommand {
     /// Describe this command instead of the whole CLI
     command: Option<String>,
 }
 
-impl Man {
+impl ManCommand {
     pub(crate) fn run(self, mut out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut page = Cli::command();
         page.build();

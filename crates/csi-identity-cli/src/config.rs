@@ -21,19 +21,23 @@ use serde::Deserialize;
 
 use crate::output::write_json;
 use checks::NamedCheck;
-use deserializers::{duration, list, node_id, parsed, plain, segments, taint_key, uids, variable};
-pub(crate) use file::File;
-pub(crate) use reload::Reload;
+use deserializers::{
+    deserialize_duration, deserialize_from_str, deserialize_list, deserialize_node_id,
+    deserialize_scalar, deserialize_segments, deserialize_taint_key, deserialize_uids,
+    deserialize_with_variables,
+};
+pub(crate) use file::ConfigFile;
+pub(crate) use reload::ConfigWatcher;
 
 /// Check a configuration file, or show an example
 #[derive(Debug, clap::Args)]
-pub(crate) struct Config {
+pub(crate) struct ConfigCommand {
     #[command(subcommand)]
-    command: Command,
+    command: ConfigSubcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+enum ConfigSubcommand {
     /// Check a configuration file
     Check {
         /// Check this YAML or JSON file
@@ -45,11 +49,11 @@ enum Command {
     Example,
 }
 
-impl Config {
+impl ConfigCommand {
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         match self.command {
-            Command::Check { file } => {
-                let mut settings = File::read(&file)?.settings;
+            ConfigSubcommand::Check { file } => {
+                let mut settings = ConfigFile::read(&file)?.settings;
                 for ca_file in settings.ca_files() {
                     match ca_file.exists() {
                         true => Check::validate_ca_file(ca_file)?,
@@ -62,12 +66,12 @@ impl Config {
                 }
                 // Flags may add the name and the version.
                 if settings.plugin_info.name.is_some() {
-                    let _ = settings.plugin()?;
+                    let _ = settings.into_plugin()?;
                 }
                 writeln!(out, "{} is valid", file.display())?;
             }
-            Command::Schema => write_json(out, &schema_for!(Settings))?,
-            Command::Example => out.write_all(include_bytes!("example.yaml"))?,
+            ConfigSubcommand::Schema => write_json(out, &schema_for!(Settings))?,
+            ConfigSubcommand::Example => out.write_all(include_bytes!("example.yaml"))?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -78,7 +82,7 @@ impl Config {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Settings {
     /// Socket to serve the driver on, such as unix:///run/csi/csi.sock
-    #[serde(deserialize_with = "parsed")]
+    #[serde(deserialize_with = "deserialize_from_str")]
     #[schemars(with = "String")]
     pub(crate) endpoint: Option<Endpoint>,
     /// What GetPluginInfo returns
@@ -88,24 +92,24 @@ pub(crate) struct Settings {
     /// What NodeGetInfo returns
     pub(crate) node: Node,
     /// Checks of the driver's dependencies
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "deserialize_list")]
     checks: Vec<NamedCheck>,
     /// A fixed result for Probe, instead of checks
     probe: Option<Probe>,
     /// Make Probe fail if the driver is still starting after this time; no limit by default
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     #[schemars(with = "String")]
     pub(crate) startup_timeout: Option<Duration>,
     /// What Probe returns until the driver is ready for the first time
     pub(crate) while_starting: Option<WhileStarting>,
     /// While the driver is not ready, `serve` rejects storage calls and the controllers pause
-    #[serde(deserialize_with = "plain")]
+    #[serde(deserialize_with = "deserialize_scalar")]
     pub(crate) gate_on_readiness: bool,
     /// Publish version and readiness in the CSINode; for an agent that registers the driver
-    #[serde(deserialize_with = "plain")]
+    #[serde(deserialize_with = "deserialize_scalar")]
     pub(crate) publish_identity: bool,
     /// Remove this taint once the driver is registered and ready; for an agent that registers it
-    #[serde(deserialize_with = "taint_key")]
+    #[serde(deserialize_with = "deserialize_taint_key")]
     pub(crate) startup_taint: Option<String>,
     /// Who may connect
     pub(crate) socket: Socket,
@@ -115,10 +119,10 @@ pub(crate) struct Settings {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Info {
     /// At most 63 letters, digits, '-' and '.'
-    #[serde(deserialize_with = "parsed")]
+    #[serde(deserialize_with = "deserialize_from_str")]
     #[schemars(with = "String")]
     pub(crate) name: Option<PluginName>,
-    #[serde(deserialize_with = "variable")]
+    #[serde(deserialize_with = "deserialize_with_variables")]
     pub(crate) vendor_version: Option<String>,
     /// Additional information about the driver, as keys and values
     pub(crate) manifest: BTreeMap<String, String>,
@@ -150,7 +154,7 @@ pub(crate) enum Capability {
     #[serde(rename = "volume_accessibility_constraints")]
     #[value(skip)]
     Constraints {
-        #[serde(deserialize_with = "plain")]
+        #[serde(deserialize_with = "deserialize_scalar")]
         required: bool,
     },
     #[serde(rename = "volume_expansion")]
@@ -175,10 +179,10 @@ pub(crate) enum VolumeExpansion {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Node {
     /// Name of the node, as the driver's Controller service knows it
-    #[serde(deserialize_with = "node_id")]
+    #[serde(deserialize_with = "deserialize_node_id")]
     pub(crate) node_id: Option<String>,
     /// Maximum number of volumes on the node; 0 for no limit
-    #[serde(deserialize_with = "plain")]
+    #[serde(deserialize_with = "deserialize_scalar")]
     pub(crate) max_volumes_per_node: Option<u32>,
     pub(crate) accessible_topology: Topology,
 }
@@ -186,14 +190,14 @@ pub(crate) struct Node {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Topology {
-    #[serde(deserialize_with = "segments")]
+    #[serde(deserialize_with = "deserialize_segments")]
     pub(crate) segments: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Probe {
-    #[serde(deserialize_with = "plain")]
+    #[serde(deserialize_with = "deserialize_scalar")]
     ready: bool,
 }
 
@@ -211,22 +215,22 @@ pub(crate) enum WhileStarting {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Socket {
     /// Permissions, such as "0660"
-    #[serde(deserialize_with = "parsed")]
+    #[serde(deserialize_with = "deserialize_from_str")]
     #[schemars(with = "String")]
-    pub(crate) mode: Option<Mode>,
+    pub(crate) mode: Option<FileMode>,
     /// ID of the group
-    #[serde(deserialize_with = "plain")]
+    #[serde(deserialize_with = "deserialize_scalar")]
     pub(crate) group: Option<u32>,
     /// IDs of the users that may connect; all users by default
-    #[serde(deserialize_with = "uids")]
+    #[serde(deserialize_with = "deserialize_uids")]
     pub(crate) allow_uids: Option<Vec<u32>>,
 }
 
 /// Permissions of a file, written in octal.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Mode(pub(crate) u32);
+pub(crate) struct FileMode(pub(crate) u32);
 
-impl FromStr for Mode {
+impl FromStr for FileMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -252,7 +256,7 @@ impl Settings {
     }
 
     /// Builds the driver that these settings describe.
-    pub(crate) fn plugin(self) -> anyhow::Result<Plugin> {
+    pub(crate) fn into_plugin(self) -> anyhow::Result<Plugin> {
         let info = self.plugin_info;
         let name = info.name.context("the driver has no name: add --name or plugin_info.name")?;
         let version = info.vendor_version.context(

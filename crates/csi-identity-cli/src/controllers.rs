@@ -13,7 +13,7 @@ use crate::config;
 /// Which controllers run, and for which volumes.
 #[derive(Clone, Debug, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "Controllers")]
-pub(crate) struct Controllers {
+pub(crate) struct ControllerFlags {
     #[command(flatten)]
     pub(crate) options: Options,
     #[command(flatten)]
@@ -31,13 +31,13 @@ pub(crate) struct Controllers {
     pub(crate) settings: Settings,
 }
 
-impl Controllers {
+impl ControllerFlags {
     pub(crate) fn is_idle(&self) -> bool {
         self.options.controllers.is_empty() && self.settings.identity.is_idle()
     }
 
     /// Takes from the file what applies to this container. One file serves all containers.
-    pub(crate) fn with_file(mut self, file: &config::Settings, registers: bool) -> Self {
+    pub(crate) fn merge_config_file(mut self, file: &config::Settings, registers: bool) -> Self {
         if !self.options.controllers.is_empty() {
             self.settings.gate_on_readiness |= file.gate_on_readiness;
         } else if file.gate_on_readiness {
@@ -59,7 +59,7 @@ impl Controllers {
         agent: AgentOptions,
         monitor: Monitor,
     ) -> anyhow::Result<csi_controllers::Controllers> {
-        let (mut options, settings) = self.for_mode()?;
+        let (mut options, settings) = self.resolve_mode()?;
         if let Some(file) = self.kubeconfig {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
@@ -74,7 +74,7 @@ impl Controllers {
 
     /// For the whole cluster or for this node. clap cannot check the relations of these flags, because
     /// it would count `--leader-election=false` as set.
-    pub(crate) fn for_mode(&self) -> anyhow::Result<(Options, Settings)> {
+    pub(crate) fn resolve_mode(&self) -> anyhow::Result<(Options, Settings)> {
         let mut options = self.options.clone();
         let mut settings = self.settings.clone();
         let cluster = self.cluster.apply(&mut settings);
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invalid_master_is_shown_without_its_password() {
+    fn the_error_for_an_invalid_master_url_hides_the_password() {
         assert_eq!(parse_master("https://host:6443").unwrap().port_u16(), Some(6443));
         for master in ["https://me:pass word@host", "https://me:pass#word@host"] {
             let expected =
@@ -126,11 +126,11 @@ mod tests {
     }
 
     #[test]
-    fn metadata_and_file_system_work_on_a_node() {
+    fn extra_create_metadata_and_default_fstype_need_no_leader_election() {
         let flags = ["agent", "--extra-create-metadata", "--default-fstype=xfs"];
-        let matches = Controllers::augment_args(Command::new("")).try_get_matches_from(flags);
+        let matches = ControllerFlags::augment_args(Command::new("")).try_get_matches_from(flags);
         let (options, settings) =
-            Controllers::from_arg_matches(&matches.unwrap()).unwrap().for_mode().unwrap();
+            ControllerFlags::from_arg_matches(&matches.unwrap()).unwrap().resolve_mode().unwrap();
         assert!(options.cluster.is_none() && settings.extra_create_metadata);
         assert_eq!(settings.default_fstype, "xfs");
     }

@@ -15,9 +15,9 @@ use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::output::{Format, for_terminal};
+use crate::output::{OutputFormat, format_for_terminal};
 
-const PLUGIN: &str = "disk.acme.io";
+const DRIVER_NAME: &str = "disk.acme.io";
 
 /// How long a step may take. All of them together take about 2 seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,16 +26,16 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// Both run in this process and use a temporary directory. Add --verbose to see every call.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Demo {
+pub(crate) struct DemoCommand {
     /// Print the steps in this format; json prints one object per line
     #[arg(short, long, value_name = "FORMAT", default_value_t, value_enum)]
-    output: Format,
+    output: OutputFormat,
 }
 
-impl Demo {
+impl DemoCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let node = Node::start().await?;
-        let mut screen = Screen {
+        let mut screen = DemoPrinter {
             out,
             format: self.output,
             events: node.kubelet().events(),
@@ -52,54 +52,55 @@ impl Demo {
     }
 }
 
-async fn run_steps(node: &Node, screen: &mut Screen<'_>) -> anyhow::Result<()> {
-    screen.title("A simulated kubelet starts. It watches a directory for driver sockets.")?;
-    screen.watch_kubelet("started").await?;
+async fn run_steps(node: &Node, screen: &mut DemoPrinter<'_>) -> anyhow::Result<()> {
+    screen.print_step("A simulated kubelet starts. It watches a directory for driver sockets.")?;
+    screen.print_events_until("started").await?;
 
-    screen.title(
+    screen.print_step(
         "A driver starts. Its backend is still down, so Probe reports that it is not ready.",
     )?;
     let address = TcpListener::bind("127.0.0.1:0").await?.local_addr()?;
     let check = Check::tcp(&address.to_string())?.interval(Duration::from_millis(50));
-    let plugin = Plugin::new(PLUGIN, env!("CARGO_PKG_VERSION"))?.check("backend", check);
+    let plugin = Plugin::new(DRIVER_NAME, env!("CARGO_PKG_VERSION"))?.check("backend", check);
     let (stop, stopped) = oneshot::channel::<()>();
-    let running = tokio::spawn(plugin.run_until(node.options(PLUGIN), async { _ = stopped.await }));
-    let client = Client::new(node.endpoint(PLUGIN), Duration::from_secs(1));
-    screen.probe(&client, "not ready").await?;
+    let running =
+        tokio::spawn(plugin.run_until(node.options(DRIVER_NAME), async { _ = stopped.await }));
+    let client = Client::new(node.endpoint(DRIVER_NAME), Duration::from_secs(1));
+    screen.probe_until(&client, "not ready").await?;
 
-    screen.title("The backend comes up. The driver registers with the kubelet.")?;
+    screen.print_step("The backend comes up. The driver registers with the kubelet.")?;
     let backend = TcpListener::bind(address).await?;
-    screen.probe(&client, "ready").await?;
-    screen.watch_kubelet("registered").await?;
+    screen.probe_until(&client, "ready").await?;
+    screen.print_events_until("registered").await?;
 
-    screen.title("The backend goes down and comes back. The driver stays registered.")?;
+    screen.print_step("The backend goes down and comes back. The driver stays registered.")?;
     drop(backend);
-    screen.probe(&client, "not ready").await?;
+    screen.probe_until(&client, "not ready").await?;
     let _backend = TcpListener::bind(address).await?;
-    screen.probe(&client, "ready").await?;
+    screen.probe_until(&client, "ready").await?;
 
-    screen.title("Somebody deletes the registration socket. The driver creates a new one.")?;
-    let registry = node.options(PLUGIN).agent.plugin_registration_path;
-    remove_file(registry.join(format!("{PLUGIN}-reg.sock")))?;
-    screen.watch_kubelet("registered").await?;
+    screen.print_step("Somebody deletes the registration socket. The driver creates a new one.")?;
+    let registry = node.options(DRIVER_NAME).agent.plugin_registration_path;
+    remove_file(registry.join(format!("{DRIVER_NAME}-reg.sock")))?;
+    screen.print_events_until("registered").await?;
 
-    screen.title("The kubelet restarts and refuses the driver once. The driver retries.")?;
+    screen.print_step("The kubelet restarts and refuses the driver once. The driver retries.")?;
     node.kubelet().set_faults(vec![Fault::RefuseFirst(1)]);
     node.kubelet().restart();
-    screen.watch_kubelet("refused").await?;
-    screen.watch_kubelet("registered").await?;
+    screen.print_events_until("refused").await?;
+    screen.print_events_until("registered").await?;
 
-    screen.title("The driver stops. The kubelet deregisters it.")?;
+    screen.print_step("The driver stops. The kubelet deregisters it.")?;
     drop(stop);
-    screen.watch_kubelet("deregistered").await?;
+    screen.print_events_until("deregistered").await?;
     running.await??;
     Ok(())
 }
 
 /// Prints what happens, and what is seen of it.
-struct Screen<'a> {
+struct DemoPrinter<'a> {
     out: &'a mut dyn Write,
-    format: Format,
+    format: OutputFormat,
     events: watch::Receiver<Vec<Event>>,
     /// How many events have been handled.
     seen: usize,
@@ -107,18 +108,20 @@ struct Screen<'a> {
     shows_calls: bool,
 }
 
-impl Screen<'_> {
-    fn title(&mut self, text: &str) -> anyhow::Result<()> {
+impl DemoPrinter<'_> {
+    fn print_step(&mut self, text: &str) -> anyhow::Result<()> {
         let blank_line = if self.seen == 0 { "" } else { "\n" };
         match self.format {
-            Format::Text => writeln!(self.out, "{blank_line}{text}")?,
-            Format::Json => writeln!(self.out, "{}", json!({"event": "step", "message": text}))?,
+            OutputFormat::Text => writeln!(self.out, "{blank_line}{text}")?,
+            OutputFormat::Json => {
+                writeln!(self.out, "{}", json!({"event": "step", "message": text}))?;
+            }
         }
         Ok(self.out.flush()?)
     }
 
     /// Calls Probe, as sidecars do, until it says what is expected.
-    async fn probe(&mut self, plugin: &Client, expected: &str) -> anyhow::Result<()> {
+    async fn probe_until(&mut self, plugin: &Client, expected: &str) -> anyhow::Result<()> {
         let answer = async {
             loop {
                 let answer = match plugin.probe().await {
@@ -137,8 +140,10 @@ impl Screen<'_> {
             .with_context(|| format!("Probe did not return {expected:?} in time"))?;
         let time = format_rfc3339_millis(SystemTime::now()).to_string();
         match self.format {
-            Format::Text => writeln!(self.out, "  {} {:<12} {answer}", &time[11..23], "Probe")?,
-            Format::Json => {
+            OutputFormat::Text => {
+                writeln!(self.out, "  {} {:<12} {answer}", &time[11..23], "Probe")?;
+            }
+            OutputFormat::Json => {
                 let event = json!({"time": time, "event": "Probe", "message": answer});
                 writeln!(self.out, "{event}")?;
             }
@@ -147,7 +152,7 @@ impl Screen<'_> {
     }
 
     /// Shows what the kubelet does until an event with this name.
-    async fn watch_kubelet(&mut self, last: &str) -> anyhow::Result<()> {
+    async fn print_events_until(&mut self, last: &str) -> anyhow::Result<()> {
         let is_verbose = tracing::enabled!(tracing::Level::DEBUG);
         loop {
             let next = self.events.wait_for(|events| events.len() > self.seen);
@@ -164,8 +169,10 @@ impl Screen<'_> {
             };
             if is_shown || is_verbose {
                 match self.format {
-                    Format::Text => writeln!(self.out, "  {}", for_terminal(&event.to_string()))?,
-                    Format::Json => writeln!(self.out, "{}", event.to_json())?,
+                    OutputFormat::Text => {
+                        writeln!(self.out, "  {}", format_for_terminal(&event.to_string()))?;
+                    }
+                    OutputFormat::Json => writeln!(self.out, "{}", event.to_json())?,
                 }
                 self.out.flush()?;
             }

@@ -16,8 +16,8 @@ use std::process::ExitCode;
 
 use csi_identity::PluginName;
 
-use self::observations::Facts;
-use crate::output::Format;
+use self::observations::NodeObservations;
+use crate::output::OutputFormat;
 
 /// Where `kubectl debug node/...` mounts the filesystem of the node.
 const DEBUG_ROOT: &str = "/host";
@@ -29,7 +29,7 @@ const DEBUG_ROOT: &str = "/host";
 /// privileged pod that can see the node's processes and files.
 /// With access to the API server, it checks the objects of the cluster too.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorCommand {
     /// Check only this driver, such as disk.acme.io; all drivers by default
     driver: Option<PluginName>,
     /// Look for the node's filesystem here [default: /host if it exists, or else /]
@@ -37,24 +37,25 @@ pub(crate) struct Doctor {
     root: Option<PathBuf>,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    output: Format,
+    output: OutputFormat,
 }
 
-impl Doctor {
+impl DoctorCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let driver = self.driver.as_ref().map(PluginName::as_str);
         let has_host = || Path::new(DEBUG_ROOT).join("proc/1").exists();
         let root = self.root.unwrap_or_else(|| if has_host() { DEBUG_ROOT } else { "/" }.into());
-        let facts = gather(&root).await?;
+        let facts = observe_node(&root).await?;
         let findings = diagnosis::diagnose(&facts, driver);
-        report::write(out, self.output, &facts, driver, &findings)?;
+        report::write_report(out, self.output, &facts, driver, &findings)?;
         Ok(ExitCode::from(u8::from(!findings.is_empty())))
     }
 }
 
-async fn gather(root: &Path) -> anyhow::Result<Facts> {
-    let node = node::look(root)?;
-    let (mut facts, cluster) = tokio::join!(sockets::ask(&node), cluster::ask(node.name.clone()));
+async fn observe_node(root: &Path) -> anyhow::Result<NodeObservations> {
+    let node = node::inspect_node(root)?;
+    let (mut facts, cluster) =
+        tokio::join!(sockets::query_sockets(&node), cluster::read_cluster_state(node.name.clone()));
     match cluster {
         Ok(cluster) => facts.cluster = Some(cluster),
         Err(reason) => facts.unchecked.push(format!(

@@ -8,13 +8,13 @@ use anyhow::bail;
 
 /// Find out why a kubelet does not find a driver (needs Linux)
 #[derive(Debug, clap::Args)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorCommand {
     // Any arguments, so that the error is about the system and not about a flag.
     #[arg(hide = true, allow_hyphen_values = true)]
     _arguments: Vec<OsString>,
 }
 
-impl Doctor {
+impl DoctorCommand {
     pub(crate) async fn run(self, _: &mut dyn Write) -> anyhow::Result<ExitCode> {
         bail!("doctor needs Linux: run it on the node, for example with `kubectl debug node/NODE`")
     }

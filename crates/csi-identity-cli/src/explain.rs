@@ -11,17 +11,17 @@ use csi_testkit::verify::Rule;
 use csi_testkit::{ObserveOptions, explain, explain_complete, observe};
 use serde_json::{Value, json};
 
-use crate::output::{Format, for_terminal, printable, write_json};
-use crate::verify::selection::rule;
+use crate::output::{OutputFormat, format_for_terminal, printable, write_json};
+use crate::verify::selection::parse_rule;
 
 /// Predict how each caller will react to a driver's responses, or explain a rule of verify
 ///
 /// The callers are the kubelet, the upstream sidecars, Nomad and csc. The command makes only calls
 /// that change nothing. It exits with 1 if a caller fails, except csc, which no cluster needs.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Explain {
+pub(crate) struct ExplainCommand {
     /// Explain this rule, such as CSI-ID-301, and call no driver
-    #[arg(value_parser = rule, conflicts_with_all = ["one_socket", "timeout"])]
+    #[arg(value_parser = parse_rule, conflicts_with_all = ["one_socket", "timeout"])]
     rule: Option<&'static Rule>,
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present = "rule")]
@@ -31,13 +31,13 @@ pub(crate) struct Explain {
     timeout: Duration,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    output: Format,
+    output: OutputFormat,
     /// Assume that all services are on this socket, and report a declared service that is missing
     #[arg(long)]
     one_socket: bool,
 }
 
-impl Explain {
+impl ExplainCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let Self { rule, endpoint, timeout, output, .. } = self;
         if let Some(rule) = rule {
@@ -52,15 +52,15 @@ impl Explain {
         }
         let callers = if self.one_socket { explain_complete(&plugin) } else { explain(&plugin) };
         match output {
-            Format::Text => {
+            OutputFormat::Text => {
                 writeln!(out, "{plugin}\n")?;
                 for caller in &callers {
                     let text = printable(&caller.text);
                     let line = format!("{:<27} {:<11} {text}", caller.name, caller.outcome);
-                    writeln!(out, "{}", for_terminal(&line))?;
+                    writeln!(out, "{}", format_for_terminal(&line))?;
                 }
             }
-            Format::Json => {
+            OutputFormat::Json => {
                 let callers = callers.iter().map(|caller| {
                     let outcome = caller.outcome.to_string();
                     json!({ "name": caller.name, "outcome": outcome, "text": caller.text })
@@ -75,9 +75,9 @@ impl Explain {
     }
 }
 
-fn explain_rule(rule: &Rule, format: Format, out: &mut dyn Write) -> std::io::Result<()> {
+fn explain_rule(rule: &Rule, format: OutputFormat, out: &mut dyn Write) -> std::io::Result<()> {
     let Rule { id, title, severity, source, reason, fix, .. } = rule;
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let rule = json!({
             "id": id, "title": title, "severity": severity.to_string(),
             "reason": reason, "fix": fix, "source": source,
@@ -87,5 +87,5 @@ fn explain_rule(rule: &Rule, format: Format, out: &mut dyn Write) -> std::io::Re
     let text = format!(
         "{id} ({severity}): {title}\n  why     {reason}\n  fix     {fix}\n  source  {source}\n"
     );
-    write!(out, "{}", for_terminal(&text))
+    write!(out, "{}", format_for_terminal(&text))
 }

@@ -9,20 +9,20 @@ use csi_identity::{PluginInfo, PluginName};
 use serde_json::json;
 
 use crate::output::printable;
-use crate::query::Query;
+use crate::query::QueryFlags;
 
 /// Show a driver's name, version and manifest
 #[derive(Debug, clap::Args)]
-pub(crate) struct Info {
+pub(crate) struct InfoCommand {
     #[command(flatten)]
-    query: Query,
+    query: QueryFlags,
 }
 
-impl Info {
+impl InfoCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let answer = self.query.client().plugin_info().await;
         if let Ok(info) = &answer {
-            warn(info);
+            log_warnings(info);
         }
         self.query.print(out, answer, to_text, |info| {
             json!({
@@ -50,7 +50,7 @@ fn to_text(info: &GetPluginInfoResponse) -> String {
     text
 }
 
-fn warn(info: &GetPluginInfoResponse) {
+fn log_warnings(info: &GetPluginInfoResponse) {
     let name = info.name.parse::<PluginName>();
     match name.and_then(|name| PluginInfo::new(name, &info.vendor_version)) {
         Ok(info) => info.warnings().iter().for_each(|warning| tracing::warn!("{warning}")),

@@ -10,14 +10,14 @@ use anyhow::Context;
 use clap::ValueHint;
 use csi_identity::{check_label_syntax, parse_duration};
 use csi_testkit::kubelet::{
-    Event, EventKind, Fault, Kubelet as Simulated, NodeObjects, Options, Version, trace,
+    Event, EventKind, Fault, Kubelet as SimulatedKubelet, NodeObjects, Options, Version, trace,
 };
 use humantime::format_duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::output::{Format, for_terminal, printable};
-use crate::serve::key_value;
+use crate::output::{OutputFormat, format_for_terminal, printable};
+use crate::serve::parse_key_value;
 
 /// Run a simulated kubelet that registers CSI drivers
 ///
@@ -35,7 +35,7 @@ Faults:
 Examples:
   csi-identity kubelet --root-dir /tmp/node
   csi-identity kubelet --root-dir /tmp/node --once --expect disk.acme.io --emulate 1.28")]
-pub(crate) struct Kubelet {
+pub(crate) struct KubeletCommand {
     /// Use this root directory; a real node has /var/lib/kubelet
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     root_dir: PathBuf,
@@ -68,10 +68,10 @@ pub(crate) struct Kubelet {
     timeout: Duration,
     /// Print the events in this format; json prints one object per line
     #[arg(short, long, value_name = "FORMAT", default_value_t, value_enum)]
-    output: Format,
+    output: OutputFormat,
 }
 
-impl Kubelet {
+impl KubeletCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -97,22 +97,22 @@ impl Kubelet {
             seen += new.len();
             for event in &new {
                 match self.output {
-                    Format::Text => {
-                        writeln!(out, "{}", for_terminal(&printable(&event.to_string())))?;
+                    OutputFormat::Text => {
+                        writeln!(out, "{}", format_for_terminal(&printable(&event.to_string())))?;
                     }
-                    Format::Json => writeln!(out, "{}", event.to_json())?,
+                    OutputFormat::Json => writeln!(out, "{}", event.to_json())?,
                 }
             }
             out.flush()?;
             if let Some(file) = &self.objects {
-                replace_file(file, &to_yaml(&kubelet.node())?)?;
+                write_atomically(file, &to_yaml(&kubelet.node())?)?;
             }
-            let result = new.iter().find_map(|event| result_of(event, &mut missing));
+            let result = new.iter().find_map(|event| registration_outcome(event, &mut missing));
             if let Some(registered) = result.filter(|_| self.once) {
                 break registered;
             }
         };
-        if self.objects.is_none() && self.output == Format::Text {
+        if self.objects.is_none() && self.output == OutputFormat::Text {
             write!(out, "---\n{}", to_yaml(&kubelet.node())?)?;
         }
         if let Some(file) = &self.trace {
@@ -122,7 +122,7 @@ impl Kubelet {
         Ok(if registered { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    fn start(&self) -> anyhow::Result<Simulated> {
+    fn start(&self) -> anyhow::Result<SimulatedKubelet> {
         let host_name = || rustix::system::uname().nodename().to_string_lossy().to_lowercase();
         let node_labels: BTreeMap<_, _> = self.node_label.iter().cloned().collect();
         let mut options = Options::new(std::path::absolute(&self.root_dir)?);
@@ -130,14 +130,14 @@ impl Kubelet {
         options.node_labels = node_labels;
         options.version = self.emulate;
         options.faults = self.fault.clone();
-        Simulated::start(options)
+        SimulatedKubelet::start(options)
             .with_context(|| format!("cannot use root directory {}", self.root_dir.display()))
     }
 }
 
 /// Whether all expected drivers are registered now, or one of them was refused. Without
 /// expectations the first driver decides.
-fn result_of(event: &Event, missing: &mut BTreeSet<String>) -> Option<bool> {
+fn registration_outcome(event: &Event, missing: &mut BTreeSet<String>) -> Option<bool> {
     let plugin = event.driver.as_deref().unwrap_or_default();
     let is_expected = missing.is_empty() || missing.contains(plugin);
     match event.kind {
@@ -156,7 +156,7 @@ fn to_yaml(node: &NodeObjects) -> anyhow::Result<String> {
 }
 
 /// Readers never see half a file.
-fn replace_file(path: &Path, text: &str) -> anyhow::Result<()> {
+fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
     let mut draft = path.as_os_str().to_owned();
     draft.push(".tmp");
     std::fs::write(&draft, text)
@@ -165,7 +165,7 @@ fn replace_file(path: &Path, text: &str) -> anyhow::Result<()> {
 }
 
 fn parse_label(label: &str) -> Result<(String, String), String> {
-    let (key, value) = key_value(label)?;
+    let (key, value) = parse_key_value(label)?;
     check_label_syntax(&key, &value).map_err(|error| error.to_string())?;
     Ok((key, value))
 }

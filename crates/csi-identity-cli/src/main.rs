@@ -56,7 +56,7 @@ struct Cli {
         value_name = "FORMAT",
         display_order = 901
     )]
-    log_format: output::Format,
+    log_format: output::OutputFormat,
     #[arg(skip)]
     sidecar: csi_manifests::sidecars::Translation,
 }
@@ -71,38 +71,38 @@ Exit codes:
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Serve(Box<serve::Serve>),
-    Agent(Box<agent::Agent>),
-    Switch(switch::Switch),
-    WaitRegistered(wait_registered::WaitRegistered),
-    Info(info::Info),
-    Capabilities(capabilities::Capabilities),
-    Probe(probe::Probe),
-    Explain(explain::Explain),
-    Status(status::Status),
-    Doctor(doctor::Doctor),
-    Kubelet(kubelet::Kubelet),
-    Verify(Box<verify::Verify>),
-    Bench(bench::Bench),
-    Demo(demo::Demo),
-    Config(config::Config),
-    Completions(completions_and_man::Completions),
-    Man(completions_and_man::Man),
+    Serve(Box<serve::ServeCommand>),
+    Agent(Box<agent::AgentCommand>),
+    Switch(switch::SwitchCommand),
+    WaitRegistered(wait_registered::WaitRegisteredCommand),
+    Info(info::InfoCommand),
+    Capabilities(capabilities::CapabilitiesCommand),
+    Probe(probe::ProbeCommand),
+    Explain(explain::ExplainCommand),
+    Status(status::StatusCommand),
+    Doctor(doctor::DoctorCommand),
+    Kubelet(kubelet::KubeletCommand),
+    Verify(Box<verify::VerifyCommand>),
+    Bench(bench::BenchCommand),
+    Demo(demo::DemoCommand),
+    Config(config::ConfigCommand),
+    Completions(completions_and_man::CompletionsCommand),
+    Man(completions_and_man::ManCommand),
 }
 
 fn main() -> ExitCode {
     // The sidecars exit with 1 whatever failed.
-    let (cli, failure) = match sidecars::parse(std::env::args_os()) {
+    let (cli, failure) = match sidecars::parse_as_sidecar(std::env::args_os()) {
         Some(cli) => (cli, 1),
-        None => (parse(std::env::args_os()), 2),
+        None => (parse_args(std::env::args_os()), 2),
     };
     let Cli { command, verbose, quiet, log_format, sidecar } = cli;
     let quiet = quiet || matches!(command, Command::Demo(_) | Command::Config(_));
-    output::start_log(verbose, quiet, log_format);
-    sidecars::log(sidecar);
+    output::init_logging(verbose, quiet, log_format);
+    sidecars::log_ignored_flags(sidecar);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
-        Ok(runtime) => runtime.block_on(run(command, &mut output::stdout())),
+        Ok(runtime) => runtime.block_on(run_command(command, &mut output::stdout())),
         Err(error) => Err(error.into()),
     };
     result.unwrap_or_else(|error| {
@@ -112,7 +112,7 @@ fn main() -> ExitCode {
     })
 }
 
-fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
+fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
     let matches = Cli::command().get_matches_from(args);
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let (Command::Agent(agent), Some((_, flags))) = (&mut cli.command, matches.subcommand()) {
@@ -127,7 +127,7 @@ fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
 }
 
 /// Runs a command. Results go to `out`, everything else to stderr. Errors exit with 2.
-async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
+async fn run_command(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
     if matches!(command, Command::Demo(_) | Command::Verify(_)) {
         // A minimal image may lack /tmp. If it cannot be made, the command says so.
         let _ = std::fs::create_dir_all(std::env::temp_dir());
@@ -154,7 +154,7 @@ async fn run(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> 
 }
 
 /// How a driver or agent ended, as an exit code.
-fn exit_code(ended: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
+fn into_exit_code(ended: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
     use csi_identity::Error::{Aborted, Refused};
     match ended {
         Ok(()) => Ok(ExitCode::SUCCESS),

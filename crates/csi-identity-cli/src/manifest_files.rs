@@ -13,7 +13,7 @@ const MAX_FILE_MIB: u32 = 64;
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// Passes the path and text of each file to `add`. A path can also be a directory, or `-` for the standard input.
-pub(crate) fn read_each(
+pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
     mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
 ) -> anyhow::Result<()> {
@@ -25,7 +25,9 @@ pub(crate) fn read_each(
                 .context("cannot use the standard input")?;
             continue;
         }
-        for file in files(path).with_context(|| format!("cannot use {}", path.display()))? {
+        for file in
+            list_manifest_files(path).with_context(|| format!("cannot use {}", path.display()))?
+        {
             let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
             bytes
                 .and_then(|bytes| add(Some(&file), bytes))
@@ -51,7 +53,7 @@ fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
 
 /// Returns the file itself, or the files in a directory. Like `kubectl apply -f`, it does not enter
 /// subdirectories, which often hold other versions of the same objects.
-fn files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list_manifest_files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -77,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_pipe_is_an_error() {
+    fn empty_standard_input_is_an_error() {
         assert!(read_pipe(&b"\n"[..]).unwrap_err().to_string().ends_with("got no input"));
         assert_eq!(read_pipe(&b"kind: Role"[..]).unwrap(), b"kind: Role");
     }

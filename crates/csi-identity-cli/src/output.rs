@@ -15,14 +15,14 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 /// Format of results and of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     #[default]
     Text,
     Json,
 }
 
 /// Logs to stderr.
-pub(crate) fn start_log(verbose: u8, quiet: bool, format: Format) {
+pub(crate) fn init_logging(verbose: u8, quiet: bool, format: OutputFormat) {
     let (ours, others) = match verbose {
         0 if quiet => (Level::ERROR, Level::ERROR),
         0 => (Level::INFO, Level::WARN),
@@ -41,8 +41,8 @@ pub(crate) fn start_log(verbose: u8, quiet: bool, format: Format) {
         .with_default(others);
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let layer = match format {
-        Format::Text => layer.with_ansi(has_colors(&io::stderr())).boxed(),
-        Format::Json => layer.json().flatten_event(true).boxed(),
+        OutputFormat::Text => layer.with_ansi(has_colors(&io::stderr())).boxed(),
+        OutputFormat::Json => layer.json().flatten_event(true).boxed(),
     };
     tracing_subscriber::registry().with(layer.with_filter(filter)).init();
 }
@@ -50,12 +50,12 @@ pub(crate) fn start_log(verbose: u8, quiet: bool, format: Format) {
 /// Standard output for results. Once its reader is gone, as with `| head`, the rest is dropped, so
 /// that the exit code still tells the result.
 pub(crate) fn stdout() -> impl Write {
-    WhileRead(Some(io::stdout().lock()))
+    DiscardOnBrokenPipe(Some(io::stdout().lock()))
 }
 
-struct WhileRead<W>(Option<W>);
+struct DiscardOnBrokenPipe<W>(Option<W>);
 
-impl<W: Write> Write for WhileRead<W> {
+impl<W: Write> Write for DiscardOnBrokenPipe<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.0.as_mut().map(|out| out.write(bytes)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
@@ -78,7 +78,7 @@ fn has_colors(stream: &impl IsTerminal) -> bool {
 }
 
 /// Words that tell how something went, and the ANSI code of their colour.
-const COLORS: [(&str, u8); 13] = [
+const OUTCOME_COLORS: [(&str, u8); 13] = [
     ("MUST", 31),
     ("BREAKS", 31),
     ("ADVICE", 33),
@@ -96,14 +96,15 @@ const COLORS: [(&str, u8); 13] = [
 
 /// Fits text to the terminal, if stdout is one: long lines are wrapped, and the first word that
 /// tells how something went gets its colour. Indented lines are details and have none.
-pub(crate) fn for_terminal(text: &str) -> Cow<'_, str> {
+pub(crate) fn format_for_terminal(text: &str) -> Cow<'_, str> {
     let stdout = io::stdout();
     let Ok(size) = tcgetwinsize(&stdout) else { return text.into() };
     let has_colors = has_colors(&stdout);
     let fit = |line: &str| {
-        let line = wrap(line, size.ws_col.into());
+        let line = wrap_line(line, size.ws_col.into());
         let words = line.split(|c: char| !c.is_alphanumeric());
-        let found = words.filter_map(|word| COLORS.iter().find(|(known, _)| *known == word)).next();
+        let found =
+            words.filter_map(|word| OUTCOME_COLORS.iter().find(|(known, _)| *known == word)).next();
         match found.filter(|_| has_colors && !line.starts_with(' ')) {
             Some((word, code)) => line.replacen(word, &format!("\x1b[{code}m{word}\x1b[0m"), 1),
             None => line,
@@ -113,7 +114,7 @@ pub(crate) fn for_terminal(text: &str) -> Cow<'_, str> {
 }
 
 /// Breaks a line between words, and indents the rest as far as the last column of the line.
-fn wrap(line: &str, width: usize) -> String {
+fn wrap_line(line: &str, width: usize) -> String {
     let last_column = line.rfind("  ").map_or(0, |gap| gap + 2);
     let indent = if last_column * 2 < width { last_column } else { 0 };
     let (mut wrapped, mut column) = (String::new(), 0);
@@ -144,13 +145,16 @@ pub(crate) fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Res
 
 #[cfg(test)]
 mod tests {
-    use super::wrap;
+    use super::wrap_line;
 
     #[test]
-    fn long_lines_are_wrapped_in_their_last_column() {
-        assert_eq!(wrap("  fix   Use lower case.\n", 80), "  fix   Use lower case.\n");
-        assert_eq!(wrap("  fix   Use lower case.\n", 18), "  fix   Use lower\n        case.\n");
-        assert_eq!(wrap("name       works\n", 12), "name       works\n");
-        assert_eq!(wrap("a-very-long-word b", 4), "a-very-long-word\nb");
+    fn a_wrapped_line_is_indented_to_its_last_column() {
+        assert_eq!(wrap_line("  fix   Use lower case.\n", 80), "  fix   Use lower case.\n");
+        assert_eq!(
+            wrap_line("  fix   Use lower case.\n", 18),
+            "  fix   Use lower\n        case.\n"
+        );
+        assert_eq!(wrap_line("name       works\n", 12), "name       works\n");
+        assert_eq!(wrap_line("a-very-long-word b", 4), "a-very-long-word\nb");
     }
 }

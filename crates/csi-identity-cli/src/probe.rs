@@ -8,7 +8,7 @@ use csi_identity::CallError;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::query::Query;
+use crate::query::QueryFlags;
 
 /// Check whether a driver is ready
 #[derive(Debug, clap::Args)]
@@ -17,15 +17,15 @@ Exit codes:
   0  the driver is ready
   1  the driver is not ready, or returned an error
   2  the driver did not respond")]
-pub(crate) struct Probe {
+pub(crate) struct ProbeCommand {
     #[command(flatten)]
-    query: Query,
+    query: QueryFlags,
     /// Retry until the driver is ready or --timeout has passed
     #[arg(long)]
     wait: bool,
 }
 
-impl Probe {
+impl ProbeCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let answer = if self.wait {
             wait_until_ready(&self.query).await
@@ -55,7 +55,7 @@ impl Probe {
 }
 
 /// Asks again while the driver does not answer or is starting, but not if it answers with an error.
-async fn wait_until_ready(query: &Query) -> Result<(Option<bool>, Option<String>), CallError> {
+async fn wait_until_ready(query: &QueryFlags) -> Result<(Option<bool>, Option<String>), CallError> {
     let client = query.client();
     let mut last = Err(CallError::Timeout(query.timeout));
     let waiting = async {

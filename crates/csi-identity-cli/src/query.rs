@@ -8,10 +8,10 @@ use csi_identity::{CallError, Client, Endpoint, code_name, parse_duration};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::output::{Format, printable, write_json};
+use crate::output::{OutputFormat, printable, write_json};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Query {
+pub(crate) struct QueryFlags {
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
@@ -20,10 +20,10 @@ pub(crate) struct Query {
     pub(crate) timeout: Duration,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    pub(crate) output: Format,
+    pub(crate) output: OutputFormat,
 }
 
-impl Query {
+impl QueryFlags {
     pub(crate) fn client(&self) -> Client {
         Client::new(self.endpoint.clone(), self.timeout)
     }
@@ -38,13 +38,13 @@ impl Query {
         json: impl FnOnce(&T) -> Value,
     ) -> anyhow::Result<ExitCode> {
         match (answer, self.output) {
-            (Ok(answer), Format::Text) => out.write_all(text(&answer).as_bytes())?,
-            (Ok(answer), Format::Json) => write_json(out, &json(&answer))?,
+            (Ok(answer), OutputFormat::Text) => out.write_all(text(&answer).as_bytes())?,
+            (Ok(answer), OutputFormat::Json) => write_json(out, &json(&answer))?,
             (Err(CallError::Status(status)), format) => {
                 self.print_status(out, &status, format)?;
                 return Ok(ExitCode::from(1));
             }
-            (Err(error), _) => return Err(no_answer(&self.endpoint, error)),
+            (Err(error), _) => return Err(no_response_error(&self.endpoint, error)),
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -53,13 +53,13 @@ impl Query {
         &self,
         out: &mut dyn Write,
         status: &Status,
-        format: Format,
+        format: OutputFormat,
     ) -> std::io::Result<()> {
         let (code, message) = (code_name(status.code()), status.message());
         match format {
-            Format::Text if message.is_empty() => writeln!(out, "{code}")?,
-            Format::Text => writeln!(out, "{code}: {}", printable(message))?,
-            Format::Json => write_json(out, &json!({ "code": code, "message": message }))?,
+            OutputFormat::Text if message.is_empty() => writeln!(out, "{code}")?,
+            OutputFormat::Text => writeln!(out, "{code}: {}", printable(message))?,
+            OutputFormat::Json => write_json(out, &json!({ "code": code, "message": message }))?,
         }
         let path = self.endpoint.path().to_string_lossy();
         if status.code() == Code::Unimplemented && path.ends_with("-reg.sock") {
@@ -70,7 +70,7 @@ impl Query {
 }
 
 /// Says which driver did not answer.
-pub(crate) fn no_answer(endpoint: &Endpoint, error: CallError) -> anyhow::Error {
+pub(crate) fn no_response_error(endpoint: &Endpoint, error: CallError) -> anyhow::Error {
     match error {
         // Names the socket itself.
         CallError::Connect(error) => error.into(),

@@ -11,7 +11,9 @@ use csi_identity::{
 };
 use grpc_socket::{BindOptions, Limits, ServeOptions};
 
-use crate::config::{Capability, File, Mode, Reload, VolumeExpansion, WhileStarting};
+use crate::config::{
+    Capability, ConfigFile, ConfigWatcher, FileMode, VolumeExpansion, WhileStarting,
+};
 
 const PLACEHOLDER_NAME: &str = "unnamed.example.org";
 
@@ -27,7 +29,7 @@ Examples:
     --kubelet-registration-path /var/lib/kubelet/plugins/disk.acme.io/csi.sock
 
 `csi-identity config example` shows a configuration file.")]
-pub(crate) struct Serve {
+pub(crate) struct ServeCommand {
     /// Read settings from this YAML or JSON file; changes apply without a restart
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -41,7 +43,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "VERSION")]
     vendor_version: Option<String>,
     /// Add this entry to the manifest of GetPluginInfo; can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     manifest: Vec<(String, String)>,
     /// Declare a capability of this or another instance of the driver; can be repeated
     #[arg(long = "capability", value_enum, value_name = "NAME")]
@@ -53,7 +55,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "ID")]
     node_id: Option<String>,
     /// Report this topology segment for the node; can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     topology: Vec<(String, String)>,
     /// Limit the number of volumes on this node; no limit by default
     #[arg(long, value_name = "N")]
@@ -75,7 +77,7 @@ pub(crate) struct Serve {
     allow_uids: Vec<u32>,
     /// Set the socket's permissions [default: 0600]
     #[arg(long, value_name = "MODE")]
-    socket_mode: Option<Mode>,
+    socket_mode: Option<FileMode>,
     /// Set the socket's group ID
     #[arg(long, value_name = "GID")]
     socket_group: Option<u32>,
@@ -86,35 +88,37 @@ pub(crate) struct Serve {
     agent: AgentOptions,
 }
 
-impl Serve {
+impl ServeCommand {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let file = self.config.as_deref().map(File::read).transpose()?;
-        let driver = self.clone().driver(file.as_ref())?;
+        let file = self.config.as_deref().map(ConfigFile::read).transpose()?;
+        let driver = self.clone().build_driver(file.as_ref())?;
         let Some((path, file)) = self.config.clone().zip(file) else {
-            return crate::exit_code(driver.0.run(driver.1).await);
+            return crate::into_exit_code(driver.0.run(driver.1).await);
         };
-        let reload = Reload::start(path, Some(&file))?;
-        crate::exit_code(until_signal(|shutdown| self.follow(driver, file, reload, shutdown)).await)
+        let reload = ConfigWatcher::start(path, Some(&file))?;
+        crate::into_exit_code(
+            until_signal(|shutdown| self.serve_with_reload(driver, file, reload, shutdown)).await,
+        )
     }
 
     /// Serves the driver, and starts it again if the file changes in more than its checks.
-    async fn follow(
+    async fn serve_with_reload(
         &self,
         mut driver: (Plugin, Options),
-        mut file: File,
-        mut reload: Reload,
+        mut file: ConfigFile,
+        mut reload: ConfigWatcher,
         mut shutdown: impl Future<Output = ()> + Send + Unpin,
     ) -> Result<(), Error> {
         let mut previous = None;
         loop {
             let (plugin, options) = driver;
-            reload.count_in(&plugin.metrics());
+            reload.register_metric(&plugin.metrics());
             let checks = plugin.checks();
             let mut next = None;
             let end = async {
                 tokio::select! {
                     () = &mut shutdown => {}
-                    new = self.next_driver(&mut reload, &mut file, &checks) => next = Some(new),
+                    new = self.wait_for_new_driver(&mut reload, &mut file, &checks) => next = Some(new),
                 }
             };
             let result = plugin.run_until(options, end).await;
@@ -124,10 +128,10 @@ impl Serve {
                     previous = Some(std::mem::replace(&mut file, new_file));
                 }
                 (Err(error @ Error::Bind(_)), _, Some(old_file)) => {
-                    let Ok(old_driver) = self.clone().driver(Some(&old_file)) else {
+                    let Ok(old_driver) = self.clone().build_driver(Some(&old_file)) else {
                         return Err(error);
                     };
-                    reload.report(Err(error.into()));
+                    reload.record_result(Err(error.into()));
                     (driver, file) = (old_driver, old_file);
                 }
                 (result, ..) => return result,
@@ -138,37 +142,37 @@ impl Serve {
     }
 
     /// Applies changed checks, until another change needs a new driver.
-    async fn next_driver(
+    async fn wait_for_new_driver(
         &self,
-        reload: &mut Reload,
-        current: &mut File,
+        reload: &mut ConfigWatcher,
+        current: &mut ConfigFile,
         checks: &Checks,
-    ) -> ((Plugin, Options), File) {
+    ) -> ((Plugin, Options), ConfigFile) {
         loop {
-            let file = reload.changed().await;
+            let file = reload.next_valid_file().await;
             if file.settings.differs_only_in_checks(&current.settings) {
                 checks.replace(file.checks());
                 *current = file;
                 continue;
             }
-            match self.clone().driver(Some(&file)) {
+            match self.clone().build_driver(Some(&file)) {
                 Ok(driver) => return (driver, file),
-                Err(error) => reload.report(Err(error)),
+                Err(error) => reload.record_result(Err(error)),
             }
         }
     }
 
     /// Builds the driver that the file and the flags describe.
-    fn driver(self, file: Option<&File>) -> anyhow::Result<(Plugin, Options)> {
+    fn build_driver(self, file: Option<&ConfigFile>) -> anyhow::Result<(Plugin, Options)> {
         let mut settings = file.map(|file| file.settings.clone()).unwrap_or_default();
         if settings.publish_identity || settings.startup_taint.is_some() {
             tracing::warn!(
                 "publish_identity and startup_taint have no effect: only `agent` reads them"
             );
         }
-        replace(&mut settings.endpoint, self.endpoint);
-        replace(&mut settings.plugin_info.name, self.name);
-        replace(&mut settings.plugin_info.vendor_version, self.vendor_version);
+        override_with_flag(&mut settings.endpoint, self.endpoint);
+        override_with_flag(&mut settings.plugin_info.name, self.name);
+        override_with_flag(&mut settings.plugin_info.vendor_version, self.vendor_version);
         let info = &mut settings.plugin_info;
         // Without a node ID, the placeholder can never be registered.
         if file.is_some_and(|file| file.is_response)
@@ -187,16 +191,16 @@ impl Serve {
         }
         // The last one counts.
         capabilities.extend(self.expansion.map(|r#type| Capability::VolumeExpansion { r#type }));
-        replace(&mut settings.node.node_id, self.node_id);
-        replace(&mut settings.node.max_volumes_per_node, self.max_volumes);
+        override_with_flag(&mut settings.node.node_id, self.node_id);
+        override_with_flag(&mut settings.node.max_volumes_per_node, self.max_volumes);
         settings.node.accessible_topology.segments.extend(self.topology);
-        replace(&mut settings.startup_timeout, self.startup_timeout);
-        replace(&mut settings.while_starting, self.while_starting);
+        override_with_flag(&mut settings.startup_timeout, self.startup_timeout);
+        override_with_flag(&mut settings.while_starting, self.while_starting);
         settings.gate_on_readiness |= self.gate_on_readiness;
-        replace(&mut settings.socket.mode, self.socket_mode);
-        replace(&mut settings.socket.group, self.socket_group);
+        override_with_flag(&mut settings.socket.mode, self.socket_mode);
+        override_with_flag(&mut settings.socket.group, self.socket_group);
         let allow_uids = Some(self.allow_uids).filter(|uids| !uids.is_empty());
-        replace(&mut settings.socket.allow_uids, allow_uids);
+        override_with_flag(&mut settings.socket.allow_uids, allow_uids);
 
         let endpoint = settings.endpoint.take();
         let endpoint = endpoint.context(
@@ -213,7 +217,7 @@ impl Serve {
             node_id: None,
             agent: self.agent,
             bind: BindOptions {
-                mode: settings.socket.mode.map_or(0o600, |Mode(mode)| mode),
+                mode: settings.socket.mode.map_or(0o600, |FileMode(mode)| mode),
                 group: settings.socket.group,
             },
             serve: ServeOptions {
@@ -222,7 +226,7 @@ impl Serve {
                 ..ServeOptions::default()
             },
         };
-        let mut plugin = settings.plugin()?;
+        let mut plugin = settings.into_plugin()?;
         if self.grpc_health {
             plugin = plugin.grpc_health();
         }
@@ -231,13 +235,13 @@ impl Serve {
 }
 
 /// Lets a flag override a setting of the file.
-fn replace<T>(setting: &mut Option<T>, flag: Option<T>) {
+fn override_with_flag<T>(setting: &mut Option<T>, flag: Option<T>) {
     if flag.is_some() {
         *setting = flag;
     }
 }
 
-pub(crate) fn key_value(text: &str) -> Result<(String, String), &'static str> {
+pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -14,7 +14,7 @@ use csi_manifests::sidecars::{Flag, Job, Translation};
 use crate::{Cli, Command};
 
 /// What to run if the binary has the name of a sidecar. It exits if the arguments are wrong.
-pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
+pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
     let mut args = args.into_iter();
     let job = match Path::new(&args.next()?).file_name()?.to_str()? {
         "node-driver-registrar" => Job::Registrar,
@@ -22,12 +22,12 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
     };
     let args: Vec<_> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let error = |reason: &str| help(job).error(ErrorKind::InvalidValue, reason);
-    let sidecar = Translation::new(job, &args, &variable, &validator());
+    let error = |reason: &str| help_command(job).error(ErrorKind::InvalidValue, reason);
+    let sidecar = Translation::new(job, &args, &variable, &agent_argument_validator());
     let mut sidecar = sidecar.unwrap_or_else(|reason| error(&reason).exit());
     for (name, flag) in [("h", "--help"), ("help", "--help"), ("version", "--version")] {
         if sidecar.flags.remove(name).is_some_and(|value| value != "false") {
-            help(job).get_matches_from([job.binary(), flag]);
+            help_command(job).get_matches_from([job.binary(), flag]);
         }
     }
     if job == Job::Registrar && !sidecar.flags.contains_key("kubelet-registration-path") {
@@ -39,7 +39,8 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
     if sidecar.flags.get("mode").is_some_and(|mode| mode == "kubelet-registration-probe") {
         exit(0);
     }
-    let mut cli = crate::parse([job.binary().to_owned()].into_iter().chain(sidecar.arguments()));
+    let mut cli =
+        crate::parse_args([job.binary().to_owned()].into_iter().chain(sidecar.arguments()));
     if let Command::Agent(agent) = &mut cli.command {
         agent.options.healthz_of_registration = job == Job::Registrar;
     }
@@ -47,7 +48,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
 }
 
 /// Returns a function that tries one argument on the parser of `agent`.
-pub(crate) fn validator() -> impl Fn(&str) -> Result<(), String> {
+pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> {
     let parser = RefCell::new(Cli::command().args_override_self(true));
     move |argument| {
         let line = ["csi-identity", "agent", "--endpoint=/csi.sock", argument];
@@ -57,7 +58,7 @@ pub(crate) fn validator() -> impl Fn(&str) -> Result<(), String> {
 }
 
 /// Logs what was left out of the command line.
-pub(crate) fn log(sidecar: Translation) {
+pub(crate) fn log_ignored_flags(sidecar: Translation) {
     if !sidecar.ignored.is_empty() {
         tracing::info!("flags without an effect: --{}", sidecar.ignored.join(" --"));
     }
@@ -65,7 +66,7 @@ pub(crate) fn log(sidecar: Translation) {
 }
 
 /// Describes each flag with the help of its equivalent.
-fn help(job: Job) -> clap::Command {
+fn help_command(job: Job) -> clap::Command {
     let cli = Cli::command();
     let flags = Flag::of(job).filter_map(|flag| {
         let mut ours = cli.find_subcommand("agent")?.get_arguments().chain(cli.get_arguments());
@@ -93,30 +94,30 @@ mod tests {
     use csi_identity::AgentOptions;
 
     use super::*;
-    use crate::agent::Agent;
-    use crate::output::Format;
+    use crate::agent::AgentCommand;
+    use crate::output::OutputFormat;
 
-    fn parse(command: &str) -> Option<Cli> {
-        super::parse(command.split(' ').map(OsString::from))
+    fn parse_line(command: &str) -> Option<Cli> {
+        parse_as_sidecar(command.split(' ').map(OsString::from))
     }
 
-    fn agent(command: &str) -> Agent {
-        match parse(command).map(|cli| cli.command) {
+    fn parse_agent_command(command: &str) -> AgentCommand {
+        match parse_line(command).map(|cli| cli.command) {
             Some(Command::Agent(agent)) => *agent,
             other => panic!("{command}: {other:?}"),
         }
     }
 
     #[test]
-    fn the_name_of_the_program_counts() {
-        assert!(parse("/usr/bin/csi-identity agent").is_none());
-        assert!(parse("/livenessprobe/csi-identity agent").is_none());
-        assert!(parse("/bin/livenessprobe").is_some());
+    fn sidecar_mode_is_chosen_by_the_file_name_of_the_binary() {
+        assert!(parse_line("/usr/bin/csi-identity agent").is_none());
+        assert!(parse_line("/livenessprobe/csi-identity agent").is_none());
+        assert!(parse_line("/bin/livenessprobe").is_some());
     }
 
     #[test]
-    fn flags_are_read_as_go_reads_them() {
-        let default = agent("livenessprobe").options;
+    fn sidecar_flags_are_parsed_with_the_syntax_of_go() {
+        let default = parse_agent_command("livenessprobe").options;
         assert_eq!(default.http_endpoint.as_deref(), Some(":9808"));
         for same in [
             "livenessprobe -probe-timeout=1m30s",
@@ -128,24 +129,24 @@ mod tests {
         ] {
             let expected =
                 AgentOptions { probe_timeout: Duration::from_secs(90), ..default.clone() };
-            assert_eq!(agent(same).options, expected, "{same}");
+            assert_eq!(parse_agent_command(same).options, expected, "{same}");
         }
     }
 
     #[test]
-    fn verbosity_and_format_of_the_log() {
+    fn klog_flags_set_the_log_level_and_the_log_format() {
         for (flags, expected) in [
-            ("-v=2", (0, Format::Text)),
-            ("--v 5 --logging-format=text", (1, Format::Text)),
-            ("-v=9 -logging-format json", (2, Format::Json)),
+            ("-v=2", (0, OutputFormat::Text)),
+            ("--v 5 --logging-format=text", (1, OutputFormat::Text)),
+            ("-v=9 -logging-format json", (2, OutputFormat::Json)),
         ] {
-            let cli = parse(&format!("livenessprobe {flags}")).unwrap();
+            let cli = parse_line(&format!("livenessprobe {flags}")).unwrap();
             assert_eq!((cli.verbose, cli.log_format), expected, "{flags}");
         }
     }
 
     #[test]
-    fn the_table_agrees_with_the_agent() {
+    fn sidecar_flags_have_the_same_types_and_defaults_as_the_agent_flags() {
         let mut cli = Cli::command();
         cli.build();
         let agent = cli.find_subcommand("agent").unwrap();
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn each_controller_image_has_the_settings_of_its_controller() {
+    fn each_controller_sidecar_accepts_exactly_the_flags_of_its_controller() {
         use Controller::*;
         let settings = Settings::augment_args(clap::Command::new(""));
         let settings = ClusterFlags::<true>::augment_args(settings);
@@ -176,15 +177,15 @@ mod tests {
         }
     }
 
-    fn read(command: &str) -> (ClusterOptions, Settings, Translation) {
-        let (options, settings) = agent(command).controllers.for_mode().unwrap();
-        (options.cluster.unwrap(), settings, parse(command).unwrap().sidecar)
+    fn parse_controller_line(command: &str) -> (ClusterOptions, Settings, Translation) {
+        let (options, settings) = parse_agent_command(command).controllers.resolve_mode().unwrap();
+        (options.cluster.unwrap(), settings, parse_line(command).unwrap().sidecar)
     }
 
     /// The arguments come from public charts.
     #[test]
-    fn flags_of_charts() {
-        let (cluster, settings, notes) = read(
+    fn sidecar_flags_from_public_helm_charts_become_controller_settings() {
+        let (cluster, settings, notes) = parse_controller_line(
             "csi-provisioner --timeout=60s --v=2 --feature-gates=Topology=true --feature-gates A=1 \
              --extra-create-metadata --leader-election=True --strict-topology=0 --logtostderr \
              --worker-threads=1 --immediate-topology --capacity-ownerref-level -1",
@@ -202,25 +203,27 @@ mod tests {
         assert_eq!((notes.ignored.concat(), notes.warnings.len()), ("logtostderr".into(), 0));
 
         let (cluster, settings, _) =
-            read("csi-resizer -workers 25 -handle-volume-inuse-error=false");
+            parse_controller_line("csi-resizer -workers 25 -handle-volume-inuse-error=false");
         assert!(!cluster.leader_election && !settings.handle_volume_inuse_error);
         assert_eq!(settings.worker_threads.unwrap().get(), 25);
     }
 
     #[test]
-    fn what_an_earlier_release_ignored_still_starts() {
-        let (_, settings, notes) =
-            read("csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m");
+    fn invalid_flags_that_an_earlier_release_ignored_only_cause_warnings() {
+        let (_, settings, notes) = parse_controller_line(
+            "csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m",
+        );
         assert_eq!((settings.worker_threads, settings.modify_timeout), (None, None));
         assert_eq!((notes.warnings.len(), notes.ignored.concat()), (2, "modify-timeout".into()));
         assert!(notes.warnings[0].contains("--worker-threads"), "{notes:?}");
     }
 
     #[test]
-    fn only_the_provisioner_reads_flags_after_a_word() {
+    fn only_the_provisioner_reads_flags_after_a_positional_argument() {
         for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
-            let (_, settings, notes) =
-                read(&format!("{name} --leader-election true --default-fstype=xfs"));
+            let (_, settings, notes) = parse_controller_line(&format!(
+                "{name} --leader-election true --default-fstype=xfs"
+            ));
             assert_eq!((&*settings.default_fstype, notes.warnings.len()), (expected, 1));
         }
     }

@@ -13,8 +13,8 @@ use csi_controllers::status::{self, Report};
 use csi_identity::{PluginName, parse_duration};
 use serde::Serialize;
 
-use self::summary::Summary;
-use crate::output::{Format, printable, write_json};
+use self::summary::DriverSummary;
+use crate::output::{OutputFormat, printable, write_json};
 
 /// Show the drivers in a cluster: versions, readiness, and what is stuck
 ///
@@ -27,7 +27,7 @@ Exit codes:
   0  no problem found
   1  a driver has a problem
   2  the arguments are invalid, or the cluster cannot be read")]
-pub(crate) struct Status {
+pub(crate) struct StatusCommand {
     /// Show the details of this driver, such as disk.acme.io [default: one line for each driver]
     driver: Option<PluginName>,
     /// Use this kubeconfig [default: $KUBECONFIG, ~/.kube/config, or the pod's service account]
@@ -41,34 +41,35 @@ pub(crate) struct Status {
     timeout: Duration,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Serialize)]
-struct Json<'a> {
-    drivers: &'a [Summary<'a>],
+struct JsonReport<'a> {
+    drivers: &'a [DriverSummary<'a>],
     unchecked: &'a [String],
 }
 
-impl Status {
+impl StatusCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let report = self.read().await.map_err(|it| anyhow!(printable(&format!("{it:#}"))))?;
+        let report =
+            self.read_report().await.map_err(|it| anyhow!(printable(&format!("{it:#}"))))?;
         let is_named = self.driver.is_some();
         let mut drivers: Vec<_> =
-            report.drivers.iter().map(|driver| Summary::new(driver, is_named)).collect();
+            report.drivers.iter().map(|driver| DriverSummary::new(driver, is_named)).collect();
         drivers.sort_by_key(|it| it.problems.is_empty());
         let unchecked = &report.unchecked;
         match (self.output, &drivers[..]) {
-            (Format::Json, drivers) => write_json(out, &Json { drivers, unchecked })?,
-            (Format::Text, [driver]) if is_named => {
-                text::write_details(out, driver, unchecked, &self.cluster_flags())?;
+            (OutputFormat::Json, drivers) => write_json(out, &JsonReport { drivers, unchecked })?,
+            (OutputFormat::Text, [driver]) if is_named => {
+                text::write_details(out, driver, unchecked, &self.kubectl_flags())?;
             }
-            (Format::Text, drivers) => text::write_table(out, drivers, unchecked)?,
+            (OutputFormat::Text, drivers) => text::write_table(out, drivers, unchecked)?,
         }
         Ok(ExitCode::from(u8::from(drivers.iter().any(|it| !it.problems.is_empty()))))
     }
 
-    async fn read(&self) -> anyhow::Result<Report> {
+    async fn read_report(&self) -> anyhow::Result<Report> {
         let config =
             csi_controllers::find_cluster(self.kubeconfig.as_deref(), self.context.as_deref())
                 .map_err(|error| anyhow!("{error}; check --kubeconfig and --context"))?;
@@ -78,7 +79,7 @@ impl Status {
     }
 
     /// The flags that lead kubectl to the same cluster.
-    fn cluster_flags(&self) -> String {
+    fn kubectl_flags(&self) -> String {
         let flag = |name: &str, value: &str| match value
             .chars()
             .all(|it| it.is_alphanumeric() || "-_./:@".contains(it))

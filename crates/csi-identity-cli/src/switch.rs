@@ -13,9 +13,9 @@ use csi_identity::{Check, read_limited};
 use csi_manifests::sidecars::{Job, Version};
 use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
 
-use crate::config::{File, text_file};
-use crate::manifest_files::read_each;
-use crate::sidecars::validator;
+use crate::config::{ConfigFile, text_file};
+use crate::manifest_files::read_manifest_files;
+use crate::sidecars::agent_argument_validator;
 
 /// Replace the upstream sidecars in a driver's manifests with csi-identity
 ///
@@ -30,12 +30,12 @@ Examples:
     --post-renderer-args switch --post-renderer-args --image=IMAGE
   kubectl kustomize DIR | csi-identity switch --image IMAGE | kubectl apply -f -
   helm template RELEASE CHART | csi-identity switch --image IMAGE --format kustomize    # Flux, Argo CD")]
-pub(crate) struct Switch {
+pub(crate) struct SwitchCommand {
     /// Read the manifests from these files or directories; - is standard input
     #[arg(value_name = "FILE", default_value = "-")]
     files: Vec<PathBuf>,
     /// Use this image of csi-identity
-    #[arg(long, value_parser = image)]
+    #[arg(long, value_parser = parse_image)]
     image: String,
     /// Change the node pods too; replacing a node pod breaks its FUSE mounts
     #[arg(long)]
@@ -44,7 +44,7 @@ pub(crate) struct Switch {
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Assume this namespace for objects that have none [default: the namespace in the role bindings]
-    #[arg(short, long, value_name = "NAME", value_parser = namespace)]
+    #[arg(short, long, value_name = "NAME", value_parser = parse_namespace)]
     namespace: Option<String>,
     /// Assume this upstream version of a sidecar, such as csi-provisioner=v5.2.0 [default: its image's tag]
     #[arg(long, value_name = "NAME=VERSION", value_delimiter = ',', value_parser = sidecar_version)]
@@ -63,11 +63,11 @@ pub(crate) struct Switch {
     metrics_port: Option<u16>,
     /// Print the result in this format
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
-    format: Format,
+    format: SwitchFormat,
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
-enum Format {
+enum SwitchFormat {
     /// All objects, with their changes
     #[default]
     Manifests,
@@ -75,14 +75,14 @@ enum Format {
     Kustomize,
 }
 
-impl Switch {
+impl SwitchCommand {
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         ensure!(
             self.files != [Path::new("-")] || !io::stdin().is_terminal(),
             "expected manifests in a pipe or in a file, got a terminal"
         );
         let mut documents = Documents::default();
-        read_each(&self.files, |_, text| documents.read(text))?;
+        read_manifest_files(&self.files, |_, text| documents.read(text))?;
         let summary = self.apply(&mut documents)?;
         out.write_all(documents.to_string().as_bytes())?;
         out.flush()?;
@@ -99,7 +99,8 @@ impl Switch {
         let mut options = Options::default();
         options.image = self.image;
         options.nodes = self.nodes;
-        options.config = self.config.map(|path| config(&path, &mut notes)).transpose()?;
+        options.config =
+            self.config.map(|path| read_config_with_ca_files(&path, &mut notes)).transpose()?;
         options.namespace = self.namespace;
         options.versions = self.sidecar_version.into_iter().collect();
         options.keep = self.keep;
@@ -107,16 +108,16 @@ impl Switch {
         options.kube_version = self.kube_version;
         options.metrics_port = self.metrics_port;
         options.format = match self.format {
-            Format::Manifests => switch::Format::Manifests,
-            Format::Kustomize => switch::Format::Kustomize,
+            SwitchFormat::Manifests => switch::Format::Manifests,
+            SwitchFormat::Kustomize => switch::Format::Kustomize,
         };
-        Ok([notes, switch::switch(documents, &options, &validator())?].concat())
+        Ok([notes, switch::switch(documents, &options, &agent_argument_validator())?].concat())
     }
 }
 
 /// Reads the configuration file, and the certificates that it names in its own directory.
-fn config(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
-    let File { mut settings, bytes, .. } = File::read(path)?;
+fn read_config_with_ca_files(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
+    let ConfigFile { mut settings, bytes, .. } = ConfigFile::read(path)?;
     let mut config = Config::default();
     config.publishes_identity = settings.publish_identity;
     config.removes_taint = settings.startup_taint.is_some();
@@ -142,7 +143,7 @@ fn config(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-fn image(text: &str) -> Result<String, &'static str> {
+fn parse_image(text: &str) -> Result<String, &'static str> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-/:@[]".contains(letter);
     let has_all_parts = !text.split(['/', '@']).any(|part| part.is_empty() || part.ends_with(':'));
     let is_valid = text.chars().all(is_allowed) && has_all_parts;
@@ -151,7 +152,7 @@ fn image(text: &str) -> Result<String, &'static str> {
         .ok_or("expected an image such as REGISTRY/csi-identity:VERSION")
 }
 
-fn namespace(text: &str) -> Result<String, &'static str> {
+fn parse_namespace(text: &str) -> Result<String, &'static str> {
     let is_allowed = |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-');
     let is_valid = (1..64).contains(&text.len()) && text.chars().all(is_allowed);
     is_valid.then(|| text.to_owned()).ok_or("expected lower-case letters, digits and dashes")

@@ -20,9 +20,9 @@ use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, observ
 use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::reports::{Format, Output, Reports, Results};
-use self::selection::Selection;
-use self::volumes::Volumes;
+use self::reports::{ReportFormat, ReportOutput, ReportWriter, VerifyResults};
+use self::selection::RuleSelection;
+use self::volumes::VolumeFlags;
 
 /// Check a driver or its manifests against the rules of CSI and Kubernetes
 ///
@@ -39,7 +39,7 @@ Examples:
   csi-identity verify --command './my-driver --node-id n1' -o text -o junit=report.xml
   csi-identity verify --command './my-driver --node-id n1' --volumes --class storageclass.yaml
   helm template ./chart | csi-identity verify --manifests -")]
-pub(crate) struct Verify {
+pub(crate) struct VerifyCommand {
     /// Call the driver at this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present_any = ["command", "list", "manifests"])]
     endpoint: Option<Endpoint>,
@@ -68,7 +68,7 @@ pub(crate) struct Verify {
     #[arg(long, value_enum, default_value = "kubernetes")]
     profile: ProfileArg,
     #[command(flatten)]
-    selection: Selection,
+    selection: RuleSelection,
     /// Also fail on ADVICE
     #[arg(long)]
     strict: bool,
@@ -88,14 +88,14 @@ pub(crate) struct Verify {
         default_value = "text",
         value_name = "FORMAT[=FILE]"
     )]
-    formats: Vec<Output>,
+    formats: Vec<ReportOutput>,
     /// List the rules, as text or markdown
     #[arg(long)]
     list: bool,
     #[command(flatten)]
-    volumes: Volumes,
+    volumes: VolumeFlags,
     #[command(flatten)]
-    manifests: manifests::Args,
+    manifests: manifests::ManifestFlags,
 }
 
 /// See [`Profile`].
@@ -110,38 +110,38 @@ enum ProfileArg {
 }
 
 /// What the user's files say, and where the driver's output goes.
-struct Inputs {
+struct VerifyInputs {
     manifests: Option<Manifests>,
     volumes: Option<with_volumes::Options>,
     launch: Launch,
 }
 
 /// The results of the rules that need no volumes.
-struct Plain {
+struct BasicResults {
     report: Report,
     notes: Notes,
 }
 
 /// The signals by which people and CI systems stop a job.
-struct Signals([Signal; 3]);
+struct StopSignals([Signal; 3]);
 
-impl Verify {
+impl VerifyCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         if self.list {
             return self.list_rules(out).map(|()| ExitCode::SUCCESS);
         }
         // An input may also be an output, so it is read first.
-        let inputs = self.inputs();
-        let mut reports = Reports::open(&self.formats, out)?;
+        let inputs = self.read_inputs();
+        let mut reports = ReportWriter::open(&self.formats, out)?;
         let report = Report {
             plugin: "verify".into(),
             rows: Vec::new(),
             strict: self.strict,
             took: Duration::ZERO,
         };
-        let mut plain = Plain { report, notes: Notes::default() };
+        let mut plain = BasicResults { report, notes: Notes::default() };
         let checked = match &inputs {
-            Ok(inputs) => self.check(inputs, &mut plain, &mut reports).await,
+            Ok(inputs) => self.run_rules(inputs, &mut plain, &mut reports).await,
             Err(error) => Err(anyhow::anyhow!("{error:#}")),
         };
         let has_rows = !plain.report.rows.is_empty();
@@ -156,12 +156,12 @@ impl Verify {
         };
         let verdict = results.verdict();
         if verdict != Verdict::Passed {
-            results.notes().log =
+            results.notes_mut().log =
                 inputs.iter().find_map(|inputs| inputs.launch.log.as_ref()?.keep());
         }
         if error.is_some() && !has_rows {
-            reports.write_files(&results);
-            if let Some(log) = &results.notes().log {
+            reports.write_regular_files(&results);
+            if let Some(log) = &results.notes_mut().log {
                 let _ = writeln!(stderr(), "the driver's log is in {}", log.display());
             }
         } else {
@@ -177,19 +177,21 @@ impl Verify {
     }
 
     fn list_rules(&self, out: &mut dyn Write) -> anyhow::Result<()> {
-        let is_readable =
-            |output: &Output| matches!(output.format, Format::Text | Format::Markdown);
+        let is_readable = |output: &ReportOutput| {
+            matches!(output.format, ReportFormat::Text | ReportFormat::Markdown)
+        };
         ensure!(self.formats.iter().all(is_readable), "--list writes text or markdown");
         let rules = self.selection.listing();
-        let render = |format| if format == Format::Text { rules.text() } else { rules.markdown() };
-        Reports::open(&self.formats, out)?.write(render)
+        let render =
+            |format| if format == ReportFormat::Text { rules.text() } else { rules.markdown() };
+        ReportWriter::open(&self.formats, out)?.write(render)
     }
 
     fn has_driver(&self) -> bool {
         self.endpoint.is_some() || self.command.is_some()
     }
 
-    fn inputs(&self) -> anyhow::Result<Inputs> {
+    fn read_inputs(&self) -> anyhow::Result<VerifyInputs> {
         let manifests = self.manifests.read()?;
         let mut volumes = self.volumes.options()?;
         let calls_driver = volumes.is_some()
@@ -201,7 +203,7 @@ impl Verify {
             self.has_driver() || !calls_driver,
             "the flags about a running driver need --endpoint or --command"
         );
-        self.selection.check(self.has_driver(), volumes.is_some(), manifests.is_some())?;
+        self.selection.validate(self.has_driver(), volumes.is_some(), manifests.is_some())?;
 
         let mut launch = Launch::default();
         launch.timeout = self.start_timeout.unwrap_or(launch.timeout.max(self.timeout));
@@ -221,18 +223,18 @@ impl Verify {
             options.only = self.selection.only.clone();
             options.skip = self.selection.skip.clone();
         }
-        Ok(Inputs { manifests, volumes, launch })
+        Ok(VerifyInputs { manifests, volumes, launch })
     }
 
     /// The rules without volumes go to `plain`, so that a later error does not lose their results.
-    async fn check(
+    async fn run_rules(
         &self,
-        inputs: &Inputs,
-        plain: &mut Plain,
-        reports: &mut Reports<'_>,
-    ) -> anyhow::Result<Results> {
+        inputs: &VerifyInputs,
+        plain: &mut BasicResults,
+        reports: &mut ReportWriter<'_>,
+    ) -> anyhow::Result<VerifyResults> {
         if !self.has_driver() {
-            self.judge(None, inputs, plain)?;
+            self.evaluate_basic_rules(None, inputs, plain)?;
             return Ok(plain.results());
         }
         let directory = tempfile::tempdir()?;
@@ -241,13 +243,13 @@ impl Verify {
             None => Endpoint::from_path(directory.path().join("csi.sock"))?,
         };
         plain.report.plugin = endpoint.path().display().to_string();
-        let mut signals = Signals::new()?;
+        let mut signals = StopSignals::new()?;
         let seen = tokio::select! {
             seen = self.observe(&endpoint, inputs) => seen?,
             // Dropping the observation stops the driver.
             () = signals.next() => return Ok(plain.incomplete(Incomplete::Stopped)),
         };
-        self.judge(seen.as_ref(), inputs, plain)?;
+        self.evaluate_basic_rules(seen.as_ref(), inputs, plain)?;
         let Some(options) = inputs.volumes.clone() else {
             return Ok(plain.results());
         };
@@ -263,7 +265,7 @@ impl Verify {
             report.notes.gaps.extend(plain.notes.gaps.clone());
             report.rules.strict = self.strict;
             report.rules.took += plain.report.took;
-            Results::WithVolumes(report)
+            VerifyResults::WithVolumes(report)
         };
         let mut run = Run::start(endpoint, options)?;
         tokio::select! {
@@ -271,7 +273,7 @@ impl Verify {
             () = signals.next() => run.stop(),
         }
         // SIGKILL may follow.
-        reports.write_files(&with_plain(run.report()));
+        reports.write_regular_files(&with_plain(run.report()));
         // Ctrl-C may have terminated the reader of a pipe.
         let _ = writeln!(
             stderr(),
@@ -291,7 +293,7 @@ impl Verify {
     async fn observe(
         &self,
         endpoint: &Endpoint,
-        inputs: &Inputs,
+        inputs: &VerifyInputs,
     ) -> io::Result<Option<Observation>> {
         if let (None, Some(limit)) = (&self.command, self.start_timeout) {
             let start = Instant::now();
@@ -303,7 +305,7 @@ impl Verify {
         }
         if inputs.volumes.is_some()
             && inputs.manifests.is_none()
-            && !self.selection.wants_plain_rules()
+            && !self.selection.includes_basic_rules()
         {
             return Ok(None);
         }
@@ -321,18 +323,18 @@ impl Verify {
     }
 
     /// Applies the rules that need no volumes.
-    fn judge(
+    fn evaluate_basic_rules(
         &self,
         seen: Option<&Observation>,
-        inputs: &Inputs,
-        plain: &mut Plain,
+        inputs: &VerifyInputs,
+        plain: &mut BasicResults,
     ) -> anyhow::Result<()> {
         let mut add = |report: Report| {
             if plain.report.rows.is_empty() {
                 plain.report.plugin = report.plugin;
             }
             plain.report.took += report.took;
-            for mut row in report.rows.into_iter().filter(|row| self.selection.wants(row.rule)) {
+            for mut row in report.rows.into_iter().filter(|row| self.selection.includes(row.rule)) {
                 if let Err(Problem::Failed(text) | Problem::NotTested(text)) = &mut row.result {
                     *text = inputs.hide_secrets(text);
                 }
@@ -346,7 +348,7 @@ impl Verify {
             let mut options = with_manifests::Options::default();
             options.profile = self.profile.into();
             options.skip = self.selection.skip.clone();
-            options.parser = Some(manifests::parse_agent);
+            options.parser = Some(manifests::validate_agent_arguments);
             let (report, mut notes) = with_manifests::check_with_notes(manifests, seen, &options)?;
             add(report);
             let messages = notes.findings.iter_mut().map(|finding| &mut finding.message);
@@ -359,7 +361,7 @@ impl Verify {
     }
 }
 
-impl Inputs {
+impl VerifyInputs {
     fn hide_secrets(&self, text: &str) -> String {
         self.volumes
             .iter()
@@ -367,7 +369,7 @@ impl Inputs {
     }
 }
 
-impl Signals {
+impl StopSignals {
     fn new() -> io::Result<Self> {
         Ok(Self([
             signal(SignalKind::interrupt())?,
@@ -396,14 +398,14 @@ impl From<ProfileArg> for Profile {
     }
 }
 
-impl Plain {
-    fn results(&self) -> Results {
-        Results::Plain(self.report.clone(), self.notes.clone())
+impl BasicResults {
+    fn results(&self) -> VerifyResults {
+        VerifyResults::Basic(self.report.clone(), self.notes.clone())
     }
 
-    fn incomplete(&self, why: Incomplete) -> Results {
+    fn incomplete(&self, why: Incomplete) -> VerifyResults {
         let mut results = self.results();
-        results.notes().incomplete = Some(why);
+        results.notes_mut().incomplete = Some(why);
         results
     }
 }

@@ -26,7 +26,7 @@ Exit codes:
   0  registered
   1  not registered within --timeout
   2  no response from the agent within --timeout")]
-pub(crate) struct WaitRegistered {
+pub(crate) struct WaitRegisteredCommand {
     /// Query the agent at this HTTP address, such as :9808
     #[arg(long, value_name = "ADDRESS", required_unless_present = "state_file")]
     http_endpoint: Option<String>,
@@ -38,16 +38,16 @@ pub(crate) struct WaitRegistered {
     timeout: Option<Duration>,
 }
 
-impl WaitRegistered {
+impl WaitRegisteredCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut last = Err(anyhow!("the agent did not answer"));
         let mut logged = String::new();
         let registered = async {
             loop {
-                let answer = self.ask().await;
+                let answer = self.query_agent().await;
                 let news = match &answer {
-                    Ok(Answer { registered: true, text }) => return text.clone(),
-                    Ok(Answer { text, .. }) => text.clone(),
+                    Ok(RegistrationReport { registered: true, text }) => return text.clone(),
+                    Ok(RegistrationReport { text, .. }) => text.clone(),
                     Err(error) => format!("{error:#}"),
                 };
                 if news != logged {
@@ -71,16 +71,16 @@ impl WaitRegistered {
         Ok(ExitCode::from(1))
     }
 
-    async fn ask(&self) -> anyhow::Result<Answer> {
+    async fn query_agent(&self) -> anyhow::Result<RegistrationReport> {
         match (&self.http_endpoint, &self.state_file) {
             (_, Some(file)) => {
                 let status = Status::read(file);
                 let status = status.with_context(|| format!("cannot read {}", file.display()))?;
                 let registered = status.state == State::Registered;
-                Ok(Answer { registered, text: status.to_string() })
+                Ok(RegistrationReport { registered, text: status.to_string() })
             }
             (Some(address), _) => {
-                let answer = timeout(Duration::from_secs(5), get(address)).await;
+                let answer = timeout(Duration::from_secs(5), query_over_http(address)).await;
                 answer
                     .map_err(Into::into)
                     .flatten()
@@ -92,13 +92,13 @@ impl WaitRegistered {
 }
 
 /// What the agent says about the driver.
-struct Answer {
+struct RegistrationReport {
     registered: bool,
     text: String,
 }
 
 /// The smallest HTTP client that an agent answers.
-async fn get(address: &str) -> anyhow::Result<Answer> {
+async fn query_over_http(address: &str) -> anyhow::Result<RegistrationReport> {
     let localhost = format!("localhost{address}");
     let address = if address.starts_with(':') { &localhost } else { address };
     let mut connection = TcpStream::connect(address).await?;
@@ -109,8 +109,10 @@ async fn get(address: &str) -> anyhow::Result<Answer> {
     let text = body.trim().to_owned();
     match head.split(' ').nth(1) {
         // Not every server that answers 200 to everything is an agent.
-        Some("200") if text.starts_with("registered") => Ok(Answer { registered: true, text }),
-        Some("404" | "503") => Ok(Answer { registered: false, text }),
+        Some("200") if text.starts_with("registered") => {
+            Ok(RegistrationReport { registered: true, text })
+        }
+        Some("404" | "503") => Ok(RegistrationReport { registered: false, text }),
         _ => bail!("expected an agent, got {:?}", head.lines().next().unwrap_or_default()),
     }
 }

@@ -13,11 +13,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
 /// How long anything may take. Nothing comes near it unless it hangs.
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running program. It is killed when dropped.
 #[derive(Debug)]
-pub(crate) struct Program {
+pub(crate) struct CliProcess {
     child: Child,
     /// Stands in for `PORT` in the arguments.
     port: u16,
@@ -25,7 +25,7 @@ pub(crate) struct Program {
     stderr: NamedTempFile,
 }
 
-impl Program {
+impl CliProcess {
     /// Starts the program with arguments that are separated by spaces.
     pub(crate) fn start(args: &str) -> Self {
         Self::start_with(args, |command| command)
@@ -35,7 +35,7 @@ impl Program {
         args: &str,
         prepare: impl FnOnce(&mut Command) -> &mut Command,
     ) -> Self {
-        let mut command = Command::new(binary());
+        let mut command = Command::new(binary_path());
         let port = free_port();
         command.args(args.replace("PORT", &port.to_string()).split_whitespace());
         for variable in ["CSI_ENDPOINT", "CSI_IDENTITY_CONFIG", "COLUMNS", "NO_COLOR"] {
@@ -74,25 +74,25 @@ impl Program {
 
     /// Waits until the program exits.
     #[track_caller]
-    pub(crate) fn wait(mut self) -> Output {
-        let status = retry(|| self.child.try_wait().unwrap());
+    pub(crate) fn wait(mut self) -> CliOutput {
+        let status = poll_until_some(|| self.child.try_wait().unwrap());
         let code = status.code().unwrap_or_else(|| -status.signal().unwrap());
-        let output = Output { code, stdout: self.stdout(), stderr: self.stderr() };
+        let output = CliOutput { code, stdout: self.stdout(), stderr: self.stderr() };
         assert!(!output.stderr.contains("panicked at"), "{}", output.stderr);
         output
     }
 
     #[track_caller]
-    pub(crate) fn stop(self) -> Output {
+    pub(crate) fn stop(self) -> CliOutput {
         self.signal(Signal::TERM);
         self.wait()
     }
 
     /// Status code and body of the answer to a GET request. Waits until the port is open.
     #[track_caller]
-    pub(crate) fn get(&self, path: &str) -> (u16, String) {
-        let mut stream = retry(|| TcpStream::connect(("127.0.0.1", self.port)).ok());
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+    pub(crate) fn http_get(&self, path: &str) -> (u16, String) {
+        let mut stream = poll_until_some(|| TcpStream::connect(("127.0.0.1", self.port)).ok());
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
             .unwrap();
         let mut answer = String::new();
@@ -102,7 +102,7 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for CliProcess {
     fn drop(&mut self) {
         if thread::panicking() {
             eprintln!("--- output\n{}--- log\n{}---", self.stdout(), self.stderr());
@@ -114,18 +114,18 @@ impl Drop for Program {
 
 /// How a program ended.
 #[derive(Debug)]
-pub(crate) struct Output {
+pub(crate) struct CliOutput {
     /// The exit code, or the signal that ended it as a negative number.
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Output {
+impl CliOutput {
     /// Compares the exit code, and looks for texts on stdout, or for code 2 on stderr. Runs of
     /// spaces count as one.
     #[track_caller]
-    pub(crate) fn expect(&self, code: i32, texts: &[&str]) {
+    pub(crate) fn assert_exit(&self, code: i32, texts: &[&str]) {
         assert_eq!(self.code, code, "{self:#?}");
         let output = if code == 2 { &self.stderr } else { &self.stdout };
         let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -142,32 +142,32 @@ impl Output {
 
 /// The program to test. A relative path starts at the workspace, though Cargo runs tests in the
 /// folder of their package.
-pub(crate) fn binary() -> PathBuf {
+pub(crate) fn binary_path() -> PathBuf {
     let path = std::env::var_os("CSI_IDENTITY_BIN");
     let path = path.unwrap_or_else(|| env!("CARGO_BIN_EXE_csi-identity").into());
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
 #[track_caller]
-pub(crate) fn run(args: &str) -> Output {
-    Program::start(args).wait()
+pub(crate) fn run_cli(args: &str) -> CliOutput {
+    CliProcess::start(args).wait()
 }
 
 /// Waits until a condition holds.
 #[track_caller]
 pub(crate) fn wait_for(mut condition: impl FnMut() -> bool) {
-    retry(|| condition().then_some(()));
+    poll_until_some(|| condition().then_some(()));
 }
 
 /// Calls a function until it returns something.
 #[track_caller]
-pub(crate) fn retry<T>(mut function: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn poll_until_some<T>(mut function: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(value) = function() {
             return value;
         }
-        assert!(start.elapsed() < LIMIT, "still waiting after {LIMIT:?}");
+        assert!(start.elapsed() < WAIT_TIMEOUT, "still waiting after {WAIT_TIMEOUT:?}");
         thread::sleep(Duration::from_millis(10));
     }
 }
@@ -175,7 +175,7 @@ pub(crate) fn retry<T>(mut function: impl FnMut() -> Option<T>) -> T {
 /// A free port below the range from which the system serves other programs.
 pub(crate) fn free_port() -> u16 {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    retry(|| {
+    poll_until_some(|| {
         let number = std::process::id() * 500 + COUNT.fetch_add(1, Ordering::Relaxed);
         let port = u16::try_from(10_000 + number % 20_000).unwrap();
         TcpListener::bind(("0.0.0.0", port)).is_ok().then_some(port)

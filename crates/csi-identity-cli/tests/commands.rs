@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::cli_process::{Program, binary, free_port, run, wait_for};
-use crate::test_node::{Node, wait_for_state};
+use crate::cli_process::{CliProcess, binary_path, free_port, run_cli, wait_for};
+use crate::test_node::{TestNode, wait_for_registration_state};
 
 #[test]
 fn usage_errors_exit_with_2_and_write_only_to_stderr() {
@@ -38,8 +38,8 @@ fn usage_errors_exit_with_2_and_write_only_to_stderr() {
         ("completions nope", "nope"),
         ("man nope", "nope"),
     ] {
-        let output = run(args);
-        output.expect(2, &[named]);
+        let output = run_cli(args);
+        output.assert_exit(2, &[named]);
         assert_eq!(output.stdout, "", "{args}");
     }
 }
@@ -65,52 +65,53 @@ fn help_names_every_command_and_flag() {
         "man",
     ];
     for args in ["help", "--help", "-h"] {
-        run(args).expect(0, &commands);
+        run_cli(args).assert_exit(0, &commands);
     }
     for command in commands {
-        run(&format!("{command} --help")).expect(0, &["Usage: csi-identity", command]);
+        run_cli(&format!("{command} --help")).assert_exit(0, &["Usage: csi-identity", command]);
     }
-    run("help serve").expect(0, &["--vendor-version", "--socket-mode", "CSI_ENDPOINT"]);
+    run_cli("help serve").assert_exit(0, &["--vendor-version", "--socket-mode", "CSI_ENDPOINT"]);
     for args in ["--version", "-V"] {
-        run(args).expect(0, &["csi-identity", env!("CARGO_PKG_VERSION")]);
+        run_cli(args).assert_exit(0, &["csi-identity", env!("CARGO_PKG_VERSION")]);
     }
 }
 
 #[test]
-fn completions_and_manual() {
+fn completions_and_man_print_a_script_and_a_manual_page() {
     for shell in ["bash", "zsh", "fish"] {
-        run(&format!("completions {shell}")).expect(0, &["wait-registered", "vendor-version"]);
+        run_cli(&format!("completions {shell}"))
+            .assert_exit(0, &["wait-registered", "vendor-version"]);
     }
-    run("man").expect(0, &[".TH csi-identity 1"]);
+    run_cli("man").assert_exit(0, &[".TH csi-identity 1"]);
 }
 
 #[test]
-fn info() {
-    let node = Node::new();
+fn info_prints_the_name_version_and_manifest_of_the_driver() {
+    let node = TestNode::new();
     let socket = node.socket();
-    run(&format!("info -e {socket}")).expect(2, &[&socket]);
-    let _plugin = node.plugin_with("--manifest url=https://acme.io");
-    run(&format!("info -e {socket}"))
-        .expect(0, &["name: disk.acme.io", "vendor_version: 1.2.3", "url: https://acme.io"]);
+    run_cli(&format!("info -e {socket}")).assert_exit(2, &[&socket]);
+    let _plugin = node.start_driver_with("--manifest url=https://acme.io");
+    run_cli(&format!("info -e {socket}"))
+        .assert_exit(0, &["name: disk.acme.io", "vendor_version: 1.2.3", "url: https://acme.io"]);
     let manifest = json!({ "url": "https://acme.io" });
     assert_eq!(
-        run(&format!("info -e unix://{socket} -o json")).json(),
+        run_cli(&format!("info -e unix://{socket} -o json")).json(),
         json!({ "name": "disk.acme.io", "vendor_version": "1.2.3", "manifest": manifest })
     );
     let from_environment =
-        Program::start_with("info", |command| command.env("CSI_ENDPOINT", &socket));
-    from_environment.wait().expect(0, &["disk.acme.io"]);
+        CliProcess::start_with("info", |command| command.env("CSI_ENDPOINT", &socket));
+    from_environment.wait().assert_exit(0, &["disk.acme.io"]);
 }
 
 #[test]
-fn capabilities() {
-    let node = Node::new();
+fn capabilities_prints_the_capabilities_that_the_driver_declares() {
+    let node = TestNode::new();
     let socket = node.socket();
-    run(&format!("capabilities -e {socket}")).expect(2, &[&socket]);
-    let _plugin = node.plugin_with("--capability CONTROLLER_SERVICE --expansion online");
-    run(&format!("capabilities -e {socket}")).expect(0, &["CONTROLLER_SERVICE", "ONLINE"]);
+    run_cli(&format!("capabilities -e {socket}")).assert_exit(2, &[&socket]);
+    let _plugin = node.start_driver_with("--capability CONTROLLER_SERVICE --expansion online");
+    run_cli(&format!("capabilities -e {socket}")).assert_exit(0, &["CONTROLLER_SERVICE", "ONLINE"]);
     assert_eq!(
-        run(&format!("capabilities -e {socket} -o json")).json()["capabilities"],
+        run_cli(&format!("capabilities -e {socket} -o json")).json()["capabilities"],
         json!([
             { "service": { "type": "CONTROLLER_SERVICE" } },
             { "volume_expansion": { "type": "ONLINE" } },
@@ -119,52 +120,52 @@ fn capabilities() {
 }
 
 #[test]
-fn probe() {
-    let node = Node::new();
+fn probe_reports_a_ready_unready_failing_or_absent_driver() {
+    let node = TestNode::new();
     let probe = format!("probe -e {}", node.socket());
-    run(&probe).expect(2, &[&node.socket()]);
+    run_cli(&probe).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.plugin();
-        run(&probe).expect(0, &["ready"]);
-        assert_eq!(run(&format!("{probe} -o json")).json()["ready"], true);
+        let _plugin = node.start_driver();
+        run_cli(&probe).assert_exit(0, &["ready"]);
+        assert_eq!(run_cli(&format!("{probe} -o json")).json()["ready"], true);
     }
     {
-        let _plugin = node.starting_plugin();
-        run(&probe).expect(1, &["not ready"]);
-        assert_eq!(run(&format!("{probe} -o json")).json()["ready"], false);
+        let _plugin = node.start_unready_driver();
+        run_cli(&probe).assert_exit(1, &["not ready"]);
+        assert_eq!(run_cli(&format!("{probe} -o json")).json()["ready"], false);
     }
-    let _plugin = node.broken_plugin();
-    run(&probe).expect(1, &["FAILED_PRECONDITION", "NOT_READY", "pool"]);
-    assert_eq!(run(&format!("{probe} -o json")).json()["code"], "FAILED_PRECONDITION");
+    let _plugin = node.start_failing_driver();
+    run_cli(&probe).assert_exit(1, &["FAILED_PRECONDITION", "NOT_READY", "pool"]);
+    assert_eq!(run_cli(&format!("{probe} -o json")).json()["code"], "FAILED_PRECONDITION");
 }
 
 #[test]
-fn probe_waits_for_a_plugin() {
-    let node = Node::new();
+fn probe_with_wait_retries_until_the_driver_is_ready() {
+    let node = TestNode::new();
     let wait = format!("probe --wait -e {}", node.socket());
-    run(&format!("{wait} --timeout 200ms")).expect(2, &[&node.socket()]);
-    let waiting = Program::start(&format!("{wait} --timeout 30s"));
+    run_cli(&format!("{wait} --timeout 200ms")).assert_exit(2, &[&node.socket()]);
+    let waiting = CliProcess::start(&format!("{wait} --timeout 30s"));
     let file = node.path("ready");
     let check = format!("{{name: file, path: {file}, interval: 100ms, timeout: 100ms}}");
-    let _plugin = node.plugin_with_config(&format!("checks: [{check}]"));
-    run(&format!("{wait} --timeout 1s")).expect(1, &["not ready"]);
+    let _plugin = node.start_driver_with_config(&format!("checks: [{check}]"));
+    run_cli(&format!("{wait} --timeout 1s")).assert_exit(1, &["not ready"]);
     fs::write(file, "").unwrap();
-    waiting.wait().expect(0, &["ready"]);
+    waiting.wait().assert_exit(0, &["ready"]);
 }
 
 #[test]
-fn the_exit_code_does_not_depend_on_a_reader() {
-    let node = Node::new();
-    let _plugin = node.plugin();
+fn a_closed_stdout_pipe_does_not_change_the_exit_code() {
+    let node = TestNode::new();
+    let _plugin = node.start_driver();
     let (_, closed) = std::io::pipe().unwrap();
     let probe = format!("probe -e {}", node.socket());
-    assert_eq!(Program::start_with(&probe, |command| command.stdout(closed)).wait().code, 0);
+    assert_eq!(CliProcess::start_with(&probe, |command| command.stdout(closed)).wait().code, 0);
 }
 
 #[test]
-fn the_log_can_be_json() {
-    let node = Node::new();
-    let output = node.plugin_with("--log-format json").stop();
+fn log_format_json_writes_one_json_object_per_line() {
+    let node = TestNode::new();
+    let output = node.start_driver_with("--log-format json").stop();
     assert!(output.stderr.contains(&node.socket()), "{output:#?}");
     for line in output.stderr.lines() {
         let event: Value = serde_json::from_str(line).unwrap();
@@ -173,89 +174,89 @@ fn the_log_can_be_json() {
 }
 
 #[test]
-fn explain() {
-    let node = Node::new();
+fn explain_lists_the_callers_and_exits_with_1_for_a_failing_driver() {
+    let node = TestNode::new();
     let explain = format!("explain -e {}", node.socket());
-    run(&explain).expect(2, &[&node.socket()]);
+    run_cli(&explain).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.plugin();
+        let _plugin = node.start_driver();
         let callers = ["kubelet", "node-driver-registrar", "livenessprobe", "external-provisioner"];
-        run(&explain).expect(0, &callers);
-        run(&format!("{explain} -o json")).json();
+        run_cli(&explain).assert_exit(0, &callers);
+        run_cli(&format!("{explain} -o json")).json();
     }
-    let _plugin = node.broken_plugin();
-    run(&explain).expect(1, &["FAILED_PRECONDITION"]);
+    let _plugin = node.start_failing_driver();
+    run_cli(&explain).assert_exit(1, &["FAILED_PRECONDITION"]);
 }
 
 #[test]
-fn verify() {
-    let node = Node::new();
+fn verify_passes_a_healthy_driver_and_fails_a_failing_driver() {
+    let node = TestNode::new();
     let verify = format!("verify -e {}", node.socket());
-    run(&verify).expect(2, &[&node.socket()]);
+    run_cli(&verify).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.plugin();
+        let _plugin = node.start_driver();
         let junit = node.path("report.xml");
         let formats = format!("--format json --format junit={junit}");
-        let report = run(&format!("{verify} --profile spec {formats}"));
+        let report = run_cli(&format!("{verify} --profile spec {formats}"));
         assert!(report.code == 0 && report.json().is_object(), "{report:#?}");
         assert!(fs::read_to_string(junit).unwrap().contains("<testsuite"));
-        run(&format!("{verify} --profile nomad")).expect(0, &[]);
+        run_cli(&format!("{verify} --profile nomad")).assert_exit(0, &[]);
         // The same socket can have both services.
         for same in [format!("--controller-endpoint {}", node.socket()), "--one-socket".into()] {
-            let both = run(&format!("{verify} {same}"));
+            let both = run_cli(&format!("{verify} {same}"));
             assert!(both.code == 0 && !both.stdout.contains("--controller-endpoint"), "{both:#?}");
         }
     }
-    let _plugin = node.broken_plugin();
-    let output = run(&verify);
-    output.expect(1, &["Probe"]);
+    let _plugin = node.start_failing_driver();
+    let output = run_cli(&verify);
+    output.assert_exit(1, &["Probe"]);
     // A rule can be left out by its ID.
     let start = output.stdout.find("CSI-ID-").unwrap();
     let rule = &output.stdout[start..start + "CSI-ID-000".len()];
-    assert!(!run(&format!("{verify} --skip {rule}")).stdout.contains(rule));
+    assert!(!run_cli(&format!("{verify} --skip {rule}")).stdout.contains(rule));
     // Scripts may still name the rules of earlier releases.
-    run(&format!("{verify} --skip CSI-ID-160,317,CSI-ID-330:CSIDriver/a/name"))
-        .expect(1, &["Probe"]);
+    run_cli(&format!("{verify} --skip CSI-ID-160,317,CSI-ID-330:CSIDriver/a/name"))
+        .assert_exit(1, &["Probe"]);
 }
 
 #[test]
-fn verify_starts_and_stops_a_plugin() {
+fn verify_with_command_starts_the_driver_and_reports_a_failed_start() {
     let verify = |name: &str| {
-        let plugin = format!("{} serve --name {name} --vendor-version 1", binary().display());
-        Program::start_with("verify --command", |command| command.arg(plugin)).wait()
+        let plugin = format!("{} serve --name {name} --vendor-version 1", binary_path().display());
+        CliProcess::start_with("verify --command", |command| command.arg(plugin)).wait()
     };
-    verify("disk.acme.io").expect(0, &[]);
+    verify("disk.acme.io").assert_exit(0, &[]);
     // This one exits at once.
     assert_ne!(verify("disk_acme").code, 0);
     let missing = ["verify", "--command", "/no/such/driver"];
-    let missing = Program::start_with("", |command| command.args(missing)).wait();
-    missing.expect(2, &["cannot run the command", "/no/such/driver"]);
+    let missing = CliProcess::start_with("", |command| command.args(missing)).wait();
+    missing.assert_exit(2, &["cannot run the command", "/no/such/driver"]);
 }
 
 #[test]
-fn a_declared_service_that_is_missing_is_found() {
+fn verify_with_one_socket_reports_a_declared_service_that_is_missing() {
     let plugin = "serve --name disk.acme.io --vendor-version 1 --capability CONTROLLER_SERVICE";
-    let plugin = format!("{} {plugin}", binary().display());
+    let plugin = format!("{} {plugin}", binary_path().display());
     let verify = |options: &str| {
         let verify = format!("verify {options} --only CSI-ID-010,CSI-ID-040 --command");
-        Program::start_with(&verify, |command| command.arg(&plugin)).wait()
+        CliProcess::start_with(&verify, |command| command.arg(&plugin)).wait()
     };
-    verify("").expect(0, &["--one-socket"]);
-    verify("--one-socket").expect(1, &["CONTROLLER_SERVICE is declared"]);
+    verify("").assert_exit(0, &["--one-socket"]);
+    verify("--one-socket").assert_exit(1, &["CONTROLLER_SERVICE is declared"]);
 }
 
 #[test]
-fn verify_lists_its_rules() {
-    let list = run("verify --list");
+fn verify_lists_the_rules_and_explain_describes_one_rule() {
+    let list = run_cli("verify --list");
     assert!(list.code == 0 && list.stdout.matches("CSI-ID-").count() > 50, "{list:#?}");
-    assert_eq!(run("verify --list --only CSI-ID-301").stdout.matches("CSI-ID-").count(), 1);
-    run("explain CSI-ID-301").expect(0, &["BREAKS", "RBAC permissions", "fix"]);
-    assert_eq!(run("explain 243 -o json").json()["id"], "CSI-ID-243");
-    run("explain CSI-ID-999").expect(2, &["no such rule"]);
+    assert_eq!(run_cli("verify --list --only CSI-ID-301").stdout.matches("CSI-ID-").count(), 1);
+    run_cli("explain CSI-ID-301").assert_exit(0, &["BREAKS", "RBAC permissions", "fix"]);
+    assert_eq!(run_cli("explain 243 -o json").json()["id"], "CSI-ID-243");
+    run_cli("explain CSI-ID-999").assert_exit(2, &["no such rule"]);
 }
 
 #[test]
-fn verify_tries_the_arguments_of_our_images_on_the_real_parser() {
+fn verify_manifests_reports_container_arguments_that_our_images_reject() {
     let directory = tempfile::tempdir().unwrap();
     let [pod, other] = ["pod.yaml", "other.yaml"].map(|name| directory.path().join(name));
     fs::write(&other, "kind: Namespace").unwrap();
@@ -275,59 +276,60 @@ fn verify_tries_the_arguments_of_our_images_on_the_real_parser() {
         let container = format!("{{image: '{image}:0.1.2', envFrom: [{{}}], args: [{arguments}]}}");
         fs::write(&pod, format!("{{kind: Pod, spec: {{containers: [{container}]}}}}")).unwrap();
         let files = format!("{} {}", other.display(), pod.display());
-        run(&format!("verify --manifests {files} --only CSI-ID-320 -o github"))
-            .expect(code, &[words]);
+        run_cli(&format!("verify --manifests {files} --only CSI-ID-320 -o github"))
+            .assert_exit(code, &[words]);
     }
 }
 
 #[test]
-fn bench() {
-    let node = Node::new();
+fn bench_measures_each_rpc_and_exits_with_1_if_calls_fail() {
+    let node = TestNode::new();
     let bench = format!("bench --duration 50ms --warmup 0s -e {}", node.socket());
-    run(&bench).expect(2, &[&node.socket()]);
+    run_cli(&bench).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.plugin();
-        run(&bench).expect(0, &["GetPluginInfo", "GetPluginCapabilities", "Probe", "p99"]);
+        let _plugin = node.start_driver();
+        run_cli(&bench).assert_exit(0, &["GetPluginInfo", "GetPluginCapabilities", "Probe", "p99"]);
         let total =
-            &run(&format!("{bench} --concurrency 8 --connections 2 -o json")).json()["total"];
+            &run_cli(&format!("{bench} --concurrency 8 --connections 2 -o json")).json()["total"];
         assert!(total["calls"].as_u64() > Some(0), "{total}");
         assert_eq!(total["failed_calls"], 0);
     }
-    let _plugin = node.broken_plugin();
-    run(&format!("{bench} --rpc probe")).expect(1, &["FAILED_PRECONDITION"]);
+    let _plugin = node.start_failing_driver();
+    run_cli(&format!("{bench} --rpc probe")).assert_exit(1, &["FAILED_PRECONDITION"]);
 }
 
 #[test]
-fn demo_leaves_no_folder_behind() {
+fn demo_removes_its_temporary_directory() {
     let folder = tempfile::tempdir().unwrap();
     // A container may have no such directory.
     let temporary = folder.path().join("tmp");
-    let demo = Program::start_with("demo", |command| command.env("TMPDIR", &temporary));
-    demo.wait().expect(0, &["disk.acme.io", "registered", "refused"]);
+    let demo = CliProcess::start_with("demo", |command| command.env("TMPDIR", &temporary));
+    demo.wait().assert_exit(0, &["disk.acme.io", "registered", "refused"]);
     let mut left = fs::read_dir(temporary).unwrap();
     assert!(left.all(|entry| entry.unwrap().file_type().unwrap().is_file()));
 }
 
 #[test]
-fn kubelet_waits_for_one_plugin() {
-    let node = Node::new();
-    let _plugin = node.plugin();
-    let _agent = node.agent("");
+fn kubelet_with_once_exits_with_0_only_if_the_expected_driver_registers() {
+    let node = TestNode::new();
+    let _plugin = node.start_driver();
+    let _agent = node.start_agent("");
     let once = format!("kubelet --root-dir {} --once --expect", node.path(""));
-    run(&format!("{once} disk.acme.io")).expect(0, &["registered disk.acme.io"]);
-    run(&format!("{once} other.acme.io --timeout 200ms")).expect(1, &[]);
-    run(&format!("{once} disk.acme.io --fault refuse=full")).expect(1, &["refused disk.acme.io"]);
-    run("kubelet --root-dir /dev/null/kubelet").expect(2, &["/dev/null/kubelet"]);
+    run_cli(&format!("{once} disk.acme.io")).assert_exit(0, &["registered disk.acme.io"]);
+    run_cli(&format!("{once} other.acme.io --timeout 200ms")).assert_exit(1, &[]);
+    run_cli(&format!("{once} disk.acme.io --fault refuse=full"))
+        .assert_exit(1, &["refused disk.acme.io"]);
+    run_cli("kubelet --root-dir /dev/null/kubelet").assert_exit(2, &["/dev/null/kubelet"]);
 }
 
 #[test]
-fn kubelet_writes_objects_and_a_trace() {
-    let node = Node::new();
-    let _plugin = node.plugin_with("--node-id node-1 --topology acme.io/zone=z1");
-    let _agent = node.agent("");
+fn kubelet_writes_the_node_the_csinode_and_a_call_trace_to_files() {
+    let node = TestNode::new();
+    let _plugin = node.start_driver_with("--node-id node-1 --topology acme.io/zone=z1");
+    let _agent = node.start_agent("");
     let (objects, trace) = (node.path("objects.yaml"), node.path("trace.md"));
-    let kubelet = node.kubelet(&format!("--objects {objects} --trace {trace}"));
-    kubelet.event("registered", 1);
+    let kubelet = node.start_kubelet(&format!("--objects {objects} --trace {trace}"));
+    kubelet.wait_for_event("registered", 1);
     wait_for(|| fs::read_to_string(&objects).unwrap().contains("nodeID: node-1"));
     let objects = fs::read_to_string(objects).unwrap();
     for line in ["kind: Node", "acme.io/zone: z1", "kind: CSINode", "name: disk.acme.io"] {
@@ -338,26 +340,26 @@ fn kubelet_writes_objects_and_a_trace() {
 }
 
 #[test]
-fn wait_registered() {
-    let node = Node::new();
+fn wait_registered_succeeds_only_after_the_kubelet_registers_the_driver() {
+    let node = TestNode::new();
     let file = node.path("state.json");
     let over_http = format!("wait-registered --http-endpoint 127.0.0.1:{}", free_port());
-    run(&format!("{over_http} --timeout 200ms")).expect(2, &[]);
+    run_cli(&format!("{over_http} --timeout 200ms")).assert_exit(2, &[]);
     let from_file = format!("wait-registered --state-file {file}");
-    run(&format!("{from_file} --timeout 200ms")).expect(2, &[&file]);
+    run_cli(&format!("{from_file} --timeout 200ms")).assert_exit(2, &[&file]);
 
-    let waiting = Program::start(&from_file);
-    let agent = node.agent(&format!("--state-file {file}"));
-    wait_for_state(&agent, "waiting_for_plugin");
+    let waiting = CliProcess::start(&from_file);
+    let agent = node.start_agent(&format!("--state-file {file}"));
+    wait_for_registration_state(&agent, "waiting_for_plugin");
     let over_http = format!("wait-registered --http-endpoint 127.0.0.1:{}", agent.port());
     for command in [&over_http, &from_file] {
-        let output = run(&format!("{command} --timeout 500ms"));
+        let output = run_cli(&format!("{command} --timeout 500ms"));
         assert_eq!(output.code, 1);
         assert!(format!("{output:?}").contains("waiting_for_plugin"), "{output:#?}");
     }
-    let _plugin = node.plugin();
-    let _kubelet = node.kubelet_for(&agent, "");
-    run(&over_http).expect(0, &["registered"]);
-    waiting.wait().expect(0, &["registered"]);
-    wait_for(|| run(&from_file).code == 0);
+    let _plugin = node.start_driver();
+    let _kubelet = node.start_kubelet_for(&agent, "");
+    run_cli(&over_http).assert_exit(0, &["registered"]);
+    waiting.wait().assert_exit(0, &["registered"]);
+    wait_for(|| run_cli(&from_file).code == 0);
 }

@@ -4,16 +4,16 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::cli_process::{Output, Program, run, wait_for};
-use crate::test_node::Node;
+use crate::cli_process::{CliOutput, CliProcess, run_cli, wait_for};
+use crate::test_node::TestNode;
 
-const IDENTITY: &str = "plugin_info: {name: disk.acme.io, vendor_version: \"1.2.3\"}\n";
+const PLUGIN_INFO: &str = "plugin_info: {name: disk.acme.io, vendor_version: \"1.2.3\"}\n";
 
-fn check(config: &str) -> Output {
-    let node = Node::new();
+fn check_config(config: &str) -> CliOutput {
+    let node = TestNode::new();
     let file = node.path("csi.yaml");
     fs::write(&file, config).unwrap();
-    let mut output = run(&format!("config check {file}"));
+    let mut output = run_cli(&format!("config check {file}"));
     // The path may have digits too.
     for text in [&mut output.stdout, &mut output.stderr] {
         *text = text.replace(&file, "FILE");
@@ -22,17 +22,17 @@ fn check(config: &str) -> Output {
 }
 
 #[test]
-fn the_example_is_valid_and_shows_every_key() {
-    let example = run("config example").stdout;
-    assert_eq!(check(&example).code, 0);
-    let schema = run("config schema").json();
+fn the_example_config_is_valid_and_shows_every_key() {
+    let example = run_cli("config example").stdout;
+    assert_eq!(check_config(&example).code, 0);
+    let schema = run_cli("config schema").json();
     for key in schema["properties"].as_object().unwrap().keys() {
         assert!(example.contains(&format!("{key}:")), "{key}");
     }
 }
 
 #[test]
-fn mistakes_are_reported_with_line_and_column() {
+fn config_errors_are_reported_with_line_and_column() {
     for (config, line, column) in [
         ("chekcs: []", "2", "1"),
         ("startup_timeout: soon", "2", "18"),
@@ -43,7 +43,7 @@ fn mistakes_are_reported_with_line_and_column() {
         ("node: {node_id: [1]}", "2", "17"),
         ("node: {node_id: a}\nnode: {node_id: b}", "3", "1"),
     ] {
-        let output = check(&format!("{IDENTITY}{config}\n"));
+        let output = check_config(&format!("{PLUGIN_INFO}{config}\n"));
         assert_ne!(output.code, 0, "{config}");
         let text = output.stdout.clone() + &output.stderr;
         let numbers: Vec<_> =
@@ -53,7 +53,7 @@ fn mistakes_are_reported_with_line_and_column() {
 }
 
 #[test]
-fn values_are_taken_as_people_type_them() {
+fn quoted_numbers_variables_and_short_check_forms_are_accepted() {
     for config in [
         "node: {node_id: $HOME}",
         "node: {node_id: a, max_volumes_per_node: \"16\"}",
@@ -66,13 +66,13 @@ fn values_are_taken_as_people_type_them() {
         "checks:\n- {name: pool, mount: /pool}",
         "checks:\n- {name: backend, grpc: 'unix:///run/csi.sock'}",
     ] {
-        let output = check(&format!("{IDENTITY}{config}\n"));
+        let output = check_config(&format!("{PLUGIN_INFO}{config}\n"));
         assert_eq!(output.code, 0, "{config}: {output:#?}");
     }
 }
 
 #[test]
-fn what_could_be_misread_is_refused() {
+fn blank_or_ambiguous_config_values_are_rejected_with_their_position() {
     for (config, place, message) in [
         (
             "node: {node_id: $NO_SUCH_NAME}",
@@ -96,7 +96,7 @@ fn what_could_be_misread_is_refused() {
             "there is no shell",
         ),
     ] {
-        let output = check(&format!("{IDENTITY}{config}\n"));
+        let output = check_config(&format!("{PLUGIN_INFO}{config}\n"));
         assert_ne!(output.code, 0, "{config}");
         for expected in [place, message] {
             assert!(output.stderr.contains(expected), "{config}: {output:#?}");
@@ -105,20 +105,20 @@ fn what_could_be_misread_is_refused() {
 }
 
 #[test]
-fn a_plugin_does_not_start_with_a_wrong_file() {
-    let node = Node::new();
+fn serve_does_not_start_with_a_missing_or_invalid_config_file() {
+    let node = TestNode::new();
     let file = node.path("csi.yaml");
     let serve = format!("serve --config {file} -e {}", node.socket());
-    run(&serve).expect(2, &[&file]);
-    run(&format!("config check {file}")).expect(2, &[&file]);
+    run_cli(&serve).assert_exit(2, &[&file]);
+    run_cli(&format!("config check {file}")).assert_exit(2, &[&file]);
     fs::write(&file, "plugin_info: {name: disk_a, vendor_version: \"1\"}").unwrap();
-    run(&serve).expect(2, &[&file, "name"]);
-    assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+    run_cli(&serve).assert_exit(2, &[&file, "name"]);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
 #[test]
-fn flags_replace_settings_of_the_file() {
-    let node = Node::new();
+fn flags_override_the_settings_of_the_config_file() {
+    let node = TestNode::new();
     let config = r#"{
         "plugin_info": {
             "name": "file.acme.io",
@@ -132,20 +132,20 @@ fn flags_replace_settings_of_the_file() {
     }"#;
     fs::write(node.path("csi.json"), config).unwrap();
     let _plugin =
-        node.plugin_with(&format!("--config {} --manifest b=flag", node.path("csi.json")));
-    let info = run(&format!("info -o json -e {}", node.socket())).json();
+        node.start_driver_with(&format!("--config {} --manifest b=flag", node.path("csi.json")));
+    let info = run_cli(&format!("info -o json -e {}", node.socket())).json();
     let manifest = json!({ "a": "file", "b": "flag" });
     assert_eq!(
         info,
         json!({ "name": "disk.acme.io", "vendor_version": "1.2.3", "manifest": manifest })
     );
-    let capabilities = run(&format!("capabilities -o json -e {}", node.socket())).json();
+    let capabilities = run_cli(&format!("capabilities -o json -e {}", node.socket())).json();
     let controller = json!({ "service": { "type": "CONTROLLER_SERVICE" } });
     assert_eq!(capabilities["capabilities"], json!([controller]));
 }
 
 #[test]
-fn a_response_with_comment_lines_is_a_configuration() {
+fn an_identity_response_in_json_with_comments_works_as_a_config_file() {
     for (response, command, expected) in [
         (
             r#"{"name": "a.acme.io", "vendor_version": "2", "manifest": {"url": "https://a"}}"#,
@@ -161,16 +161,17 @@ fn a_response_with_comment_lines_is_a_configuration() {
         (r#"{"ready": false}"#, "probe", r#""ready": false"#),
     ] {
         let text = format!("// 示例\r\n{response}\r\n// the end: NOT_READY\r\n");
-        check(&text).expect(0, &["is valid"]);
-        let node = Node::new();
+        check_config(&text).assert_exit(0, &["is valid"]);
+        let node = TestNode::new();
         let (file, socket) = (node.path("response.json"), node.socket());
         fs::write(&file, text).unwrap();
-        let _plugin = Program::start(&format!("serve -e {socket} --config {file}"));
-        wait_for(|| run(&format!("{command} -e {socket} -o json")).stdout.contains(expected));
+        let _plugin = CliProcess::start(&format!("serve -e {socket} --config {file}"));
+        wait_for(|| run_cli(&format!("{command} -e {socket} -o json")).stdout.contains(expected));
     }
 }
 
 #[test]
-fn a_typo_in_a_response_is_named() {
-    check(r#"{"name": "a.io", "vendor_verison": "1"}"#).expect(2, &["`vendor_verison`"]);
+fn a_misspelled_key_in_a_json_response_file_is_named_in_the_error() {
+    check_config(r#"{"name": "a.io", "vendor_verison": "1"}"#)
+        .assert_exit(2, &["`vendor_verison`"]);
 }

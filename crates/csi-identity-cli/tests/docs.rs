@@ -8,36 +8,39 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::cli_process::{self, binary, free_port};
+use crate::cli_process::{self, binary_path, free_port};
 
 /// How a link begins that has to work outside the repository too.
-const REPOSITORY: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
+const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }
 
-fn entries(folder: &str) -> Vec<PathBuf> {
-    fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().path()).collect()
+fn directory_entries(folder: &str) -> Vec<PathBuf> {
+    fs::read_dir(repository_root().join(folder))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 /// The Markdown files in a folder.
-fn pages(folder: &str) -> Vec<PathBuf> {
+fn markdown_pages(folder: &str) -> Vec<PathBuf> {
     let is_page = |path: &PathBuf| path.extension().is_some_and(|it| it == "md");
-    entries(folder).into_iter().filter(is_page).collect()
+    directory_entries(folder).into_iter().filter(is_page).collect()
 }
 
 fn readmes_of_crates() -> Vec<PathBuf> {
-    entries("crates").iter().map(|folder| folder.join("README.md")).collect()
+    directory_entries("crates").iter().map(|folder| folder.join("README.md")).collect()
 }
 
-fn links(page: &Path) -> Vec<String> {
+fn link_targets(page: &Path) -> Vec<String> {
     let text = fs::read_to_string(page).unwrap();
     text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0.to_owned())).collect()
 }
 
 /// The blocks of a page: language and text.
-fn blocks(page: &Path) -> Vec<(String, String)> {
+fn code_blocks(page: &Path) -> Vec<(String, String)> {
     let page = fs::read_to_string(page).unwrap();
     // Every second part is a block.
     let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
@@ -45,10 +48,10 @@ fn blocks(page: &Path) -> Vec<(String, String)> {
 }
 
 /// Runs commands in a folder, with another one for the node and a free port. Returns their output.
-fn run(commands: &str, folder: &Path) -> String {
+fn run_in_shell(commands: &str, folder: &Path) -> String {
     let node = tempfile::tempdir().unwrap();
     let path = node.path().display().to_string();
-    symlink(binary(), node.path().join("csi-identity")).unwrap();
+    symlink(binary_path(), node.path().join("csi-identity")).unwrap();
     let commands = commands.replace("/tmp/node", &path).replace("9808", &free_port().to_string());
     let output = Command::new("timeout")
         .args(["--kill-after=1", "600", "bash", "-e", "-c"])
@@ -67,13 +70,13 @@ fn run(commands: &str, folder: &Path) -> String {
 }
 
 #[test]
-fn examples_work() {
+fn shell_examples_without_curl_print_what_the_docs_show() {
     run_examples(|commands| !commands.contains("curl"));
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn examples_with_curl_work() {
+fn shell_examples_with_curl_print_what_the_docs_show() {
     run_examples(|commands| commands.contains("curl"));
 }
 
@@ -81,9 +84,11 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
     let readmes = ["README.md", "README.zh-CN.md", "crates/csi-identity-cli/README.md"];
     // Pages in two languages share most examples.
     let mut examples = BTreeMap::new();
-    for page in readmes.map(|name| root().join(name)).into_iter().chain(pages("docs")) {
+    for page in
+        readmes.map(|name| repository_root().join(name)).into_iter().chain(markdown_pages("docs"))
+    {
         let mut commands = None;
-        for (language, text) in blocks(&page) {
+        for (language, text) in code_blocks(&page) {
             match &*language {
                 "sh" if !text.contains("cargo") => {
                     examples.entry(text.clone()).or_insert(None);
@@ -99,7 +104,7 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
     assert!(!examples.is_empty());
     let folder = tempfile::tempdir().unwrap();
     for (commands, expected) in examples {
-        let output = run(&commands, folder.path());
+        let output = run_in_shell(&commands, folder.path());
         if let Some(expected) = expected {
             assert_eq!(output, expected, "{commands}");
         }
@@ -108,9 +113,9 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
 
 #[test]
 fn readmes_show_lines_that_the_demo_prints() {
-    let output = cli_process::run("demo").stdout;
+    let output = cli_process::run_cli("demo").stdout;
     for page in ["README.md", "README.zh-CN.md"] {
-        let blocks = blocks(&root().join(page));
+        let blocks = code_blocks(&repository_root().join(page));
         let (_, excerpt) = blocks.iter().find(|(language, _)| language.is_empty()).unwrap();
         for line in excerpt.lines() {
             let without_time =
@@ -122,17 +127,23 @@ fn readmes_show_lines_that_the_demo_prints() {
 
 /// The example itself is run by the tests of its crate.
 #[test]
-fn pages_show_the_identity_example_as_it_is() {
-    let example = fs::read_to_string(root().join("crates/csi-identity/examples/identity.rs"));
+fn readmes_and_guides_contain_the_exact_code_of_the_identity_example() {
+    let example =
+        fs::read_to_string(repository_root().join("crates/csi-identity/examples/identity.rs"));
     let code = example.unwrap().split_once("\n\n").unwrap().1.to_owned();
     for page in ["README.md", "README.zh-CN.md", "docs/guide.md", "docs/guide.zh-CN.md"] {
-        assert!(blocks(&root().join(page)).iter().any(|(_, text)| *text == code), "{page}");
+        assert!(
+            code_blocks(&repository_root().join(page)).iter().any(|(_, text)| *text == code),
+            "{page}"
+        );
     }
 }
 
 #[test]
-fn the_driver_of_the_tutorial_is_as_short_as_the_readme_says() {
-    let code = blocks(&root().join("docs/driver.md")).into_iter().filter(|(it, _)| it == "rust");
+fn the_driver_of_the_tutorial_has_at_most_120_lines() {
+    let code = code_blocks(&repository_root().join("docs/driver.md"))
+        .into_iter()
+        .filter(|(it, _)| it == "rust");
     let lines = code.map(|(_, text)| text).collect::<Vec<_>>().join("\n").lines().count();
     assert!((1..=120).contains(&lines), "{lines}");
 }
@@ -147,25 +158,25 @@ fn readmes_of_crates_show_code_that_compiles() {
     for page in readmes_of_crates() {
         let sources = ["src/lib.rs", "examples/identity.rs"].map(|it| page.with_file_name(it));
         let source: String = sources.iter().filter_map(|it| fs::read_to_string(it).ok()).collect();
-        for (_, code) in blocks(&page).iter().filter(|(language, _)| language == "rust") {
+        for (_, code) in code_blocks(&page).iter().filter(|(language, _)| language == "rust") {
             assert!(lines(&source).contains(&lines(code)), "{page:?}:\n{code}");
         }
     }
 }
 
 #[test]
-fn the_reference_names_each_command_and_key() {
-    let page = fs::read_to_string(root().join("docs/commands.md")).unwrap();
-    let (mut names, schema) = (Vec::new(), cli_process::run("config schema").json());
+fn the_command_reference_names_each_command_and_config_key() {
+    let page = fs::read_to_string(repository_root().join("docs/commands.md")).unwrap();
+    let (mut names, schema) = (Vec::new(), cli_process::run_cli("config schema").json());
     for parent in ["", "config "] {
-        let help = cli_process::run(&format!("{parent}--help")).stdout;
+        let help = cli_process::run_cli(&format!("{parent}--help")).stdout;
         let list = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
         // A long description continues on a line that begins with more spaces.
         let commands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         let commands = commands.filter(|it| !["", "help"].contains(it));
         names.extend(commands.map(|command| format!("{parent}{command}")));
     }
-    add_keys(&schema, &mut names);
+    collect_schema_keys(&schema, &mut names);
     for name in ["wait-registered", "config check", "vendor_version", "health_service"] {
         assert!(names.iter().any(|it| it == name), "{name} is not in {names:?}");
     }
@@ -179,36 +190,36 @@ fn the_reference_names_each_command_and_key() {
 }
 
 #[test]
-fn the_page_of_rules_is_current() {
+fn the_rules_page_equals_the_output_of_verify_list() {
     let command = "verify --list --format markdown";
-    let page = fs::read_to_string(root().join("docs/verify-rules.md")).unwrap();
+    let page = fs::read_to_string(repository_root().join("docs/verify-rules.md")).unwrap();
     assert!(
-        page == cli_process::run(command).stdout,
+        page == cli_process::run_cli(command).stdout,
         "run `cargo run -- {command}=docs/verify-rules.md`"
     );
 }
 
 /// Collects the keys that a JSON Schema allows, at any depth.
-fn add_keys(schema: &Value, keys: &mut Vec<String>) {
+fn collect_schema_keys(schema: &Value, keys: &mut Vec<String>) {
     match schema {
         Value::Object(object) => {
             let properties = object.get("properties").and_then(Value::as_object);
             keys.extend(properties.into_iter().flat_map(|it| it.keys().cloned()));
-            object.values().for_each(|it| add_keys(it, keys));
+            object.values().for_each(|it| collect_schema_keys(it, keys));
         }
-        Value::Array(list) => list.iter().for_each(|it| add_keys(it, keys)),
+        Value::Array(list) => list.iter().for_each(|it| collect_schema_keys(it, keys)),
         _ => {}
     }
 }
 
 #[test]
-fn links_lead_somewhere() {
-    let pages = [pages("."), pages("docs"), readmes_of_crates()].concat();
+fn relative_links_in_the_docs_point_to_existing_files_and_headings() {
+    let pages = [markdown_pages("."), markdown_pages("docs"), readmes_of_crates()].concat();
     assert!(pages.len() > 10, "{pages:?}");
     for page in pages {
-        for link in links(&page) {
-            let (folder, path) = match link.strip_prefix(REPOSITORY) {
-                Some(path) => (root(), path),
+        for link in link_targets(&page) {
+            let (folder, path) = match link.strip_prefix(REPOSITORY_URL) {
+                Some(path) => (repository_root(), path),
                 None if link.contains("://") => continue,
                 None => (page.parent().unwrap().to_owned(), &*link),
             };
@@ -218,7 +229,10 @@ fn links_lead_somewhere() {
             if !anchor.is_empty() {
                 let text = fs::read_to_string(target).unwrap();
                 let mut headings = text.lines().filter(|line| line.starts_with('#'));
-                assert!(headings.any(|heading| anchor_of(heading) == anchor), "{page:?}: {link}");
+                assert!(
+                    headings.any(|heading| heading_anchor(heading) == anchor),
+                    "{page:?}: {link}"
+                );
             }
         }
     }
@@ -228,17 +242,17 @@ fn links_lead_somewhere() {
 #[test]
 fn readmes_of_crates_have_no_relative_links() {
     for page in readmes_of_crates() {
-        for link in links(&page) {
+        for link in link_targets(&page) {
             assert!(link.starts_with("https://") || link.starts_with('#'), "{page:?}: {link}");
         }
     }
 }
 
 #[test]
-fn readmes_lead_to_each_page() {
+fn both_readmes_link_to_each_docs_page() {
     for readme in ["README.md", "README.zh-CN.md"] {
-        let links = links(&root().join(readme));
-        for page in pages("docs") {
+        let links = link_targets(&repository_root().join(readme));
+        for page in markdown_pages("docs") {
             // Either language will do.
             let name = page.file_name().unwrap().to_str().unwrap().split('.').next().unwrap();
             let start = format!("docs/{name}.");
@@ -248,15 +262,15 @@ fn readmes_lead_to_each_page() {
 }
 
 /// What GitHub makes of a heading.
-fn anchor_of(heading: &str) -> String {
+fn heading_anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
     text.replace(|letter: char| !letter.is_alphanumeric() && !"-_".contains(letter), "")
 }
 
 /// Cargo refuses a workspace that is not complete.
 #[test]
-fn images_are_built_with_all_packages() {
-    let read = |file| fs::read_to_string(root().join(file)).unwrap();
+fn the_docker_build_context_includes_all_workspace_members() {
+    let read = |file| fs::read_to_string(repository_root().join(file)).unwrap();
     let (manifest, files) = (read("Cargo.toml"), read(".dockerignore"));
     let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
     for member in members.split(", ") {
@@ -268,12 +282,12 @@ fn images_are_built_with_all_packages() {
 #[test]
 #[ignore = "makes an optimised build"]
 fn cargo_commands_of_the_readme_work() {
-    for (language, text) in blocks(&root().join("README.md")) {
+    for (language, text) in code_blocks(&repository_root().join("README.md")) {
         let commands = text.lines().filter_map(|line| line.strip_prefix("$ "));
         if language == "console" {
             // These are the tests.
             for command in commands.filter(|command| !command.starts_with("cargo test")) {
-                run(command, &root());
+                run_in_shell(command, &repository_root());
             }
         }
     }
@@ -283,14 +297,14 @@ fn cargo_commands_of_the_readme_work() {
 #[ignore = "compiles a driver outside the workspace"]
 fn the_tutorial_works() {
     let folder = tempfile::tempdir().unwrap();
-    symlink(root(), folder.path().join("csi-identity")).unwrap();
-    run("cargo new images", folder.path());
+    symlink(repository_root(), folder.path().join("csi-identity")).unwrap();
+    run_in_shell("cargo new images", folder.path());
     let project = folder.path().join("images");
     let (manifest, mut code) = (project.join("Cargo.toml"), String::new());
     // `interop` builds this driver too.
-    let target = root().join("target/interop/newcomer/target");
+    let target = repository_root().join("target/interop/newcomer/target");
     let shared_build = format!("export CARGO_TARGET_DIR={target:?} CARGO_PROFILE_DEV_DEBUG=0");
-    for (language, text) in blocks(&root().join("docs/driver.md")) {
+    for (language, text) in code_blocks(&repository_root().join("docs/driver.md")) {
         match &*language {
             "toml" => {
                 let package = fs::read_to_string(&manifest).unwrap().replace("[dependencies]", "");
@@ -299,7 +313,7 @@ fn the_tutorial_works() {
             "rust" => code += &text,
             "sh" => {
                 fs::write(project.join("src/main.rs"), &code).unwrap();
-                run(&format!("{shared_build}\n{text}"), &project);
+                run_in_shell(&format!("{shared_build}\n{text}"), &project);
             }
             _ => {}
         }

@@ -13,19 +13,19 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::cli_process::{Output, Program, binary, run, wait_for};
+use crate::cli_process::{CliOutput, CliProcess, binary_path, run_cli, wait_for};
 
-const ROOT: &str = "/var/lib/kubelet";
-const NAME: &str = "disk.acme.io";
+const KUBELET_ROOT: &str = "/var/lib/kubelet";
+const DRIVER_NAME: &str = "disk.acme.io";
 
 /// A file system, and in its /proc only processes that belong to the test.
 #[derive(Debug)]
-struct Machine {
+struct FakeHost {
     folder: TempDir,
     _watch: OwnedFd,
 }
 
-impl Machine {
+impl FakeHost {
     /// A kubelet with this root directory watches for drivers.
     fn new(root: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -34,7 +34,7 @@ impl Machine {
         let watch = inotify::init(CreateFlags::CLOEXEC).unwrap();
         inotify::add_watch(&watch, registry, WatchFlags::CREATE).unwrap();
         let machine = Self { folder, _watch: watch };
-        machine.show(std::process::id(), "kubelet");
+        machine.add_process(std::process::id(), "kubelet");
         machine
     }
 
@@ -43,7 +43,7 @@ impl Machine {
     }
 
     /// Lets `doctor` see a process. For that process, the folder is the root of the file system.
-    fn show(&self, pid: u32, name: &str) {
+    fn add_process(&self, pid: u32, name: &str) {
         let folder = self.path(&format!("/proc/{pid}"));
         fs::create_dir_all(format!("{folder}/net")).unwrap();
         fs::write(format!("{folder}/comm"), format!("{name}\n")).unwrap();
@@ -54,31 +54,31 @@ impl Machine {
     }
 
     /// Starts a driver that registers itself below a root directory.
-    fn driver(&self, root: &str) -> Program {
-        self.driver_at(root, &format!("{root}/plugins/{NAME}/csi.sock"))
+    fn start_driver(&self, root: &str) -> CliProcess {
+        self.start_driver_with_endpoint(root, &format!("{root}/plugins/{DRIVER_NAME}/csi.sock"))
     }
 
     /// Starts a driver that sends the kubelet to another path.
-    fn driver_at(&self, root: &str, endpoint: &str) -> Program {
+    fn start_driver_with_endpoint(&self, root: &str, endpoint: &str) -> CliProcess {
         let (registry, folder) =
-            (format!("{root}/plugins_registry"), format!("{root}/plugins/{NAME}"));
+            (format!("{root}/plugins_registry"), format!("{root}/plugins/{DRIVER_NAME}"));
         for folder in [&registry, &folder] {
             fs::create_dir_all(self.path(folder)).unwrap();
         }
-        let driver = Program::start(&format!(
-            "serve -e {} --name {NAME} --vendor-version 1.2.3 --node-id node-1 --register \
+        let driver = CliProcess::start(&format!(
+            "serve -e {} --name {DRIVER_NAME} --vendor-version 1.2.3 --node-id node-1 --register \
              --plugin-registration-path {} --http-endpoint 127.0.0.1:PORT \
              --kubelet-registration-path {endpoint}",
             self.path(&format!("{folder}/csi.sock")),
             self.path(&registry),
         ));
-        wait_for(|| Path::new(&self.path(&format!("{registry}/{NAME}-reg.sock"))).exists());
-        self.show(driver.pid(), "driver");
+        wait_for(|| Path::new(&self.path(&format!("{registry}/{DRIVER_NAME}-reg.sock"))).exists());
+        self.add_process(driver.pid(), "driver");
         driver
     }
 
     /// Lists the sockets that processes of this machine listen on.
-    fn list_sockets(&self) {
+    fn update_socket_lists(&self) {
         let sockets = fs::read_to_string("/proc/net/unix").unwrap();
         let folder = self.path("");
         let ours = sockets.lines().filter(|line| line.contains(&folder));
@@ -88,10 +88,10 @@ impl Machine {
         }
     }
 
-    fn doctor(&self, args: &str) -> Output {
-        self.list_sockets();
+    fn run_doctor(&self, args: &str) -> CliOutput {
+        self.update_socket_lists();
         let (folder, began) = (self.path(""), Instant::now());
-        let output = Program::start_with(&format!("doctor --root {folder} {args}"), |command| {
+        let output = CliProcess::start_with(&format!("doctor --root {folder} {args}"), |command| {
             // No other cluster is asked.
             command.env("KUBECONFIG", self.path("/kubeconfig")).env("NODE_NAME", "node-1")
         });
@@ -102,122 +102,128 @@ impl Machine {
 
     /// Compares the first line.
     #[track_caller]
-    fn expect(&self, args: &str, cause: &str) {
-        let output = self.doctor(args);
+    fn assert_first_problem(&self, args: &str, cause: &str) {
+        let output = self.run_doctor(args);
         assert_eq!((output.code, output.stdout.lines().next()), (1, Some(cause)), "{output:#?}");
     }
 }
 
 #[test]
-fn nothing_is_wrong() {
-    let machine = Machine::new(ROOT);
-    let driver = machine.driver(ROOT);
-    for args in ["", NAME] {
-        machine.doctor(args).expect(0, &["No problem found with disk.acme.io", "Not checked"]);
+fn doctor_finds_no_problem_on_a_healthy_node() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let driver = machine.start_driver(KUBELET_ROOT);
+    for args in ["", DRIVER_NAME] {
+        machine
+            .run_doctor(args)
+            .assert_exit(0, &["No problem found with disk.acme.io", "Not checked"]);
     }
-    let report = machine.doctor("-o json").json();
+    let report = machine.run_doctor("-o json").json();
     assert_eq!(report["findings"].as_array().unwrap().len(), 0);
-    assert_eq!(report["kubelet"]["root_dir"], ROOT);
+    assert_eq!(report["kubelet"]["root_dir"], KUBELET_ROOT);
     // The driver still waits for a real one.
-    let state = driver.get("/registrationz").1;
+    let state = driver.http_get("/registrationz").1;
     assert!(state.contains("no kubelet has called yet"), "{state}");
 }
 
 #[test]
-fn the_kubelet_has_another_root_directory() {
-    for (root, other) in [("/var/lib/k0s/kubelet", ROOT), (ROOT, "/data/kubelet")] {
-        let machine = Machine::new(root);
-        let _driver = machine.driver(other);
+fn doctor_reports_a_driver_that_registers_in_the_wrong_kubelet_root() {
+    for (root, other) in [("/var/lib/k0s/kubelet", KUBELET_ROOT), (KUBELET_ROOT, "/data/kubelet")] {
+        let machine = FakeHost::new(root);
+        let _driver = machine.start_driver(other);
         let cause = format!(
             "disk.acme.io registers in {other}, but the kubelet's root directory is {root}."
         );
-        machine.expect(NAME, &cause);
-        machine.expect("", &cause);
+        machine.assert_first_problem(DRIVER_NAME, &cause);
+        machine.assert_first_problem("", &cause);
     }
 }
 
 #[test]
-fn a_link_is_no_other_root_directory() {
-    let machine = Machine::new("/data/kubelet");
+fn doctor_accepts_a_symlink_from_the_default_root_to_the_kubelet_root() {
+    let machine = FakeHost::new("/data/kubelet");
     fs::create_dir_all(machine.path("/var/lib")).unwrap();
-    symlink("/data/kubelet", machine.path(ROOT)).unwrap();
-    let _driver = machine.driver("/data/kubelet");
-    machine.doctor("").expect(0, &["No problem found"]);
+    symlink("/data/kubelet", machine.path(KUBELET_ROOT)).unwrap();
+    let _driver = machine.start_driver("/data/kubelet");
+    machine.run_doctor("").assert_exit(0, &["No problem found"]);
 }
 
 #[test]
-fn the_driver_hangs() {
-    let machine = Machine::new(ROOT);
-    fs::create_dir_all(machine.path(&format!("{ROOT}/plugins/{NAME}"))).unwrap();
-    let socket = format!("{ROOT}/plugins/{NAME}/csi.sock");
+fn doctor_reports_a_driver_that_does_not_respond() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    fs::create_dir_all(machine.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"))).unwrap();
+    let socket = format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}/csi.sock");
     let _driver = UnixListener::bind(machine.path(&socket)).unwrap();
     let cause = format!("disk.acme.io does not respond on {socket}: no answer within 2s.");
-    machine.expect(NAME, &cause);
+    machine.assert_first_problem(DRIVER_NAME, &cause);
 }
 
 #[test]
-fn the_driver_was_killed() {
-    let machine = Machine::new(ROOT);
-    let driver = machine.driver(ROOT);
+fn doctor_reports_the_stale_registration_socket_of_a_killed_driver() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let driver = machine.start_driver(KUBELET_ROOT);
     driver.signal(Signal::KILL);
     driver.wait();
     let cause =
         "The registration socket of disk.acme.io was left behind: no process listens on it.";
-    machine.expect("", cause);
+    machine.assert_first_problem("", cause);
 }
 
 #[test]
-fn the_registration_socket_was_deleted() {
-    let machine = Machine::new(ROOT);
-    let socket = machine.path(&format!("{ROOT}/plugins_registry/{NAME}-reg.sock"));
+fn doctor_reports_a_deleted_registration_socket() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let socket = machine.path(&format!("{KUBELET_ROOT}/plugins_registry/{DRIVER_NAME}-reg.sock"));
     let _registrar = UnixListener::bind(&socket).unwrap();
     fs::remove_file(socket).unwrap();
-    machine.expect(
+    machine.assert_first_problem(
         "",
         "The registration socket of disk.acme.io was deleted, and its registrar does not notice.",
     );
 }
 
 #[test]
-fn the_driver_is_not_there() {
-    let machine = Machine::new(ROOT);
-    machine.expect("", "No CSI driver runs on this node.");
-    let _driver = machine.driver(ROOT);
-    machine.expect("efs.csi.aws.com", "efs.csi.aws.com does not run on this node.");
-    machine
-        .expect("disk.amce.io", "This node has no driver disk.amce.io, but it has disk.acme.io.");
+fn doctor_reports_an_absent_driver_and_suggests_a_similar_name() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    machine.assert_first_problem("", "No CSI driver runs on this node.");
+    let _driver = machine.start_driver(KUBELET_ROOT);
+    machine.assert_first_problem("efs.csi.aws.com", "efs.csi.aws.com does not run on this node.");
+    machine.assert_first_problem(
+        "disk.amce.io",
+        "This node has no driver disk.amce.io, but it has disk.acme.io.",
+    );
 }
 
 #[test]
-fn the_kubelet_is_sent_to_a_path_of_the_container() {
-    let machine = Machine::new(ROOT);
-    let _driver = machine.driver_at(ROOT, "/csi/csi.sock");
-    let output = machine.doctor("");
-    let expected = format!("Set --kubelet-registration-path to {ROOT}/plugins/{NAME}/csi.sock.");
-    output.expect(1, &["\"/csi/csi.sock\", which does not exist", &expected]);
+fn doctor_reports_a_registration_path_that_exists_only_in_the_container() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let _driver = machine.start_driver_with_endpoint(KUBELET_ROOT, "/csi/csi.sock");
+    let output = machine.run_doctor("");
+    let expected = format!(
+        "Set --kubelet-registration-path to {KUBELET_ROOT}/plugins/{DRIVER_NAME}/csi.sock."
+    );
+    output.assert_exit(1, &["\"/csi/csi.sock\", which does not exist", &expected]);
 }
 
 #[test]
-fn the_kubelet_has_lost_its_directory() {
-    let machine = Machine::new(ROOT);
-    let registry = format!("{ROOT}/plugins_registry");
+fn doctor_reports_a_kubelet_that_does_not_watch_a_recreated_plugins_registry() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let registry = format!("{KUBELET_ROOT}/plugins_registry");
     fs::remove_dir(machine.path(&registry)).unwrap();
-    let _driver = machine.driver(ROOT);
+    let _driver = machine.start_driver(KUBELET_ROOT);
     let cause = format!("The kubelet does not watch {registry}, so it finds no new drivers.");
-    machine.expect(NAME, &cause);
+    machine.assert_first_problem(DRIVER_NAME, &cause);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn inotify_is_used_up() {
-    let machine = Machine::new(ROOT);
-    let _driver = machine.driver(ROOT);
-    machine.list_sockets();
+fn doctor_reports_that_all_inotify_instances_are_in_use() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let _driver = machine.start_driver(KUBELET_ROOT);
+    machine.update_socket_lists();
     // The limit is for a user namespace, which has no other process.
     let limited = "echo 0 > /proc/sys/user/max_inotify_instances; exec \"$@\"";
     let output = Command::new("unshare")
         .args(["--user", "--map-root-user", "sh", "-c", limited, "sh"])
-        .arg(binary())
+        .arg(binary_path())
         .args(["doctor", "--root", &machine.path("")])
         .output()
         .unwrap();
@@ -226,7 +232,7 @@ fn inotify_is_used_up() {
 }
 
 /// An API server with a CSINode that has this driver, and nothing else.
-fn serve_api(machine: &Machine, driver: &'static str) {
+fn start_api_server(machine: &FakeHost, driver: &'static str) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
     let kubeconfig = serde_json::json!({
@@ -262,24 +268,24 @@ fn serve_api(machine: &Machine, driver: &'static str) {
 }
 
 #[test]
-fn the_cluster_is_asked() {
-    let machine = Machine::new(ROOT);
-    let _driver = machine.driver(ROOT);
-    serve_api(&machine, NAME);
-    let output = machine.doctor("");
-    output.expect(0, &["No problem found with disk.acme.io"]);
+fn doctor_reports_a_driver_that_the_csinode_does_not_list() {
+    let machine = FakeHost::new(KUBELET_ROOT);
+    let _driver = machine.start_driver(KUBELET_ROOT);
+    start_api_server(&machine, DRIVER_NAME);
+    let output = machine.run_doctor("");
+    output.assert_exit(0, &["No problem found with disk.acme.io"]);
     assert!(!output.stdout.contains("Not checked"), "{output:#?}");
-    serve_api(&machine, "other.acme.io");
-    machine.expect(
+    start_api_server(&machine, "other.acme.io");
+    machine.assert_first_problem(
         "",
         "The kubelet has not accepted disk.acme.io, although the driver responds correctly.",
     );
 }
 
 #[test]
-fn there_is_no_kubelet() {
+fn doctor_exits_with_2_if_no_kubelet_runs() {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("proc")).unwrap();
     let doctor = format!("doctor --root {}", folder.path().display());
-    run(&doctor).expect(2, &["no kubelet found"]);
+    run_cli(&doctor).assert_exit(2, &["no kubelet found"]);
 }

@@ -6,40 +6,40 @@ use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::thread;
 
-use crate::cli_process::{free_port, run, wait_for};
-use crate::test_node::Node;
+use crate::cli_process::{free_port, run_cli, wait_for};
+use crate::test_node::TestNode;
 
 /// Starts a plugin with one check, and switches what is checked on, off and on again.
-fn assert_follows(node: &Node, check: &str, mut switch: impl FnMut(bool)) {
+fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut switch: impl FnMut(bool)) {
     let timing = "interval: 100ms, timeout: 100ms, failure_threshold: 1";
     let _plugin =
-        node.plugin_with_config(&format!("checks: [{{name: backend, {check}, {timing}}}]"));
+        node.start_driver_with_config(&format!("checks: [{{name: backend, {check}, {timing}}}]"));
     let probe = format!("probe -e {}", node.socket());
     let is_error = check.contains("on_failure: error");
     let failed = if is_error { "FAILED_PRECONDITION: NOT_READY: backend" } else { "not ready" };
     for (on, expected) in [(true, "ready"), (false, failed), (true, "ready")] {
         switch(on);
         wait_for(|| {
-            let output = run(&probe);
+            let output = run_cli(&probe);
             output.code == i32::from(!on) && output.stdout.starts_with(expected)
         });
     }
 }
 
 #[test]
-fn follows_a_tcp_port() {
+fn the_driver_is_ready_only_while_its_tcp_check_can_connect() {
     let port = free_port();
     let mut listener = None;
-    assert_follows(&Node::new(), &format!("tcp: \"127.0.0.1:{port}\""), |on| {
+    assert_probe_tracks_backend(&TestNode::new(), &format!("tcp: \"127.0.0.1:{port}\""), |on| {
         listener = on.then(|| TcpListener::bind(("127.0.0.1", port)).unwrap());
     });
 }
 
 #[test]
-fn follows_a_web_server() {
+fn the_driver_is_ready_only_while_its_http_check_gets_status_200() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = server.local_addr().unwrap();
-    let node = Node::new();
+    let node = TestNode::new();
     let status = node.path("status");
     fs::write(&status, "500").unwrap();
     let file = status.clone();
@@ -51,46 +51,54 @@ fn follows_a_web_server() {
             let _ = write!(stream, "HTTP/1.1 {status} x\r\ncontent-length: 2\r\n\r\nok");
         }
     });
-    assert_follows(&node, &format!("http: {{url: \"http://{address}/health\", body: ok}}"), |on| {
-        fs::write(&status, if on { "200" } else { "503" }).unwrap();
-    });
+    assert_probe_tracks_backend(
+        &node,
+        &format!("http: {{url: \"http://{address}/health\", body: ok}}"),
+        |on| {
+            fs::write(&status, if on { "200" } else { "503" }).unwrap();
+        },
+    );
 }
 
 #[test]
-fn follows_a_command_and_a_path() {
+fn the_driver_is_ready_only_while_its_exec_or_path_check_passes() {
     for check in ["exec: [test, -e, FILE]", "path: FILE", "path: FILE, on_failure: error"] {
-        let node = Node::new();
+        let node = TestNode::new();
         let file = node.path("ready");
-        assert_follows(&node, &check.replace("FILE", &file), |on| {
+        assert_probe_tracks_backend(&node, &check.replace("FILE", &file), |on| {
             let _ = if on { fs::write(&file, "") } else { fs::remove_file(&file) };
         });
     }
 }
 
 #[test]
-fn follows_a_mount() {
-    let node = Node::new();
+fn the_driver_is_ready_only_while_its_mount_check_finds_the_filesystem() {
+    let node = TestNode::new();
     let link = node.path("mounted");
-    assert_follows(&node, &format!("mount: {{path: {link}, fs_type: proc}}"), |on| {
+    assert_probe_tracks_backend(&node, &format!("mount: {{path: {link}, fs_type: proc}}"), |on| {
         let _ = fs::remove_file(&link);
         symlink(if on { "/proc" } else { "/" }, &link).unwrap();
     });
 }
 
 #[test]
-fn follows_another_server() {
+fn the_driver_is_ready_only_while_its_grpc_backend_runs() {
     for service in ["csi", "health"] {
-        let (node, backend) = (Node::new(), Node::new());
+        let (node, backend) = (TestNode::new(), TestNode::new());
         let mut plugin = None;
         let socket = backend.socket();
-        assert_follows(&node, &format!("grpc: {{endpoint: {socket}, service: {service}}}"), |on| {
-            plugin = on.then(|| backend.plugin_with("--grpc-health"));
-        });
+        assert_probe_tracks_backend(
+            &node,
+            &format!("grpc: {{endpoint: {socket}, service: {service}}}"),
+            |on| {
+                plugin = on.then(|| backend.start_driver_with("--grpc-health"));
+            },
+        );
     }
 }
 
 #[test]
-fn settings_decide_what_a_plugin_answers_until_it_is_ready() {
+fn the_config_decides_what_probe_returns_while_the_driver_starts() {
     const CHECK: &str = "checks: [{name: pool, path: /no/pool}]";
     for (config, answer) in [
         ("probe: {ready: true}", "ready"),
@@ -99,8 +107,8 @@ fn settings_decide_what_a_plugin_answers_until_it_is_ready() {
         (&format!("{CHECK}\nstartup_timeout: 50ms"), "FAILED_PRECONDITION: NOT_READY"),
         (&format!("{CHECK}\nwhile_starting: error"), "FAILED_PRECONDITION: NOT_READY"),
     ] {
-        let node = Node::new();
-        let _plugin = node.plugin_with_config(config);
-        wait_for(|| run(&format!("probe -e {}", node.socket())).stdout.starts_with(answer));
+        let node = TestNode::new();
+        let _plugin = node.start_driver_with_config(config);
+        wait_for(|| run_cli(&format!("probe -e {}", node.socket())).stdout.starts_with(answer));
     }
 }

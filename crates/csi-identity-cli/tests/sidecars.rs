@@ -5,14 +5,14 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::thread;
 
-use crate::cli_process::{Program, run, wait_for};
-use crate::test_node::{Node, wait_for_state};
+use crate::cli_process::{CliProcess, run_cli, wait_for};
+use crate::test_node::{TestNode, wait_for_registration_state};
 
 const REGISTRAR: &str = "csi-node-driver-registrar";
 const LIVENESSPROBE: &str = "livenessprobe";
 
-fn start(name: &str, args: &str) -> Program {
-    Program::start_with(args, |command| command.arg0(format!("/{name}")))
+fn start_sidecar(name: &str, args: &str) -> CliProcess {
+    CliProcess::start_with(args, |command| command.arg0(format!("/{name}")))
 }
 
 /// Driver, flags of the registrar and flags of livenessprobe in public Helm charts. `PLUGIN` is the
@@ -52,55 +52,57 @@ const CHARTS: [(&str, &str, &str); 6] = [
 ];
 
 #[test]
-fn public_charts() {
+fn registrar_and_livenessprobe_work_with_the_flags_of_public_helm_charts() {
     thread::scope(|scope| {
         for (driver, registrar, livenessprobe) in CHARTS {
-            scope.spawn(move || assert_chart(driver, registrar, livenessprobe));
+            scope.spawn(move || assert_chart_flags_work(driver, registrar, livenessprobe));
         }
     });
 }
 
-fn assert_chart(driver: &str, registrar: &str, livenessprobe: &str) {
-    let node = Node::new();
+fn assert_chart_flags_work(driver: &str, registrar: &str, livenessprobe: &str) {
+    let node = TestNode::new();
     let folder = node.path(&format!("plugins/{driver}"));
     fs::create_dir(&folder).unwrap();
     let here = |flags: &str| flags.replace("/csi/", "PLUGIN/").replace("PLUGIN", &folder);
     let registry = node.path("plugins_registry");
-    let kubelet = node.kubelet("");
-    let _registrar =
-        start(REGISTRAR, &format!("{} --plugin-registration-path={registry}", here(registrar)));
+    let kubelet = node.start_kubelet("");
+    let _registrar = start_sidecar(
+        REGISTRAR,
+        &format!("{} --plugin-registration-path={registry}", here(registrar)),
+    );
     // Without a port in the chart it is 9808, which other programs may use here.
     let port = if livenessprobe.contains("PORT") { "" } else { "--health-port=PORT" };
-    let livenessprobe = start(LIVENESSPROBE, &format!("{} {port}", here(livenessprobe)));
-    assert_eq!(livenessprobe.get("/healthz").0, 500);
+    let livenessprobe = start_sidecar(LIVENESSPROBE, &format!("{} {port}", here(livenessprobe)));
+    assert_eq!(livenessprobe.http_get("/healthz").0, 500);
 
     let socket = format!("{folder}/csi.sock");
     let serve = format!("serve -e {socket} --name {driver} --vendor-version 1 --node-id node-1");
-    let _plugin = Program::start(&serve);
-    assert_eq!(kubelet.event("registered", 1)["driver"], driver);
-    assert_eq!(kubelet.event("GetInfo", 1)["endpoint"], socket);
-    assert_eq!(livenessprobe.get("/healthz"), (200, "ok".to_owned()));
+    let _plugin = CliProcess::start(&serve);
+    assert_eq!(kubelet.wait_for_event("registered", 1)["driver"], driver);
+    assert_eq!(kubelet.wait_for_event("GetInfo", 1)["endpoint"], socket);
+    assert_eq!(livenessprobe.http_get("/healthz"), (200, "ok".to_owned()));
 }
 
 #[test]
-fn the_registrars_healthz_is_about_its_socket() {
-    let node = Node::new();
+fn healthz_of_the_registrar_passes_once_the_registration_socket_exists() {
+    let node = TestNode::new();
     let flags = node.registration_flags();
     let flags = format!("--csi-address={} {flags} --http-endpoint=127.0.0.1:PORT", node.socket());
-    let registrar = start(REGISTRAR, &flags);
-    assert_eq!(registrar.get("/healthz").0, 404);
-    let _plugin = node.plugin();
-    wait_for(|| registrar.get("/healthz").0 == 200);
+    let registrar = start_sidecar(REGISTRAR, &flags);
+    assert_eq!(registrar.http_get("/healthz").0, 404);
+    let _plugin = node.start_driver();
+    wait_for(|| registrar.http_get("/healthz").0 == 200);
     // These calls are not those of a kubelet.
-    wait_for_state(&registrar, "waiting_for_kubelet");
-    let _kubelet = node.kubelet("");
-    wait_for_state(&registrar, "registered");
+    wait_for_registration_state(&registrar, "waiting_for_kubelet");
+    let _kubelet = node.start_kubelet("");
+    wait_for_registration_state(&registrar, "registered");
     assert_eq!(registrar.stop().code, 0);
     assert!(!Path::new(&node.registration_socket()).exists());
 }
 
 #[test]
-fn what_exits_at_once() {
+fn sidecars_exit_immediately_for_help_version_and_invalid_flags() {
     let path = "--kubelet-registration-path=/var/lib/kubelet/plugins/a/csi.sock";
     for (name, args, succeeds, text) in [
         (REGISTRAR, "--help", true, "/run/csi/socket"),
@@ -112,7 +114,7 @@ fn what_exits_at_once() {
         (LIVENESSPROBE, "--probe-timeout=3", false, "probe-timeout"),
         (LIVENESSPROBE, "--nope", false, "nope"),
     ] {
-        let output = start(name, args).wait();
+        let output = start_sidecar(name, args).wait();
         assert_eq!(output.code == 0, succeeds, "{name} {args}: {output:#?}");
         let text_found = output.stdout.contains(text) || output.stderr.contains(text);
         assert!(text_found, "{name} {args}: {output:#?}");
@@ -120,26 +122,27 @@ fn what_exits_at_once() {
 }
 
 #[test]
-fn flags_without_effect_are_accepted() {
-    let node = Node::new();
+fn sidecars_accept_upstream_flags_that_have_no_effect() {
+    let node = TestNode::new();
     let flags = "--enable-pprof --automaxprocs=true --logtostderr --connection-timeout=5s -v 5";
-    let registrar = start(
+    let registrar = start_sidecar(
         REGISTRAR,
         &format!("{flags} --http-endpoint=127.0.0.1:PORT {}", node.registration_flags()),
     );
-    wait_for_state(&registrar, "waiting_for_plugin");
+    wait_for_registration_state(&registrar, "waiting_for_plugin");
     let livenessprobe =
-        start(LIVENESSPROBE, "--feature-gates=A=true --log_dir=/tmp --health-port=PORT");
-    assert_eq!(livenessprobe.get("/healthz").0, 500);
+        start_sidecar(LIVENESSPROBE, "--feature-gates=A=true --log_dir=/tmp --health-port=PORT");
+    assert_eq!(livenessprobe.http_get("/healthz").0, 500);
 }
 
 #[test]
-fn the_log_of_a_controller_names_what_is_not_obeyed() {
-    let node = Node::new();
+fn a_controller_sidecar_logs_each_ignored_flag_once() {
+    let node = TestNode::new();
     // No request is sent before there is a driver.
     let flags =
         "--master=http://cluster.invalid --logtostderr --worker-threads=many --feature-gates=A=1";
-    let attacher = start("csi-attacher", &format!("--csi-address={} {flags}", node.socket()));
+    let attacher =
+        start_sidecar("csi-attacher", &format!("--csi-address={} {flags}", node.socket()));
     wait_for(|| attacher.stderr().contains("controllers wait for the driver"));
     for text in ["--logtostderr", "--worker-threads", "gate A=1", "without --leader-election"] {
         assert_eq!(attacher.stderr().matches(text).count(), 1, "{}", attacher.stderr());
@@ -147,39 +150,39 @@ fn the_log_of_a_controller_names_what_is_not_obeyed() {
 }
 
 #[test]
-fn the_registrar_does_not_wait_for_probe() {
-    for plugin in [Node::starting_plugin, Node::broken_plugin] {
-        let node = Node::new();
+fn the_registrar_sidecar_registers_a_driver_that_is_not_ready() {
+    for plugin in [TestNode::start_unready_driver, TestNode::start_failing_driver] {
+        let node = TestNode::new();
         let _plugin = plugin(&node);
         let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
-        let _registrar = start(REGISTRAR, &flags);
-        node.kubelet("").event("registered", 1);
+        let _registrar = start_sidecar(REGISTRAR, &flags);
+        node.start_kubelet("").wait_for_event("registered", 1);
     }
 }
 
 #[test]
-fn the_kubelet_decides_about_a_reserved_label() {
+fn a_driver_with_a_reserved_topology_label_registers_only_if_the_node_has_the_label() {
     let label = "topology.kubernetes.io/protocol.iscsi=csi.huawei.com";
-    let node = Node::new();
-    let _plugin = node.plugin_with(&format!("--node-id node-1 --topology {label}"));
+    let node = TestNode::new();
+    let _plugin = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
     let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
-    let registrar = start(REGISTRAR, &flags);
-    node.kubelet("").event("refused", 1);
+    let registrar = start_sidecar(REGISTRAR, &flags);
+    node.start_kubelet("").wait_for_event("refused", 1);
     assert!(registrar.stderr().contains(&format!("a kubelet may not add the label {label}")));
-    node.kubelet(&format!("--node-label {label}")).event("registered", 1);
-    let explanation = run(&format!("explain -e {}", node.socket()));
+    node.start_kubelet(&format!("--node-label {label}")).wait_for_event("registered", 1);
+    let explanation = run_cli(&format!("explain -e {}", node.socket()));
     assert!(explanation.stdout.contains(label), "{explanation:?}");
-    run(&format!("verify -e {}", node.socket())).expect(0, &["CSI-ID-093"]);
+    run_cli(&format!("verify -e {}", node.socket())).assert_exit(0, &["CSI-ID-093"]);
 }
 
 #[test]
-fn the_agent_takes_switches_as_charts_write_them() {
+fn the_agent_accepts_boolean_flags_with_an_explicit_value() {
     let flags = "--v=5 --leader-election=true --extra-create-metadata=true --register=false";
-    run(&format!("agent -e /csi.sock {flags}")).expect(2, &["nothing to do"]);
+    run_cli(&format!("agent -e /csi.sock {flags}")).assert_exit(2, &["nothing to do"]);
 }
 
 #[test]
-fn a_switch_that_is_false_counts_as_left_out() {
+fn a_boolean_flag_set_to_false_is_treated_as_absent() {
     let (accepted, missing) = ("nothing to do", "needs --leader-election");
     for (flags, expected) in [
         ("--leader-election=false --strict-topology", missing),
@@ -199,6 +202,6 @@ fn a_switch_that_is_false_counts_as_left_out() {
         ("--leader-election=true --state-dir=/state --register=false", "cannot be used with"),
         ("--leader-election --leader-election=false", "cannot be used multiple times"),
     ] {
-        run(&format!("agent -e /csi.sock {flags}")).expect(2, &[expected]);
+        run_cli(&format!("agent -e /csi.sock {flags}")).assert_exit(2, &[expected]);
     }
 }

@@ -5,13 +5,13 @@ use std::os::unix::net::{UnixListener, UnixStream};
 
 use rustix::process::Signal;
 
-use crate::cli_process::{Program, binary, wait_for};
-use crate::test_node::{Node, wait_for_state};
+use crate::cli_process::{CliProcess, binary_path, wait_for};
+use crate::test_node::{TestNode, wait_for_registration_state};
 
 /// A gRPC call that is in flight until this is dropped.
-struct OpenCall(UnixStream);
+struct InFlightCall(UnixStream);
 
-impl OpenCall {
+impl InFlightCall {
     fn start(socket: &str) -> Self {
         // A POST request over http, with the other headers as literals (RFC 7541, 6.2.2).
         let mut headers = vec![0x83, 0x86];
@@ -36,16 +36,16 @@ impl OpenCall {
         stream.write_all(&headers).unwrap();
         stream.write_all(b"\0\0\x08\x06\0\0\0\0\0received").unwrap();
         let mut call = Self(stream);
-        call.wait_for(b"received");
+        call.read_until(b"received");
         call
     }
 
     /// Waits for the frame with which a server announces that it stops.
     fn wait_for_goaway(&mut self) {
-        self.wait_for(b"\x07\0\0\0\0\0\x7f\xff\xff\xff");
+        self.read_until(b"\x07\0\0\0\0\0\x7f\xff\xff\xff");
     }
 
-    fn wait_for(&mut self, bytes: &[u8]) {
+    fn read_until(&mut self, bytes: &[u8]) {
         let mut received = Vec::new();
         wait_for(|| {
             let mut byte = [0];
@@ -59,21 +59,21 @@ impl OpenCall {
 }
 
 #[test]
-fn either_signal_stops_an_idle_plugin() {
+fn sigterm_and_sigint_stop_an_idle_driver() {
     for signal in [Signal::TERM, Signal::INT] {
-        let node = Node::new();
-        let plugin = node.plugin_with("--grace 1h");
+        let node = TestNode::new();
+        let plugin = node.start_driver_with("--grace 1h");
         plugin.signal(signal);
         assert_eq!(plugin.wait().code, 0);
-        assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+        assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
     }
 }
 
 #[test]
-fn calls_in_flight_may_finish() {
-    let node = Node::new();
-    let plugin = node.plugin_with("--grace 1h");
-    let mut call = OpenCall::start(&node.socket());
+fn after_sigterm_the_driver_exits_when_its_in_flight_call_ends() {
+    let node = TestNode::new();
+    let plugin = node.start_driver_with("--grace 1h");
+    let mut call = InFlightCall::start(&node.socket());
     plugin.signal(Signal::TERM);
     call.wait_for_goaway();
     drop(call);
@@ -81,77 +81,78 @@ fn calls_in_flight_may_finish() {
 }
 
 #[test]
-fn calls_are_cut_after_the_grace_period() {
-    let node = Node::new();
-    let plugin = node.plugin_with("--grace 100ms");
-    let _call = OpenCall::start(&node.socket());
+fn in_flight_calls_are_aborted_after_the_grace_period() {
+    let node = TestNode::new();
+    let plugin = node.start_driver_with("--grace 100ms");
+    let _call = InFlightCall::start(&node.socket());
     assert_eq!(plugin.stop().code, 0);
-    assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
 #[test]
-fn a_second_signal_stops_a_plugin_at_once() {
-    let node = Node::new();
-    let plugin = node.plugin_with("--grace 1h");
-    let mut call = OpenCall::start(&node.socket());
+fn a_second_signal_stops_the_driver_immediately() {
+    let node = TestNode::new();
+    let plugin = node.start_driver_with("--grace 1h");
+    let mut call = InFlightCall::start(&node.socket());
     plugin.signal(Signal::TERM);
     call.wait_for_goaway();
     plugin.signal(Signal::INT);
     assert_eq!(plugin.wait().code, 130);
-    assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
 #[test]
-fn an_agent_stops_whatever_it_waits_for() {
+fn a_signal_stops_an_agent_that_waits_for_the_driver_or_the_kubelet() {
     for signal in [Signal::TERM, Signal::INT] {
-        let node = Node::new();
-        let agent = node.agent("");
-        wait_for_state(&agent, "waiting_for_plugin");
+        let node = TestNode::new();
+        let agent = node.start_agent("");
+        wait_for_registration_state(&agent, "waiting_for_plugin");
         agent.signal(signal);
         assert_eq!(agent.wait().code, 0);
 
-        let _plugin = node.plugin();
-        let agent = node.agent("");
-        wait_for_state(&agent, "waiting_for_kubelet");
+        let _plugin = node.start_driver();
+        let agent = node.start_agent("");
+        wait_for_registration_state(&agent, "waiting_for_kubelet");
         agent.signal(signal);
         assert_eq!(agent.wait().code, 0);
-        assert_eq!(node.list("plugins_registry"), [""; 0]);
+        assert_eq!(node.file_names("plugins_registry"), [""; 0]);
     }
 }
 
 #[test]
-fn a_plugin_leaves_the_kubelet_before_it_stops() {
-    let node = Node::new();
-    let kubelet = node.kubelet("");
-    let plugin = node.plugin_with(&format!(
+fn a_stopping_driver_deregisters_before_its_in_flight_calls_end() {
+    let node = TestNode::new();
+    let kubelet = node.start_kubelet("");
+    let plugin = node.start_driver_with(&format!(
         "--node-id node-1 --grace 1h --register {}",
         node.registration_flags()
     ));
-    kubelet.event("registered", 1);
-    let call = OpenCall::start(&node.socket());
+    kubelet.wait_for_event("registered", 1);
+    let call = InFlightCall::start(&node.socket());
     plugin.signal(Signal::TERM);
-    kubelet.event("deregistered", 1);
+    kubelet.wait_for_event("deregistered", 1);
     drop(call);
     assert_eq!(plugin.wait().code, 0);
-    assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
 #[test]
-fn a_stopped_verify_stops_the_plugin_that_it_started() {
-    let node = Node::new();
-    let plugin = format!("{} serve --name disk.acme.io --vendor-version 1", binary().display());
+fn stopping_verify_also_stops_the_driver_that_verify_started() {
+    let node = TestNode::new();
+    let plugin =
+        format!("{} serve --name disk.acme.io --vendor-version 1", binary_path().display());
     let verify = format!("verify -e {} --command", node.socket());
-    let verify = Program::start_with(&verify, |command| command.arg(plugin));
+    let verify = CliProcess::start_with(&verify, |command| command.arg(plugin));
     wait_for(|| UnixStream::connect(node.socket()).is_ok());
     assert_eq!(verify.stop().code, 130);
     wait_for(|| UnixStream::connect(node.socket()).is_err());
 }
 
 #[test]
-fn a_signal_ends_a_wait() {
-    let node = Node::new();
+fn sigterm_makes_a_waiting_kubelet_with_once_exit_with_1() {
+    let node = TestNode::new();
     let _silent = UnixListener::bind(node.socket()).unwrap();
-    let program = Program::start(&format!("kubelet --root-dir {} --once", node.path("")));
+    let program = CliProcess::start(&format!("kubelet --root-dir {} --once", node.path("")));
     wait_for(|| !program.stdout().is_empty());
     assert_eq!(program.stop().code, 1);
 }

@@ -5,46 +5,46 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::path::Path;
 
-use crate::cli_process::{Program, run, wait_for};
-use crate::test_node::Node;
+use crate::cli_process::{CliProcess, run_cli, wait_for};
+use crate::test_node::TestNode;
 
-fn serve(socket: &str) -> Program {
-    Program::start(&format!("serve -e {socket} --name disk.acme.io --vendor-version 1.2.3"))
+fn start_serve(socket: &str) -> CliProcess {
+    CliProcess::start(&format!("serve -e {socket} --name disk.acme.io --vendor-version 1.2.3"))
 }
 
 #[test]
-fn only_the_owner_may_connect_by_default() {
+fn the_socket_has_mode_0600_unless_socket_mode_is_given() {
     for (flag, mode) in [("", 0o600), ("--socket-mode 0660", 0o660), ("--socket-mode 666", 0o666)] {
-        let node = Node::new();
-        let _plugin = node.plugin_with(flag);
+        let node = TestNode::new();
+        let _plugin = node.start_driver_with(flag);
         let permissions = fs::metadata(node.socket()).unwrap().permissions();
         assert_eq!(permissions.mode() & 0o777, mode, "{flag}");
     }
 }
 
 #[test]
-fn a_killed_plugin_is_replaced() {
-    let node = Node::new();
+fn serve_replaces_the_stale_socket_of_a_killed_driver() {
+    let node = TestNode::new();
     for _ in 0..3 {
         // Killed when dropped, so that the socket stays.
-        let _plugin = node.plugin();
-        run(&format!("probe -e {}", node.socket())).expect(0, &["ready"]);
+        let _plugin = node.start_driver();
+        run_cli(&format!("probe -e {}", node.socket())).assert_exit(0, &["ready"]);
     }
-    assert_eq!(node.list("plugins/disk.acme.io"), ["csi.sock"]);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), ["csi.sock"]);
 }
 
 #[test]
-fn a_socket_in_use_is_not_taken() {
-    let node = Node::new();
+fn serve_fails_if_another_process_listens_on_the_socket() {
+    let node = TestNode::new();
     let _theirs = UnixListener::bind(node.socket()).unwrap();
-    serve(&node.socket()).wait().expect(2, &[&node.socket()]);
+    start_serve(&node.socket()).wait().assert_exit(2, &[&node.socket()]);
     UnixStream::connect(node.socket()).unwrap();
-    assert_eq!(node.list("plugins/disk.acme.io"), ["csi.sock"]);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), ["csi.sock"]);
 }
 
 #[test]
-fn other_files_are_left_alone() {
-    let node = Node::new();
+fn serve_does_not_replace_a_file_that_is_not_a_stream_socket() {
+    let node = TestNode::new();
     fs::write(node.path("file"), "data").unwrap();
     fs::create_dir(node.path("folder")).unwrap();
     symlink("/nowhere", node.path("link")).unwrap();
@@ -53,27 +53,27 @@ fn other_files_are_left_alone() {
         let inode = |path: &str| fs::symlink_metadata(path).unwrap().ino();
         let path = node.path(name);
         let before = inode(&path);
-        serve(&path).wait().expect(2, &[&path]);
+        start_serve(&path).wait().assert_exit(2, &[&path]);
         assert_eq!(inode(&path), before, "{name}");
     }
     assert_eq!(fs::read(node.path("file")).unwrap(), b"data");
 }
 
 #[test]
-fn a_missing_folder_is_named() {
-    let node = Node::new();
+fn serve_fails_and_names_the_socket_directory_if_it_is_missing() {
+    let node = TestNode::new();
     let folder = node.path("missing");
-    serve(&format!("{folder}/csi.sock")).wait().expect(2, &[&folder]);
+    start_serve(&format!("{folder}/csi.sock")).wait().assert_exit(2, &[&folder]);
     assert!(!Path::new(&folder).exists());
 }
 
 #[test]
-fn only_its_own_socket_is_removed_at_the_end() {
-    let node = Node::new();
-    assert_eq!(node.plugin().stop().code, 0);
-    assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+fn a_stopping_driver_removes_only_its_own_socket() {
+    let node = TestNode::new();
+    assert_eq!(node.start_driver().stop().code, 0);
+    assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 
-    let plugin = node.plugin();
+    let plugin = node.start_driver();
     fs::remove_file(node.socket()).unwrap();
     let _theirs = UnixListener::bind(node.socket()).unwrap();
     assert_eq!(plugin.stop().code, 0);
@@ -81,26 +81,26 @@ fn only_its_own_socket_is_removed_at_the_end() {
 }
 
 #[test]
-fn one_of_two_plugins_gets_the_socket() {
-    let node = Node::new();
+fn exactly_one_of_two_concurrent_drivers_binds_the_socket() {
+    let node = TestNode::new();
     for _ in 0..5 {
-        let mut plugins = [serve(&node.socket()), serve(&node.socket())];
+        let mut plugins = [start_serve(&node.socket()), start_serve(&node.socket())];
         wait_for(|| plugins.iter_mut().any(|plugin| plugin.has_exited()));
         let [first, second] = plugins;
         let (winner, loser) =
             if first.stderr().contains("error") { (second, first) } else { (first, second) };
-        loser.wait().expect(2, &[&node.socket()]);
-        wait_for(|| run(&format!("probe -e {}", node.socket())).code == 0);
+        loser.wait().assert_exit(2, &[&node.socket()]);
+        wait_for(|| run_cli(&format!("probe -e {}", node.socket())).code == 0);
         assert_eq!(winner.stop().code, 0);
-        assert_eq!(node.list("plugins/disk.acme.io"), [""; 0]);
+        assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
     }
 }
 
 #[test]
-fn a_deleted_socket_comes_back() {
-    let node = Node::new();
-    let _plugin = node.plugin();
+fn a_deleted_driver_socket_is_created_again() {
+    let node = TestNode::new();
+    let _plugin = node.start_driver();
     fs::remove_file(node.socket()).unwrap();
     wait_for(|| UnixStream::connect(node.socket()).is_ok());
-    run(&format!("probe -e {}", node.socket())).expect(0, &["ready"]);
+    run_cli(&format!("probe -e {}", node.socket())).assert_exit(0, &["ready"]);
 }

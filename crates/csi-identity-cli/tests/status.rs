@@ -14,17 +14,17 @@ use std::{fs, thread};
 
 use serde_json::{Value, json};
 
-use crate::cli_process::{Output, Program, free_port, run};
+use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli};
 
 const DRIVER: &str = "disk.acme.io";
 /// The clock of the server, which is far from that of the test.
-const DATE: &str = "Thu, 02 Jan 2020 12:00:00 GMT";
+const DATE_HEADER: &str = "Thu, 02 Jan 2020 12:00:00 GMT";
 const NOW: &str = "2020-01-02T12:00:00Z";
 const EARLIER: &str = "2020-01-02T10:00:00Z";
-const CLAIMS: &str = "persistentvolumeclaims";
-const VOLUMES: &str = "persistentvolumes";
-const CONTENTS: &str = "volumesnapshotcontents";
-const READY: &str = "\
+const PVCS: &str = "persistentvolumeclaims";
+const PVS: &str = "persistentvolumes";
+const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents";
+const READY_IDENTITY: &str = "\
 version: 1.2.3
 capabilities: CONTROLLER_SERVICE
 readiness: ready since 2020-01-02T10:00:00Z
@@ -32,7 +32,7 @@ registration: registered since 2020-01-02T10:00:00Z
 ";
 
 #[derive(Clone, Default)]
-struct Cluster {
+struct FakeCluster {
     /// By plural. Nodes and pods also have the `cells` of their row in a table.
     objects: BTreeMap<&'static str, Vec<Value>>,
     /// Ends of paths.
@@ -41,7 +41,7 @@ struct Cluster {
     missing: Vec<&'static str>,
 }
 
-impl Cluster {
+impl FakeCluster {
     fn with_nodes(names: &[&str]) -> Self {
         let mut cluster = Self::default();
         names.iter().for_each(|name| cluster.add_node(name));
@@ -50,7 +50,7 @@ impl Cluster {
 
     fn add_node(&mut self, name: &str) {
         let pod = format!("{name}-x7k2p");
-        let identity = format!("{READY}pod: storage/{pod}\n");
+        let identity = format!("{READY_IDENTITY}pod: storage/{pod}\n");
         let annotations = json!({format!("csi-identity.github.io/{DRIVER}"): identity});
         let metadata = json!({"name": name, "annotations": annotations});
         self.add(
@@ -70,7 +70,7 @@ impl Cluster {
         self.add("pods", pod);
     }
 
-    fn add_claim(&mut self, name: &str, events: &[[&str; 3]]) -> &mut Value {
+    fn add_pvc(&mut self, name: &str, events: &[[&str; 3]]) -> &mut Value {
         for [kind, reason, message] in events {
             self.add_event(name, [kind, reason, message], NOW);
         }
@@ -83,13 +83,13 @@ impl Cluster {
         });
         let spec =
             json!({"storageClassName": "disk", "resources": {"requests": {"storage": "2Gi"}}});
-        self.add(CLAIMS, json!({"metadata": metadata, "spec": spec}));
-        self.last(CLAIMS)
+        self.add(PVCS, json!({"metadata": metadata, "spec": spec}));
+        self.last_mut(PVCS)
     }
 
     /// A bound claim with its volume, which is returned.
-    fn add_volume(&mut self, name: &str) -> &mut Value {
-        let claim = self.add_claim(name, &[]);
+    fn add_bound_pvc(&mut self, name: &str) -> &mut Value {
+        let claim = self.add_pvc(name, &[]);
         claim["spec"]["volumeName"] = json!(format!("pv-{name}"));
         claim["status"] = json!({"capacity": {"storage": "2Gi"}});
         let spec = json!({
@@ -99,8 +99,8 @@ impl Cluster {
         });
         let metadata = json!({"name": format!("pv-{name}"), "uid": format!("pv-{name}")});
         let status = json!({"phase": "Bound", "lastPhaseTransitionTime": EARLIER});
-        self.add(VOLUMES, json!({"metadata": metadata, "spec": spec, "status": status}));
-        self.last(VOLUMES)
+        self.add(PVS, json!({"metadata": metadata, "spec": spec, "status": status}));
+        self.last_mut(PVS)
     }
 
     /// The pod `web`, which has not started.
@@ -114,7 +114,7 @@ impl Cluster {
             "pods",
             json!({"cells": [], "metadata": metadata, "spec": spec, "status": status}),
         );
-        self.last("pods")
+        self.last_mut("pods")
     }
 
     fn add_event(
@@ -133,17 +133,17 @@ impl Cluster {
             "lastTimestamp": time,
         });
         self.add("events", event);
-        self.last("events")
+        self.last_mut("events")
     }
 
-    fn attach(&mut self, volume: &str, node: &str) -> &mut Value {
+    fn add_attachment(&mut self, volume: &str, node: &str) -> &mut Value {
         let source = json!({"persistentVolumeName": volume});
         let spec = json!({"attacher": DRIVER, "nodeName": node, "source": source});
         self.add("volumeattachments", json!({"spec": spec, "status": {"attached": true}}));
-        self.last("volumeattachments")
+        self.last_mut("volumeattachments")
     }
 
-    fn add_class(&mut self, name: &str, provisioner: &str) {
+    fn add_storage_class(&mut self, name: &str, provisioner: &str) {
         let mut class = json!({"metadata": {"name": name}, "provisioner": provisioner});
         class["volumeBindingMode"] = json!("WaitForFirstConsumer");
         self.add("storageclasses", class);
@@ -161,25 +161,25 @@ impl Cluster {
         self.objects.entry(plural).or_default().push(object);
     }
 
-    fn last(&mut self, plural: &str) -> &mut Value {
+    fn last_mut(&mut self, plural: &str) -> &mut Value {
         self.objects.get_mut(plural).unwrap().last_mut().unwrap()
     }
 
     /// Replaces a line in the annotation of the last node.
-    fn publish(&mut self, line: &str) {
+    fn publish_identity_line(&mut self, line: &str) {
         let key = format!("csi-identity.github.io/{DRIVER}");
-        let text = &mut self.last("csinodes")["metadata"]["annotations"][key];
+        let text = &mut self.last_mut("csinodes")["metadata"]["annotations"][key];
         *text = json!(format!("{}{line}\n", text.as_str().unwrap()));
     }
 
     /// The status of a container in the last pod, which has had a restart.
-    fn container(&mut self, index: usize) -> &mut Value {
-        self.last("pods")["cells"][3] = json!("1 (5m ago)");
-        &mut self.last("pods")["status"]["containerStatuses"][index]
+    fn container_status_mut(&mut self, index: usize) -> &mut Value {
+        self.last_mut("pods")["cells"][3] = json!("1 (5m ago)");
+        &mut self.last_mut("pods")["status"]["containerStatuses"][index]
     }
 
     /// Runs the command with two files in `KUBECONFIG` and a login plugin.
-    fn status(&self, args: &str) -> Output {
+    fn run_status(&self, args: &str) -> CliOutput {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = |port| json!({"server": format!("http://127.0.0.1:{port}"), "insecure-skip-tls-verify": true});
         let context = |name, cluster, user| json!({"name": name, "context": {"cluster": cluster, "user": user, "namespace": "shop"}});
@@ -200,14 +200,18 @@ impl Cluster {
         fs::write(folder.path().join("clusters"), clusters.to_string()).unwrap();
         fs::write(folder.path().join("users"), users.to_string()).unwrap();
         let cluster = self.clone();
-        thread::spawn(move || listener.incoming().flatten().for_each(|it| cluster.serve(&it)));
+        thread::spawn(move || {
+            listener.incoming().flatten().for_each(|it| cluster.serve_request(&it));
+        });
         let files = format!("{0}/clusters:{0}/users", folder.path().display());
-        Program::start_with(&format!("status {args}"), |it| it.env_clear().env("KUBECONFIG", files))
-            .wait()
+        CliProcess::start_with(&format!("status {args}"), |it| {
+            it.env_clear().env("KUBECONFIG", files)
+        })
+        .wait()
     }
 
     /// Answers one request, with pages of two objects unless the list is long.
-    fn serve(&self, mut stream: &TcpStream) {
+    fn serve_request(&self, mut stream: &TcpStream) {
         let lines = BufReader::new(stream).lines().map_while(Result::ok);
         let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
         let Some((path, query)) = head.strip_prefix("GET ").and_then(|it| it.split_once('?'))
@@ -242,24 +246,25 @@ impl Cluster {
             if code == 404 { "the server could not find the requested resource" } else { "" };
         let status = json!({"kind": "Status", "code": code, "message": message});
         let body = if code == 200 { body.to_string() } else { status.to_string() };
-        let answer = format!("HTTP/1.1 {code} \r\ndate: {DATE}\r\nconnection: close\r\n\r\n{body}");
+        let answer =
+            format!("HTTP/1.1 {code} \r\ndate: {DATE_HEADER}\r\nconnection: close\r\n\r\n{body}");
         let _ = stream.write_all(answer.as_bytes());
     }
 }
 
 #[track_caller]
-fn expect_exactly(output: &Output, code: i32, part: &str) {
-    output.expect(code, &[]);
+fn assert_stdout_contains(output: &CliOutput, code: i32, part: &str) {
+    output.assert_exit(code, &[]);
     assert!(output.stdout.contains(part), "{}", output.stdout);
 }
 
 #[test]
-fn each_driver_has_one_line() {
-    let mut cluster = Cluster::with_nodes(&["a", "b", "c"]);
-    cluster.publish("version: 1.3.0");
-    cluster.last("csinodes")["spec"]["drivers"] = json!([{"name": DRIVER}, {"name": "nfs.io"}]);
+fn the_status_table_has_one_row_for_each_driver() {
+    let mut cluster = FakeCluster::with_nodes(&["a", "b", "c"]);
+    cluster.publish_identity_line("version: 1.3.0");
+    cluster.last_mut("csinodes")["spec"]["drivers"] = json!([{"name": DRIVER}, {"name": "nfs.io"}]);
     cluster.add_lease("disk-acme-io", NOW);
-    cluster.add_claim("new", &[]);
+    cluster.add_pvc("new", &[]);
     let expected = "\
 DRIVER        VERSIONS                         READY  LEADER  WAITING
 disk.acme.io  1.2.3 (2 nodes), 1.3.0 (1 node)  3/3    ctl-0   1 PVC
@@ -268,14 +273,14 @@ nfs.io        ?                                ?/1    -       -
 Unknown:
 - nfs.io: version and readiness on 1 node: the driver runs without --publish-identity
 ";
-    expect_exactly(&cluster.status(""), 0, expected);
+    assert_stdout_contains(&cluster.run_status(""), 0, expected);
 }
 
 #[test]
-fn details_name_nodes_and_reasons() {
-    let mut cluster = Cluster::with_nodes(&["a", "b", "c"]);
-    cluster.publish(&format!("readiness: not_ready since {NOW}: array is down"));
-    cluster.publish("version: 1.3.0\ncapabilities: none");
+fn the_details_of_a_driver_name_the_affected_nodes_and_the_reasons() {
+    let mut cluster = FakeCluster::with_nodes(&["a", "b", "c"]);
+    cluster.publish_identity_line(&format!("readiness: not_ready since {NOW}: array is down"));
+    cluster.publish_identity_line("version: 1.3.0\ncapabilities: none");
     cluster.add("csinodes", json!({"metadata": {"name": "d"}, "spec": {"drivers": null}}));
     cluster.add_lease("disk-acme-io", NOW);
     cluster.add_lease("external-attacher-leader-disk-acme-io", EARLIER);
@@ -299,55 +304,61 @@ Good to know:
 
 To examine a node, with your own build of the image csi-identity:
   kubectl --context=up debug node/c ";
-    let output = cluster.status("disk.acme.io --context up");
-    expect_exactly(&output, 1, expected);
-    output.expect(1, &["--image=IMAGE ", "-- doctor disk.acme.io"]);
-    cluster.status("typo.acme.io").expect(1, &["not registered on any node"]);
+    let output = cluster.run_status("disk.acme.io --context up");
+    assert_stdout_contains(&output, 1, expected);
+    output.assert_exit(1, &["--image=IMAGE ", "-- doctor disk.acme.io"]);
+    cluster.run_status("typo.acme.io").assert_exit(1, &["not registered on any node"]);
 }
 
 #[test]
-fn a_healthy_driver_is_examined_where_it_runs() {
-    let mut cluster = Cluster::with_nodes(&["b"]);
+fn the_suggested_debug_command_uses_a_node_where_the_healthy_driver_runs() {
+    let mut cluster = FakeCluster::with_nodes(&["b"]);
     cluster.add("csinodes", json!({"metadata": {"name": "a"}, "spec": {}}));
-    cluster.status(DRIVER).expect(0, &["absent from a", "debug node/b"]);
+    cluster.run_status(DRIVER).assert_exit(0, &["absent from a", "debug node/b"]);
 }
 
 #[test]
-fn ready_needs_a_running_writer_on_a_running_node() {
-    type Change = fn(&mut Cluster);
+fn a_node_is_shown_as_ready_only_if_the_node_and_its_agent_container_run() {
+    type Change = fn(&mut FakeCluster);
     let cases: [(&str, Change); 17] = [
         ("ready", |_| {}),
-        ("ready", |it| it.container(1)["state"] = json!({"waiting": {}})),
-        ("stale", |it| it.container(0)["state"] = json!({"waiting": {}})),
-        ("stale", |it| it.container(0)["state"]["running"]["startedAt"] = json!(NOW)),
-        ("stale", |it| it.container(0)["lastState"] = json!({"terminated": {"finishedAt": NOW}})),
-        ("stale", |it| it.publish("pod: storage/gone")),
+        ("ready", |it| it.container_status_mut(1)["state"] = json!({"waiting": {}})),
+        ("stale", |it| it.container_status_mut(0)["state"] = json!({"waiting": {}})),
+        ("stale", |it| it.container_status_mut(0)["state"]["running"]["startedAt"] = json!(NOW)),
         ("stale", |it| {
-            it.publish("pod: storage/static");
-            it.container(0)["state"]["running"]["startedAt"] = json!(NOW);
-            it.last("pods")["cells"] = json!(["static", "Running", "2/2", "0"]);
-            it.last("pods")["metadata"]["name"] = json!("static");
+            it.container_status_mut(0)["lastState"] = json!({"terminated": {"finishedAt": NOW}});
         }),
-        ("not_ready", |it| it.container(0)["ready"] = json!(false)),
-        ("not_ready", |it| it.publish(&format!("registration: registered since {NOW}: it died"))),
-        ("node_down", |it| it.last("nodes")["cells"][1] = json!("NotReady")),
-        ("node_down", |it| it.last("nodes")["cells"][0] = json!("another")),
-        ("not_registered", |it| it.last("csinodes")["spec"] = json!({})),
-        ("not_registered", |it| it.publish(&format!("registration: refused since {NOW}: no"))),
+        ("stale", |it| it.publish_identity_line("pod: storage/gone")),
+        ("stale", |it| {
+            it.publish_identity_line("pod: storage/static");
+            it.container_status_mut(0)["state"]["running"]["startedAt"] = json!(NOW);
+            it.last_mut("pods")["cells"] = json!(["static", "Running", "2/2", "0"]);
+            it.last_mut("pods")["metadata"]["name"] = json!("static");
+        }),
+        ("not_ready", |it| it.container_status_mut(0)["ready"] = json!(false)),
+        ("not_ready", |it| {
+            it.publish_identity_line(&format!("registration: registered since {NOW}: it died"));
+        }),
+        ("node_down", |it| it.last_mut("nodes")["cells"][1] = json!("NotReady")),
+        ("node_down", |it| it.last_mut("nodes")["cells"][0] = json!("another")),
+        ("not_registered", |it| it.last_mut("csinodes")["spec"] = json!({})),
+        ("not_registered", |it| {
+            it.publish_identity_line(&format!("registration: refused since {NOW}: no"));
+        }),
         ("unknown", |it| {
-            it.last("nodes")["cells"][1] = json!("NotReady");
-            it.last("csinodes")["metadata"]["creationTimestamp"] = json!(NOW);
+            it.last_mut("nodes")["cells"][1] = json!("NotReady");
+            it.last_mut("csinodes")["metadata"]["creationTimestamp"] = json!(NOW);
         }),
-        ("unknown", |it| it.publish("pod:")),
-        ("unknown", |it| it.publish("pod: a?b/c")),
-        ("unknown", |it| it.publish("readiness: ready")),
+        ("unknown", |it| it.publish_identity_line("pod:")),
+        ("unknown", |it| it.publish_identity_line("pod: a?b/c")),
+        ("unknown", |it| it.publish_identity_line("readiness: ready")),
     ];
-    let mut cluster = Cluster::default();
+    let mut cluster = FakeCluster::default();
     for (index, (_, change)) in cases.iter().enumerate() {
         cluster.add_node(&format!("node-{index}"));
         change(&mut cluster);
     }
-    let report = cluster.status("-o json").json();
+    let report = cluster.run_status("-o json").json();
     for (index, (state, _)) in cases.iter().enumerate() {
         let node = &report["drivers"][0]["nodes"][index];
         assert_eq!(node["state"], *state, "{node}");
@@ -356,57 +367,56 @@ fn ready_needs_a_running_writer_on_a_running_node() {
 
 #[test]
 fn the_annotation_of_an_uninstalled_driver_is_ignored() {
-    let mut cluster = Cluster::with_nodes(&["a"]);
-    cluster.publish("pod: storage/gone");
-    cluster.last("csinodes")["spec"] = json!({});
-    cluster.status("").expect(0, &["No CSI driver found."]);
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster.publish_identity_line("pod: storage/gone");
+    cluster.last_mut("csinodes")["spec"] = json!({});
+    cluster.run_status("").assert_exit(0, &["No CSI driver found."]);
 }
 
 #[test]
 fn a_leader_whose_driver_is_not_ready_is_a_problem() {
-    let mut cluster = Cluster::with_nodes(&["a"]);
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add_lease("foreign", "9999-12-31T23:59:59.000000Z");
     cluster.add_lease("disk-acme-io", NOW);
     for (named, code, text) in
         [("earlier_77c1", 0, "ctl-0"), ("ctl-0_f3a9", 1, "not ready in the leader ctl-0")]
     {
-        cluster.last("leases")["metadata"]["annotations"] =
+        cluster.last_mut("leases")["metadata"]["annotations"] =
             json!({"csi-identity/holder-not-ready": named});
-        cluster.status("").expect(code, &[text]);
+        cluster.run_status("").assert_exit(code, &[text]);
     }
 }
 
 #[test]
-fn a_lease_may_change_hands_for_a_minute() {
-    fn release(cluster: &mut Cluster, time: &str, annotations: &[&str]) {
-        let lease = cluster.last("leases");
+fn a_released_lease_is_a_problem_after_a_minute_or_if_an_unready_holder_has_no_successor() {
+    fn release_lease(cluster: &mut FakeCluster, time: &str, annotations: &[&str]) {
+        let lease = cluster.last_mut("leases");
         lease["spec"] = json!({"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": time});
         for key in annotations {
             lease["metadata"]["annotations"][format!("csi-identity/{key}")] = json!("ctl");
         }
     }
-    let cases: [Case; 4] = [
-        (|it| release(it, "2020-01-02T11:59:00Z", &[]), 0, "none (provisioner)"),
-        (|it| release(it, "2020-01-02T11:58:58Z", &[]), 1, "has no leader"),
-        (|it| release(it, NOW, &["holder-not-ready", "successor"]), 0, "none (provisioner)"),
-        (|it| release(it, NOW, &["holder-not-ready"]), 1, "has no leader"),
+    let cases: [StatusCase; 4] = [
+        (|it| release_lease(it, "2020-01-02T11:59:00Z", &[]), 0, "none (provisioner)"),
+        (|it| release_lease(it, "2020-01-02T11:58:58Z", &[]), 1, "has no leader"),
+        (|it| release_lease(it, NOW, &["holder-not-ready", "successor"]), 0, "none (provisioner)"),
+        (|it| release_lease(it, NOW, &["holder-not-ready"]), 1, "has no leader"),
     ];
-    check(|it| it.add_lease("disk-acme-io", NOW), &cases);
+    check_cases(|it| it.add_lease("disk-acme-io", NOW), &cases);
 }
 
 #[test]
-fn what_waits_has_its_reason() {
-    let mut cluster = Cluster::with_nodes(&["a"]);
+fn each_waiting_pvc_and_attachment_is_listed_with_its_reason() {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": DRIVER}));
     let routine = ["Normal", "ExternalProvisioning", "waiting"];
-    cluster.add_claim("failed", &[["Warning", "ProvisioningFailed", "pool is full"], routine]);
-    cluster.add_claim("old", &[routine])["metadata"]["creationTimestamp"] = json!(EARLIER);
+    cluster.add_pvc("failed", &[["Warning", "ProvisioningFailed", "pool is full"], routine]);
+    cluster.add_pvc("old", &[routine])["metadata"]["creationTimestamp"] = json!(EARLIER);
     for (name, reason) in [("unused", "WaitForFirstConsumer"), ("used", "WaitForPodScheduled")] {
-        cluster.add_claim(name, &[["Normal", reason, "pod"]])["metadata"]["annotations"] =
-            json!({});
+        cluster.add_pvc(name, &[["Normal", reason, "pod"]])["metadata"]["annotations"] = json!({});
     }
     for (name, size) in [("bound", "2048Mi"), ("small", "1Gi")] {
-        let claim = cluster.add_claim(name, &[["Warning", "VolumeResizeFailed", "too large"]]);
+        let claim = cluster.add_pvc(name, &[["Warning", "VolumeResizeFailed", "too large"]]);
         claim["spec"]["volumeName"] = json!(name);
         claim["status"] = json!({"capacity": {"storage": size}});
     }
@@ -435,223 +445,242 @@ Problems:
 Good to know:
 - PVC shop/used waits for a node since 2020-01-02T12:00:00Z: pod
 ";
-    expect_exactly(&cluster.status(DRIVER), 1, expected);
+    assert_stdout_contains(&cluster.run_status(DRIVER), 1, expected);
 }
 
 /// A change to a healthy cluster with the volume `data`, the exit code, and a part of the details.
-type Case = (fn(&mut Cluster), i32, &'static str);
+type StatusCase = (fn(&mut FakeCluster), i32, &'static str);
 
-const NOTHING: &str = "Waiting:       -\n";
+const NOTHING_WAITS: &str = "Waiting:       -\n";
 
 #[track_caller]
-fn check(prepare: fn(&mut Cluster), cases: &[Case]) {
+fn check_cases(prepare: fn(&mut FakeCluster), cases: &[StatusCase]) {
     for (index, (change, code, text)) in cases.iter().enumerate() {
-        let mut cluster = Cluster::with_nodes(&["a"]);
-        cluster.add_class("disk", DRIVER);
-        cluster.add_volume("data");
+        let mut cluster = FakeCluster::with_nodes(&["a"]);
+        cluster.add_storage_class("disk", DRIVER);
+        cluster.add_bound_pvc("data");
         prepare(&mut cluster);
         change(&mut cluster);
         println!("case {index}");
-        expect_exactly(&cluster.status(DRIVER), *code, text);
+        assert_stdout_contains(&cluster.run_status(DRIVER), *code, text);
     }
 }
 
-fn written(time: &str, fields: Value) -> Value {
+fn managed_fields(time: &str, fields: Value) -> Value {
     json!([{"time": time, "fieldsV1": fields}, {"time": NOW, "fieldsV1": {"f:status": {}}}])
 }
 
 #[test]
-fn creation_counts_from_when_the_driver_is_asked() {
-    const NODE: &str = "volume.kubernetes.io/selected-node";
-    fn select(cluster: &mut Cluster, node: &str, time: &str) {
-        let metadata = &mut cluster.last(CLAIMS)["metadata"];
-        metadata["annotations"][NODE] = json!(node);
-        let fields = json!({"f:metadata": {"f:annotations": {format!("f:{NODE}"): {}}}});
-        metadata["managedFields"] = written(time, fields);
+fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
+    const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+    fn select_node(cluster: &mut FakeCluster, node: &str, time: &str) {
+        let metadata = &mut cluster.last_mut(PVCS)["metadata"];
+        metadata["annotations"][SELECTED_NODE] = json!(node);
+        let fields = json!({"f:metadata": {"f:annotations": {format!("f:{SELECTED_NODE}"): {}}}});
+        metadata["managedFields"] = managed_fields(time, fields);
     }
-    fn refuse(cluster: &mut Cluster, message: &str) {
+    fn mark_unschedulable(cluster: &mut FakeCluster, message: &str) {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
-        cluster.last("pods")["status"]["conditions"] = json!([condition]);
+        cluster.last_mut("pods")["status"]["conditions"] = json!([condition]);
     }
-    let prepare = |it: &mut Cluster| {
-        it.add_claim("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
+    let prepare = |it: &mut FakeCluster| {
+        it.add_pvc("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
         it.add_pod("new", None);
     };
-    let cases: [Case; 9] = [
-        (|it| refuse(it, "1 disk.acme.io CSI driver is not installed"), 1, "not installed"),
-        (|it| it.last("pods")["spec"]["nodeName"] = json!("a"), 1, "its pod has a nodeName"),
+    let cases: [StatusCase; 9] = [
         (
-            |it| select(it, "a", NOW),
+            |it| mark_unschedulable(it, "1 disk.acme.io CSI driver is not installed"),
+            1,
+            "not installed",
+        ),
+        (|it| it.last_mut("pods")["spec"]["nodeName"] = json!("a"), 1, "its pod has a nodeName"),
+        (
+            |it| select_node(it, "a", NOW),
             0,
             "shop/new of pod shop/web on a waits for a volume since 2020-01-02T12",
         ),
-        (|it| select(it, "a", EARLIER), 1, "waits for a volume since 2020-01-02T10"),
-        (|it| select(it, "b", EARLIER), 1, ": the Node was deleted"),
+        (|it| select_node(it, "a", EARLIER), 1, "waits for a volume since 2020-01-02T10"),
+        (|it| select_node(it, "b", EARLIER), 1, ": the Node was deleted"),
         (
-            |it| refuse(it, "Insufficient cpu"),
+            |it| mark_unschedulable(it, "Insufficient cpu"),
             0,
             "waits for a node since 2020-01-02T10:00:00Z: Insufficient cpu",
         ),
-        (|it| refuse(it, "1 node(s) did not have enough free storage"), 1, "free storage"),
+        (
+            |it| mark_unschedulable(it, "1 node(s) did not have enough free storage"),
+            1,
+            "free storage",
+        ),
         (
             |it| {
                 it.add_event("new", ["Warning", "ProvisioningFailed", "full"], EARLIER);
                 it.objects.get_mut("pods").unwrap().pop();
             },
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
         (
             |it| {
-                select(it, "a", EARLIER);
+                select_node(it, "a", EARLIER);
                 let source = json!({"apiGroup": "import.io", "kind": "Image", "name": "large"});
-                it.last(CLAIMS)["spec"]["dataSourceRef"] = source;
+                it.last_mut(PVCS)["spec"]["dataSourceRef"] = source;
             },
             0,
             "a volume populator fills it from Image large",
         ),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn changes_count_from_the_request() {
-    fn grow(cluster: &mut Cluster, time: &str, conditions: Value) {
-        let claim = cluster.last(CLAIMS);
+fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
+    fn request_expansion(cluster: &mut FakeCluster, time: &str, conditions: Value) {
+        let claim = cluster.last_mut(PVCS);
         claim["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
         let fields = json!({"f:spec": {"f:resources": {"f:requests": {"f:storage": {}}}}});
-        claim["metadata"]["managedFields"] = written(time, fields);
+        claim["metadata"]["managedFields"] = managed_fields(time, fields);
         claim["status"]["conditions"] = conditions;
     }
-    fn pending() -> Value {
+    fn resize_pending_condition() -> Value {
         json!({"type": "FileSystemResizePending", "lastTransitionTime": EARLIER})
     }
-    let cases: [Case; 8] = [
-        (|_| {}, 0, NOTHING),
-        (|it| grow(it, NOW, json!([])), 0, "waits for expansion"),
+    let cases: [StatusCase; 8] = [
+        (|_| {}, 0, NOTHING_WAITS),
+        (|it| request_expansion(it, NOW, json!([])), 0, "waits for expansion"),
         (
-            |it| grow(it, EARLIER, json!([])),
+            |it| request_expansion(it, EARLIER, json!([])),
             1,
             "shop/data of pod shop/web on a waits for expansion",
         ),
         (
-            |it| grow(it, EARLIER, json!([pending()])),
+            |it| request_expansion(it, EARLIER, json!([resize_pending_condition()])),
             1,
             "the kubelet has not finished the expansion",
         ),
         (
             |it| {
-                grow(it, EARLIER, json!([pending()]));
-                it.last("pods")["metadata"]["creationTimestamp"] = json!(NOW);
+                request_expansion(it, EARLIER, json!([resize_pending_condition()]));
+                it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW);
             },
             0,
             "the kubelet finishes the expansion",
         ),
         (
             |it| {
-                grow(it, EARLIER, json!([pending()]));
+                request_expansion(it, EARLIER, json!([resize_pending_condition()]));
                 it.objects.get_mut("pods").unwrap().pop();
             },
             0,
             "the kubelet finishes the expansion",
         ),
         (
-            |it| grow(it, NOW, json!([pending(), {"type": "NodeResizeError", "message": "EIO"}])),
+            |it| {
+                request_expansion(
+                    it,
+                    NOW,
+                    json!([resize_pending_condition(), {"type": "NodeResizeError", "message": "EIO"}]),
+                );
+            },
             1,
             "EIO",
         ),
         (
             |it| {
-                let claim = it.last(CLAIMS);
+                let claim = it.last_mut(PVCS);
                 claim["spec"]["volumeAttributesClassName"] = json!("fast");
                 let fields = json!({"f:spec": {"f:volumeAttributesClassName": {}}});
-                claim["metadata"]["managedFields"] = written(EARLIER, fields);
+                claim["metadata"]["managedFields"] = managed_fields(EARLIER, fields);
             },
             1,
             "waits for modification since 2020-01-02T10",
         ),
     ];
-    check(|it| it.add_pod("data", Some("a"))["status"]["phase"] = json!("Running"), &cases);
+    check_cases(|it| it.add_pod("data", Some("a"))["status"]["phase"] = json!("Running"), &cases);
 }
 
 #[test]
-fn a_pod_that_cannot_mount_its_volume_is_named() {
-    fn fail<'a>(cluster: &'a mut Cluster, volume: &str, time: &str) -> &'a mut Value {
+fn a_pod_that_cannot_mount_its_volume_is_reported() {
+    fn add_mount_failure<'a>(
+        cluster: &'a mut FakeCluster,
+        volume: &str,
+        time: &str,
+    ) -> &'a mut Value {
         let message =
             format!("MountVolume.SetUp failed for volume \"{volume}\" : rpc error: bad disk");
         cluster.add_event("web", ["Warning", "FailedMount", &message], time)
     }
-    const LINE: &str = "- volume shop/data of pod shop/web on a waits for mounting since \
+    const MOUNT_PROBLEM: &str = "- volume shop/data of pod shop/web on a waits for mounting since \
         2020-01-02T10:00:00Z: MountVolume.SetUp failed: rpc error: bad disk\n";
-    fn reboot(cluster: &mut Cluster, state: &str) {
+    fn reboot_node(cluster: &mut FakeCluster, state: &str) {
         let sandbox = json!({"type": "PodReadyToStartContainers", "status": "False", "lastTransitionTime": EARLIER});
         let containers = json!([{"state": {state: {}}}]);
-        cluster.last("pods")["status"] =
+        cluster.last_mut("pods")["status"] =
             json!({"phase": "Running", "conditions": [sandbox], "containerStatuses": containers});
-        fail(cluster, "pv-data", NOW)["firstTimestamp"] = json!("2020-01-01T00:00:00Z");
+        add_mount_failure(cluster, "pv-data", NOW)["firstTimestamp"] =
+            json!("2020-01-01T00:00:00Z");
     }
-    let cases: [Case; 17] = [
-        (|it| reboot(it, "terminated"), 1, LINE),
-        (|it| reboot(it, "running"), 0, NOTHING),
+    let cases: [StatusCase; 17] = [
+        (|it| reboot_node(it, "terminated"), 1, MOUNT_PROBLEM),
+        (|it| reboot_node(it, "running"), 0, NOTHING_WAITS),
         (
             |it| {
-                fail(it, "pv-data", EARLIER)["count"] = json!(4);
-                fail(it, "config", NOW);
+                add_mount_failure(it, "pv-data", EARLIER)["count"] = json!(4);
+                add_mount_failure(it, "config", NOW);
             },
             0,
             "bad disk",
         ),
         (
             |it| {
-                fail(it, "pv-data", EARLIER);
-                it.attach("pv-data", "a");
-                it.attach("pv-data", "b")["metadata"]["deletionTimestamp"] = json!(NOW);
+                add_mount_failure(it, "pv-data", EARLIER);
+                it.add_attachment("pv-data", "a");
+                it.add_attachment("pv-data", "b")["metadata"]["deletionTimestamp"] = json!(NOW);
             },
             1,
-            LINE,
+            MOUNT_PROBLEM,
         ),
-        (|_| {}, 0, NOTHING),
-        (|it| _ = fail(it, "pv-data", EARLIER), 1, LINE),
-        (|it| _ = fail(it, "pv-data", NOW), 0, "bad disk"),
-        (|it| fail(it, "pv-data", NOW)["count"] = json!(3), 1, "bad disk"),
-        (|it| _ = fail(it, "config", EARLIER), 0, NOTHING),
+        (|_| {}, 0, NOTHING_WAITS),
+        (|it| _ = add_mount_failure(it, "pv-data", EARLIER), 1, MOUNT_PROBLEM),
+        (|it| _ = add_mount_failure(it, "pv-data", NOW), 0, "bad disk"),
+        (|it| add_mount_failure(it, "pv-data", NOW)["count"] = json!(3), 1, "bad disk"),
+        (|it| _ = add_mount_failure(it, "config", EARLIER), 0, NOTHING_WAITS),
         (
             |it| {
-                fail(it, "pv-data", EARLIER);
-                it.forbidden = vec![VOLUMES, "v1/pods", "v1/events", "v1/persistentvolumeclaims"];
+                add_mount_failure(it, "pv-data", EARLIER);
+                it.forbidden = vec![PVS, "v1/pods", "v1/events", "v1/persistentvolumeclaims"];
             },
             1,
-            LINE,
+            MOUNT_PROBLEM,
         ),
         (
             |it| {
-                fail(it, "pv-data", EARLIER);
-                it.last(VOLUMES)["spec"]["csi"]["driver"] = json!("other.io");
+                add_mount_failure(it, "pv-data", EARLIER);
+                it.last_mut(PVS)["spec"]["csi"]["driver"] = json!("other.io");
             },
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
         (
             |it| {
-                fail(it, "pv-data", EARLIER);
+                add_mount_failure(it, "pv-data", EARLIER);
                 it.add_event("web", ["Normal", "Pulling", "image"], NOW);
             },
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
         (
             |it| {
-                fail(it, "pv-data", EARLIER);
+                add_mount_failure(it, "pv-data", EARLIER);
                 let condition = json!({"type": "PodReadyToStartContainers", "status": "True"});
-                it.last("pods")["status"]["conditions"] = json!([condition]);
+                it.last_mut("pods")["status"]["conditions"] = json!([condition]);
             },
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
         (
             |it| {
-                fail(it, "keys", EARLIER);
-                it.last("pods")["spec"]["volumes"] =
+                add_mount_failure(it, "keys", EARLIER);
+                it.last_mut("pods")["spec"]["volumes"] =
                     json!([{"name": "keys", "csi": {"driver": DRIVER}}]);
             },
             1,
@@ -668,7 +697,7 @@ fn a_pod_that_cannot_mount_its_volume_is_named() {
         ),
         (
             |it| {
-                fail(it, "pv-data", EARLIER);
+                add_mount_failure(it, "pv-data", EARLIER);
                 let source = json!({"persistentVolumeName": "pv-data"});
                 let spec = json!({"attacher": DRIVER, "nodeName": "a", "source": source});
                 let status = json!({"attachError": {"message": "no slot"}});
@@ -679,89 +708,104 @@ fn a_pod_that_cannot_mount_its_volume_is_named() {
         ),
         (
             |it| {
-                it.last("pods")["metadata"]["deletionTimestamp"] = json!(EARLIER);
-                it.last("pods")["status"]["phase"] = json!("Failed");
+                it.last_mut("pods")["metadata"]["deletionTimestamp"] = json!(EARLIER);
+                it.last_mut("pods")["status"]["phase"] = json!("Failed");
             },
             1,
             "shop/data of pod shop/web on a waits for unmounting",
         ),
     ];
-    check(|it| _ = it.add_pod("data", Some("a")), &cases);
+    check_cases(|it| _ = it.add_pod("data", Some("a")), &cases);
 }
 
 #[test]
-fn a_volume_may_stay_on_another_node_only_for_a_pod() {
-    fn hold(cluster: &mut Cluster, phase: &str, deleted: Option<&str>) {
+fn a_volume_that_stays_attached_to_another_node_is_a_problem_if_no_pod_uses_it_there() {
+    fn add_pod_on_other_node(cluster: &mut FakeCluster, phase: &str, deleted: Option<&str>) {
         let pod = cluster.add_pod("data", Some("b"));
         pod["metadata"] = json!({"namespace": "shop", "name": "old", "deletionTimestamp": deleted});
         pod["status"]["phase"] = json!(phase);
     }
-    let prepare = |it: &mut Cluster| {
-        it.attach("pv-data", "b");
+    let prepare = |it: &mut FakeCluster| {
+        it.add_attachment("pv-data", "b");
         it.add_pod("data", Some("a"));
     };
-    let cases: [Case; 8] = [
+    let cases: [StatusCase; 8] = [
         (|_| {}, 1, "it stays attached to b, where no pod uses it"),
-        (|it| hold(it, "Succeeded", None), 1, "no pod uses it"),
-        (|it| it.last("pods")["metadata"]["creationTimestamp"] = json!(NOW), 0, "attached to b"),
-        (|it| hold(it, "Running", None), 0, "pod shop/old uses it on b"),
-        (|it| hold(it, "Running", Some(NOW)), 0, "pod shop/old uses it on b"),
-        (|it| hold(it, "Pending", None), 0, "pod shop/old uses it on b"),
-        (|it| _ = it.attach("pv-data", "a"), 0, NOTHING),
-        (|it| _ = it.add_event("web", ["Normal", "Pulling", "image"], NOW), 0, NOTHING),
+        (|it| add_pod_on_other_node(it, "Succeeded", None), 1, "no pod uses it"),
+        (
+            |it| it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
+            0,
+            "attached to b",
+        ),
+        (|it| add_pod_on_other_node(it, "Running", None), 0, "pod shop/old uses it on b"),
+        (|it| add_pod_on_other_node(it, "Running", Some(NOW)), 0, "pod shop/old uses it on b"),
+        (|it| add_pod_on_other_node(it, "Pending", None), 0, "pod shop/old uses it on b"),
+        (|it| _ = it.add_attachment("pv-data", "a"), 0, NOTHING_WAITS),
+        (|it| _ = it.add_event("web", ["Normal", "Pulling", "image"], NOW), 0, NOTHING_WAITS),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn an_attachment_that_the_storage_has_lost_is_a_problem() {
-    fn fail(cluster: &mut Cluster, message: &str) {
+fn an_attach_error_on_an_attached_volume_is_a_problem() {
+    fn set_attach_error(cluster: &mut FakeCluster, message: &str) {
         let error = json!({"message": message, "time": NOW});
-        cluster.last("volumeattachments")["status"]["attachError"] = error;
+        cluster.last_mut("volumeattachments")["status"]["attachError"] = error;
     }
-    let cases: [Case; 3] = [
-        (|_| {}, 0, NOTHING),
-        (|it| fail(it, "taken"), 1, "the storage has lost the attachment: taken"),
-        (|it| fail(it, "DEADLINE_EXCEEDED"), 1, "pv-data on a waits for attachment"),
+    let cases: [StatusCase; 3] = [
+        (|_| {}, 0, NOTHING_WAITS),
+        (|it| set_attach_error(it, "taken"), 1, "the storage has lost the attachment: taken"),
+        (|it| set_attach_error(it, "DEADLINE_EXCEEDED"), 1, "pv-data on a waits for attachment"),
     ];
-    check(|it| _ = it.attach("pv-data", "a"), &cases);
+    check_cases(|it| _ = it.add_attachment("pv-data", "a"), &cases);
 }
 
 #[test]
-fn a_pod_that_finds_no_node_with_the_driver_is_stuck() {
-    fn refuse(cluster: &mut Cluster, message: &str) {
+fn an_unschedulable_pod_is_a_problem_only_if_the_missing_driver_is_the_sole_cause() {
+    fn mark_unschedulable(cluster: &mut FakeCluster, message: &str) {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
         cluster.add_pod("data", None)["status"]["conditions"] = json!([condition]);
     }
-    let cases: [Case; 4] = [
+    let cases: [StatusCase; 4] = [
         (
-            |it| refuse(it, "1 disk.acme.io CSI driver is not installed on the node"),
+            |it| mark_unschedulable(it, "1 disk.acme.io CSI driver is not installed on the node"),
             1,
             "PVC shop/data of pod shop/web waits for a node",
         ),
-        (|it| refuse(it, "1 my.disk.acme.io CSI driver is not installed on the node"), 0, NOTHING),
         (
-            |it| refuse(it, "1 disk.acme.io CSI driver is not installed, 2 Insufficient cpu"),
+            |it| {
+                mark_unschedulable(it, "1 my.disk.acme.io CSI driver is not installed on the node");
+            },
+            0,
+            NOTHING_WAITS,
+        ),
+        (
+            |it| {
+                mark_unschedulable(
+                    it,
+                    "1 disk.acme.io CSI driver is not installed, 2 Insufficient cpu",
+                );
+            },
             0,
             "Insufficient cpu",
         ),
-        (|it| refuse(it, "1 node(s) exceed max volume count"), 0, "max volume count"),
+        (|it| mark_unschedulable(it, "1 node(s) exceed max volume count"), 0, "max volume count"),
     ];
-    check(|_| {}, &cases);
+    check_cases(|_| {}, &cases);
 }
 
 #[test]
-fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
-    let prepare = |it: &mut Cluster| {
+fn a_pv_whose_node_was_deleted_is_a_problem_when_a_pod_needs_the_pv() {
+    let prepare = |it: &mut FakeCluster| {
         let term =
             json!({"matchExpressions": [{"key": "host", "operator": "In", "values": ["b"]}]});
-        it.last(VOLUMES)["spec"]["nodeAffinity"] =
+        it.last_mut(PVS)["spec"]["nodeAffinity"] =
             json!({"required": {"nodeSelectorTerms": [term]}});
     };
-    let cases: [Case; 5] = [
+    let cases: [StatusCase; 5] = [
         (
             |it| {
-                it.last("nodes")["object"]["metadata"]["labels"]["host"] = json!("fsn1");
+                it.last_mut("nodes")["object"]["metadata"]["labels"]["host"] = json!("fsn1");
                 it.add_pod("data", None);
             },
             0,
@@ -773,34 +817,34 @@ fn a_volume_whose_node_is_gone_is_a_problem_when_a_pod_needs_it() {
             1,
             "pv-data of pod shop/web waits for a node since 2020",
         ),
-        (|it| it.add_node("b"), 0, NOTHING),
+        (|it| it.add_node("b"), 0, NOTHING_WAITS),
         (
-            |it| it.last(VOLUMES)["status"]["phase"] = json!("Released"),
+            |it| it.last_mut(PVS)["status"]["phase"] = json!("Released"),
             1,
             "deletion since 2020-01-02T10:00:00Z: its node was deleted",
         ),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn a_released_volume_waits_for_its_deletion() {
-    fn delete(cluster: &mut Cluster, plural: &str, finalizer: &str) {
-        cluster.last(plural)["metadata"]["deletionTimestamp"] = json!(EARLIER);
-        cluster.last(plural)["metadata"]["finalizers"] = json!([finalizer]);
+fn a_released_pv_is_listed_as_waiting_for_deletion() {
+    fn mark_deleted(cluster: &mut FakeCluster, plural: &str, finalizer: &str) {
+        cluster.last_mut(plural)["metadata"]["deletionTimestamp"] = json!(EARLIER);
+        cluster.last_mut(plural)["metadata"]["finalizers"] = json!([finalizer]);
     }
-    let cases: [Case; 8] = [
+    let cases: [StatusCase; 8] = [
         (|_| {}, 0, "volume pv-data waits for deletion"),
-        (|it| delete(it, VOLUMES, "backup.io/keep"), 0, NOTHING),
-        (|it| delete(it, VOLUMES, "external-attacher/disk-acme-io"), 0, "waits for deletion"),
-        (|it| delete(it, CLAIMS, "kubernetes.io/pvc-protection"), 0, "Waiting:       1 volume"),
+        (|it| mark_deleted(it, PVS, "backup.io/keep"), 0, NOTHING_WAITS),
+        (|it| mark_deleted(it, PVS, "external-attacher/disk-acme-io"), 0, "waits for deletion"),
+        (|it| mark_deleted(it, PVCS, "kubernetes.io/pvc-protection"), 0, "Waiting:       1 volume"),
         (
-            |it| delete(it, CLAIMS, "provisioner.storage.kubernetes.io/cloning-protection"),
+            |it| mark_deleted(it, PVCS, "provisioner.storage.kubernetes.io/cloning-protection"),
             1,
             "shop/data waits for deletion",
         ),
         (
-            |it| it.last(VOLUMES)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
+            |it| it.last_mut(PVS)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
             1,
             "1 volume",
         ),
@@ -810,79 +854,87 @@ fn a_released_volume_waits_for_its_deletion() {
             ": busy",
         ),
         (
-            |it| it.last(VOLUMES)["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain"),
+            |it| it.last_mut(PVS)["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain"),
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
     ];
-    let prepare = |it: &mut Cluster| {
-        it.last(VOLUMES)["status"] = json!({"phase": "Released", "lastPhaseTransitionTime": NOW});
+    let prepare = |it: &mut FakeCluster| {
+        it.last_mut(PVS)["status"] = json!({"phase": "Released", "lastPhaseTransitionTime": NOW});
     };
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn a_snapshot_may_take_long_after_it_is_cut() {
-    fn delete(cluster: &mut Cluster, annotation: &str) {
-        cluster.last(CONTENTS)["metadata"] = json!({
+fn a_slow_snapshot_is_no_problem_once_it_has_a_creation_time() {
+    fn mark_deleted(cluster: &mut FakeCluster, annotation: &str) {
+        cluster.last_mut(SNAPSHOT_CONTENTS)["metadata"] = json!({
             "deletionTimestamp": EARLIER,
             "annotations": {format!("snapshot.storage.kubernetes.io/{annotation}"): "yes"},
             "finalizers": ["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"],
         });
     }
-    let prepare = |it: &mut Cluster| {
+    let prepare = |it: &mut FakeCluster| {
         let user = json!({"namespace": "shop", "name": "monday"});
         let spec = json!({"driver": DRIVER, "volumeSnapshotRef": user});
-        it.add(CONTENTS, json!({"metadata": {"creationTimestamp": EARLIER}, "spec": spec}));
+        it.add(
+            SNAPSHOT_CONTENTS,
+            json!({"metadata": {"creationTimestamp": EARLIER}, "spec": spec}),
+        );
     };
-    let cases: [Case; 7] = [
+    let cases: [StatusCase; 7] = [
         (
             |it| {
-                delete(it, "other");
-                it.last(CONTENTS)["spec"]["source"] = json!({"snapshotHandle": "imported"});
+                mark_deleted(it, "other");
+                it.last_mut(SNAPSHOT_CONTENTS)["spec"]["source"] =
+                    json!({"snapshotHandle": "imported"});
             },
             1,
             "waits for deletion",
         ),
         (|_| {}, 1, "snapshot shop/monday waits for completion since 2020-01-02T10"),
-        (|it| it.last(CONTENTS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
         (
-            |it| it.last(CONTENTS)["status"] = json!({"creationTime": 1}),
+            |it| it.last_mut(SNAPSHOT_CONTENTS)["status"] = json!({"readyToUse": true}),
+            0,
+            NOTHING_WAITS,
+        ),
+        (
+            |it| it.last_mut(SNAPSHOT_CONTENTS)["status"] = json!({"creationTime": 1}),
             0,
             "the snapshot was taken",
         ),
         (
             |it| {
-                it.last(CONTENTS)["status"] =
+                it.last_mut(SNAPSHOT_CONTENTS)["status"] =
                     json!({"creationTime": 1, "error": {"message": "lost"}});
             },
             1,
             "lost",
         ),
-        (|it| delete(it, "volumesnapshot-being-deleted"), 1, "waits for deletion"),
-        (|it| delete(it, "other"), 0, NOTHING),
+        (|it| mark_deleted(it, "volumesnapshot-being-deleted"), 1, "waits for deletion"),
+        (|it| mark_deleted(it, "other"), 0, NOTHING_WAITS),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn a_group_snapshot_waits_like_a_single_one() {
+fn a_waiting_group_snapshot_is_reported_like_a_single_snapshot() {
     const GROUPS: &str = "volumegroupsnapshotcontents";
     const PREFIX: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot";
-    let prepare = |it: &mut Cluster| {
+    let prepare = |it: &mut FakeCluster| {
         let user = json!({"namespace": "shop", "name": "all"});
         let spec = json!({"driver": DRIVER, "volumeGroupSnapshotRef": user});
         it.add(GROUPS, json!({"metadata": {"uid": "all", "creationTimestamp": NOW}, "spec": spec}));
     };
-    let cases: [Case; 6] = [
+    let cases: [StatusCase; 6] = [
         (|_| {}, 0, "snapshot shop/all waits for completion"),
-        (|it| it.last(GROUPS)["metadata"]["creationTimestamp"] = json!(EARLIER), 1, "shop/all"),
+        (|it| it.last_mut(GROUPS)["metadata"]["creationTimestamp"] = json!(EARLIER), 1, "shop/all"),
         (
-            |it| it.last(GROUPS)["status"] = json!({"creationTime": EARLIER}),
+            |it| it.last_mut(GROUPS)["status"] = json!({"creationTime": EARLIER}),
             0,
             "the snapshot was taken",
         ),
-        (|it| it.last(GROUPS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
+        (|it| it.last_mut(GROUPS)["status"] = json!({"readyToUse": true}), 0, NOTHING_WAITS),
         (
             |it| _ = it.add_event("all", ["Warning", "GroupSnapshotCreationFailed", "full"], NOW),
             1,
@@ -890,7 +942,7 @@ fn a_group_snapshot_waits_like_a_single_one() {
         ),
         (
             |it| {
-                it.last(GROUPS)["metadata"] = json!({
+                it.last_mut(GROUPS)["metadata"] = json!({
                     "deletionTimestamp": EARLIER,
                     "annotations": {format!("{PREFIX}-being-deleted"): "yes"},
                     "finalizers": [format!("{PREFIX}content-bound-protection")],
@@ -900,43 +952,44 @@ fn a_group_snapshot_waits_like_a_single_one() {
             "snapshot shop/all waits for deletion",
         ),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn a_class_whose_driver_is_missing_is_a_problem() {
-    let mut cluster = Cluster::default();
+fn a_storage_class_whose_csi_driver_is_missing_is_a_problem() {
+    let mut cluster = FakeCluster::default();
     for provisioner in ["nfs-client", "rancher.io/local-path", "nfs.acme.io"] {
-        cluster.add_class(provisioner, provisioner);
+        cluster.add_storage_class(provisioner, provisioner);
     }
     let annotations = json!({"pv.kubernetes.io/provisioned-by": "nfs.acme.io"});
-    cluster.add(VOLUMES, json!({"metadata": {"annotations": annotations}}));
+    cluster.add(PVS, json!({"metadata": {"annotations": annotations}}));
     for provisioner in ["nfs-client", "nfs.acme.io"] {
-        cluster.add_claim(provisioner, &[])["metadata"]["annotations"] =
+        cluster.add_pvc(provisioner, &[])["metadata"]["annotations"] =
             json!({"volume.kubernetes.io/storage-provisioner": provisioner});
     }
-    cluster.status("").expect(0, &["No CSI driver found."]);
-    cluster.add_class("disk", DRIVER);
-    cluster.status("").expect(1, &["disk.acme.io: not registered on any node"]);
+    cluster.run_status("").assert_exit(0, &["No CSI driver found."]);
+    cluster.add_storage_class("disk", DRIVER);
+    cluster.run_status("").assert_exit(1, &["disk.acme.io: not registered on any node"]);
 }
 
 #[test]
-fn many_different_reasons_fit_on_one_screen() {
-    let mut cluster = Cluster::default();
+fn different_failures_on_250_nodes_are_summarized_on_one_screen() {
+    let mut cluster = FakeCluster::default();
     for index in 0..250 {
         cluster.add_node(&format!("node-{index}"));
-        cluster.publish(&format!("readiness: broken since {NOW}: disk {index} failed"));
-        cluster.container(0)["ready"] = json!(false);
+        cluster
+            .publish_identity_line(&format!("readiness: broken since {NOW}: disk {index} failed"));
+        cluster.container_status_mut(0)["ready"] = json!(false);
     }
-    let output = cluster.status(DRIVER);
-    output.expect(1, &["0 ready of 250", "and 245 more: 248 other reasons"]);
+    let output = cluster.run_status(DRIVER);
+    output.assert_exit(1, &["0 ready of 250", "and 245 more: 248 other reasons"]);
     assert!(output.stdout.lines().count() < 24);
 }
 
 #[test]
-fn few_rights_show_what_they_may() {
-    let mut cluster = Cluster::with_nodes(&["a"]);
-    cluster.add_claim("new", &[]);
+fn with_missing_rbac_permissions_status_shows_what_it_can_read() {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster.add_pvc("new", &[]);
     for (forbidden, code, texts) in [
         ("/pods", 0, ["1.2.3 ?/1", "pods in namespace storage: not allowed"]),
         ("/nodes", 0, ["1.2.3 ?/1", "the Node cannot be read"]),
@@ -949,30 +1002,35 @@ fn few_rights_show_what_they_may() {
         ("", 2, ["API server", "RBAC forbids all lists"]),
     ] {
         cluster.forbidden = vec![forbidden];
-        cluster.status("").expect(code, &texts);
+        cluster.run_status("").assert_exit(code, &texts);
     }
 }
 
 #[test]
 fn a_cluster_that_cannot_be_read_is_an_error() {
-    let cluster = Cluster::default();
-    cluster.status("--context down").expect(2, &["http://127.0.0.1:", "Connection refused"]);
-    cluster.status("--context expired").expect(2, &["log in again"]);
-    cluster.status("--context typo").expect(2, &["typo", "check --kubeconfig and --context"]);
-    run("status --kubeconfig /missing").expect(2, &["/missing"]);
+    let cluster = FakeCluster::default();
+    cluster
+        .run_status("--context down")
+        .assert_exit(2, &["http://127.0.0.1:", "Connection refused"]);
+    cluster.run_status("--context expired").assert_exit(2, &["log in again"]);
+    cluster
+        .run_status("--context typo")
+        .assert_exit(2, &["typo", "check --kubeconfig and --context"]);
+    run_cli("status --kubeconfig /missing").assert_exit(2, &["/missing"]);
 }
 
 #[test]
 fn control_characters_do_not_reach_the_terminal() {
     let text = "a\u{1b}[2J\u{9b}\u{7}\rb";
-    let mut cluster = Cluster::with_nodes(&["a"]);
-    cluster.publish(&format!("version: {text}\nreadiness: {text} since {NOW}: {text}"));
-    cluster.add_claim("failed", &[["Warning", "ProvisioningFailed", text]]);
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster
+        .publish_identity_line(&format!("version: {text}\nreadiness: {text} since {NOW}: {text}"));
+    cluster.add_pvc("failed", &[["Warning", "ProvisioningFailed", text]]);
     cluster.add_lease("disk-acme-io", NOW);
-    cluster.last("leases")["spec"]["holderIdentity"] = json!(text);
+    cluster.last_mut("leases")["spec"]["holderIdentity"] = json!(text);
     for args in ["", DRIVER, "-o json"] {
-        let output = cluster.status(args);
-        output.expect(1, &["[2J"]);
+        let output = cluster.run_status(args);
+        output.assert_exit(1, &["[2J"]);
         assert!(!output.stdout.contains(|it: char| it.is_control() && it != '\n'), "{args}");
     }
 }

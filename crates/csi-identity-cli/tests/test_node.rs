@@ -6,14 +6,14 @@ use std::os::unix::net::UnixStream;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cli_process::{Program, retry, wait_for};
+use crate::cli_process::{CliProcess, poll_until_some, wait_for};
 
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     folder: TempDir,
 }
 
-impl Node {
+impl TestNode {
     pub(crate) fn new() -> Self {
         let node = Self { folder: tempfile::tempdir().unwrap() };
         fs::create_dir_all(node.path("plugins/disk.acme.io")).unwrap();
@@ -35,18 +35,18 @@ impl Node {
     }
 
     /// Names of the files in a folder of the node.
-    pub(crate) fn list(&self, folder: &str) -> Vec<String> {
+    pub(crate) fn file_names(&self, folder: &str) -> Vec<String> {
         let entries = fs::read_dir(self.path(folder)).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }
 
-    pub(crate) fn plugin(&self) -> Program {
-        self.plugin_with("--node-id node-1")
+    pub(crate) fn start_driver(&self) -> CliProcess {
+        self.start_driver_with("--node-id node-1")
     }
 
-    pub(crate) fn plugin_with(&self, flags: &str) -> Program {
+    pub(crate) fn start_driver_with(&self, flags: &str) -> CliProcess {
         let socket = self.socket();
-        let plugin = Program::start(&format!(
+        let plugin = CliProcess::start(&format!(
             "serve -e {socket} --name disk.acme.io --vendor-version 1.2.3 {flags}"
         ));
         wait_for(|| UnixStream::connect(&socket).is_ok());
@@ -54,28 +54,28 @@ impl Node {
     }
 
     /// A plugin with more settings, in YAML.
-    pub(crate) fn plugin_with_config(&self, config: &str) -> Program {
+    pub(crate) fn start_driver_with_config(&self, config: &str) -> CliProcess {
         let file = self.path("csi.yaml");
         fs::write(&file, config).unwrap();
-        self.plugin_with(&format!("--node-id node-1 --config {file}"))
+        self.start_driver_with(&format!("--node-id node-1 --config {file}"))
     }
 
     /// A plugin that answers Probe with `ready=false`.
-    pub(crate) fn starting_plugin(&self) -> Program {
-        self.plugin_with_config("probe: {ready: false}")
+    pub(crate) fn start_unready_driver(&self) -> CliProcess {
+        self.start_driver_with_config("probe: {ready: false}")
     }
 
     /// A plugin that answers Probe with an error.
-    pub(crate) fn broken_plugin(&self) -> Program {
+    pub(crate) fn start_failing_driver(&self) -> CliProcess {
         let config = "checks: [{name: pool, path: /no/pool}]\nwhile_starting: error";
-        self.plugin_with_config(config)
+        self.start_driver_with_config(config)
     }
 
     /// An agent that registers the plugin and reports its health.
-    pub(crate) fn agent(&self, flags: &str) -> Program {
+    pub(crate) fn start_agent(&self, flags: &str) -> CliProcess {
         let registration = self.registration_flags();
         let socket = self.socket();
-        Program::start(&format!(
+        CliProcess::start(&format!(
             "agent -e {socket} {registration} --http-endpoint 127.0.0.1:PORT {flags}"
         ))
     }
@@ -87,28 +87,28 @@ impl Node {
 
     /// A kubelet that starts when the agent waits for it. Later it looks for sockets only once a
     /// second.
-    pub(crate) fn kubelet_for(&self, agent: &Program, flags: &str) -> Kubelet {
-        wait_for_state(agent, "waiting_for_kubelet");
-        self.kubelet(flags)
+    pub(crate) fn start_kubelet_for(&self, agent: &CliProcess, flags: &str) -> KubeletProcess {
+        wait_for_registration_state(agent, "waiting_for_kubelet");
+        self.start_kubelet(flags)
     }
 
-    pub(crate) fn kubelet(&self, flags: &str) -> Kubelet {
+    pub(crate) fn start_kubelet(&self, flags: &str) -> KubeletProcess {
         let folder = self.path("");
         let flags = format!("--root-dir {folder} --node-name node-1 -o json {flags}");
-        let kubelet = Kubelet(Program::start(&format!("kubelet {flags}")));
-        kubelet.event("started", 1);
+        let kubelet = KubeletProcess(CliProcess::start(&format!("kubelet {flags}")));
+        kubelet.wait_for_event("started", 1);
         kubelet
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Kubelet(pub(crate) Program);
+pub(crate) struct KubeletProcess(pub(crate) CliProcess);
 
-impl Kubelet {
+impl KubeletProcess {
     /// Waits until an event has happened this many times, and returns the last one.
     #[track_caller]
-    pub(crate) fn event(&self, name: &str, times: usize) -> Value {
-        retry(|| self.events(name).into_iter().nth(times - 1))
+    pub(crate) fn wait_for_event(&self, name: &str, times: usize) -> Value {
+        poll_until_some(|| self.events(name).into_iter().nth(times - 1))
     }
 
     pub(crate) fn events(&self, name: &str) -> Vec<Value> {
@@ -121,6 +121,6 @@ impl Kubelet {
 
 /// Waits until an agent reports this state of the registration.
 #[track_caller]
-pub(crate) fn wait_for_state(agent: &Program, state: &str) {
-    wait_for(|| agent.get("/registrationz").1.starts_with(state));
+pub(crate) fn wait_for_registration_state(agent: &CliProcess, state: &str) {
+    wait_for(|| agent.http_get("/registrationz").1.starts_with(state));
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[test]
-fn crates_depend_on_this_version_of_each_other() {
-    let manifest = read("Cargo.toml");
+fn dependencies_between_workspace_crates_name_the_workspace_version() {
+    let manifest = read_repository_file("Cargo.toml");
     let lines: Vec<_> = manifest.lines().filter(|it| it.contains("path = \"crates/")).collect();
     assert!(!lines.is_empty());
     for line in lines {
@@ -17,8 +17,8 @@ fn crates_depend_on_this_version_of_each_other() {
 }
 
 #[test]
-fn the_chart_has_this_version() {
-    let chart = read("deploy/charts/csi-driver-loop/Chart.yaml");
+fn the_helm_chart_has_the_workspace_version() {
+    let chart = read_repository_file("deploy/charts/csi-driver-loop/Chart.yaml");
     for key in ["version", "appVersion"] {
         let value = chart.lines().find_map(|line| line.strip_prefix(&format!("{key}: ")));
         assert_eq!(value, Some(VERSION), "{key} in Chart.yaml");
@@ -26,10 +26,11 @@ fn the_chart_has_this_version() {
 }
 
 #[test]
-fn manifests_and_docs_name_images_of_this_version() {
-    let mut files = vec![root().join("README.md"), root().join("README.zh-CN.md")];
+fn image_tags_in_manifests_and_docs_equal_the_workspace_version() {
+    let mut files =
+        vec![repository_root().join("README.md"), repository_root().join("README.zh-CN.md")];
     for folder in ["crates", "deploy", "docs"] {
-        find_docs_and_manifests(&root().join(folder), &mut files);
+        find_docs_and_manifests(&repository_root().join(folder), &mut files);
     }
     // This page describes past releases.
     let history = ["docs/upgrade.md", "docs/upgrade-reference.md"];
@@ -54,9 +55,12 @@ fn manifests_and_docs_name_images_of_this_version() {
 }
 
 #[test]
-fn images_are_built_with_the_rust_that_is_tested() {
+fn the_dockerfile_uses_the_rust_version_of_cargo_toml() {
     let expected = concat!("FROM rust:", env!("CARGO_PKG_RUST_VERSION"), "-");
-    assert!(read("deploy/Dockerfile").contains(expected), "expected {expected} in the Dockerfile");
+    assert!(
+        read_repository_file("deploy/Dockerfile").contains(expected),
+        "expected {expected} in the Dockerfile"
+    );
 }
 
 fn find_docs_and_manifests(folder: &Path, found: &mut Vec<PathBuf>) {
@@ -70,10 +74,10 @@ fn find_docs_and_manifests(folder: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-fn read(file: &str) -> String {
-    fs::read_to_string(root().join(file)).unwrap()
+fn read_repository_file(file: &str) -> String {
+    fs::read_to_string(repository_root().join(file)).unwrap()
 }
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }

@@ -14,7 +14,7 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use tonic::codegen::http::Uri;
 
-use super::deserializers::{duration, expand, plain};
+use super::deserializers::{deserialize_duration, deserialize_scalar, expand_bracketed_variables};
 
 /// A check with the name under which Probe reports it.
 #[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]
@@ -29,7 +29,7 @@ pub(super) struct NamedCheck {
 
 /// Declares a struct that has the keys of all kinds of check. With serde's `flatten`, unknown keys
 /// would be accepted and errors would lose their line.
-macro_rules! with_kinds {
+macro_rules! with_check_keys {
     ($(#[$attribute:meta])* struct $name:ident { $($fields:tt)* }) => {
         $(#[$attribute])*
         #[derive(Debug, Deserialize, JsonSchema)]
@@ -37,34 +37,34 @@ macro_rules! with_kinds {
         struct $name {
             $($fields)*
             /// host:port that has to accept connections
-            #[serde(default, deserialize_with = "short::<_, String>")]
+            #[serde(default, deserialize_with = "deserialize_check::<_, String>")]
             #[schemars(with = "String")]
             tcp: Option<Check>,
             /// http:// or https:// URL that must respond
-            #[serde(default, deserialize_with = "short::<_, Http>")]
+            #[serde(default, deserialize_with = "deserialize_check::<_, Http>")]
             #[schemars(with = "Short<Http>")]
             http: Option<Check>,
             /// Command that has to exit with 0
-            #[serde(default, deserialize_with = "exec")]
+            #[serde(default, deserialize_with = "deserialize_exec_check")]
             #[schemars(with = "Short<Vec<String>>")]
             exec: Option<Check>,
             /// File that has to exist
-            #[serde(default, deserialize_with = "path")]
+            #[serde(default, deserialize_with = "deserialize_path_check")]
             #[schemars(with = "String")]
             path: Option<Check>,
             /// Path that must be a mount point
-            #[serde(default, deserialize_with = "short::<_, Mount>")]
+            #[serde(default, deserialize_with = "deserialize_check::<_, Mount>")]
             #[schemars(with = "Short<Mount>")]
             mount: Option<Check>,
             /// Unix socket of a gRPC server that must be ready
-            #[serde(default, deserialize_with = "short::<_, Grpc>")]
+            #[serde(default, deserialize_with = "deserialize_check::<_, Grpc>")]
             #[schemars(with = "Short<Grpc>")]
             grpc: Option<Check>,
         }
 
         impl $name {
             /// A check for each of these keys that is set.
-            fn kinds(&self) -> Vec<Check> {
+            fn configured_checks(&self) -> Vec<Check> {
                 let kinds = [&self.tcp, &self.http, &self.exec, &self.path, &self.mount, &self.grpc];
                 kinds.into_iter().flatten().cloned().collect()
             }
@@ -72,30 +72,30 @@ macro_rules! with_kinds {
     };
 }
 
-with_kinds! {
+with_check_keys! {
     /// A check. It needs exactly one of tcp, http, exec, path, mount, grpc and any_of
     struct CheckSettings {
         name: String,
         /// Alternatives; at least one must pass
         any_of: Option<Vec<Alternative>>,
-        #[serde(default, deserialize_with = "duration")]
+        #[serde(default, deserialize_with = "deserialize_duration")]
         #[schemars(with = "String")]
         interval: Option<Duration>,
-        #[serde(default, deserialize_with = "duration")]
+        #[serde(default, deserialize_with = "deserialize_duration")]
         #[schemars(with = "String")]
         timeout: Option<Duration>,
         /// Number of failures in a row before the check fails
-        #[serde(default, deserialize_with = "plain")]
+        #[serde(default, deserialize_with = "deserialize_scalar")]
         failure_threshold: Option<u32>,
         /// Number of successes in a row before the check passes again
-        #[serde(default, deserialize_with = "plain")]
+        #[serde(default, deserialize_with = "deserialize_scalar")]
         success_threshold: Option<u32>,
         /// What a failure means; not_ready by default
         on_failure: Option<Failure>,
     }
 }
 
-with_kinds! {
+with_check_keys! {
     /// One of tcp, http, exec, path, mount and grpc
     struct Alternative {}
 }
@@ -104,7 +104,7 @@ with_kinds! {
 #[serde(deny_unknown_fields)]
 struct Http {
     url: String,
-    #[serde(default, deserialize_with = "plain")]
+    #[serde(default, deserialize_with = "deserialize_scalar")]
     status: Option<u16>,
     body: Option<String>,
     /// PEM file with the CA certificate or the server's own certificate, relative to this file; by
@@ -113,7 +113,7 @@ struct Http {
     /// Name to expect in the certificate; the host of the URL by default
     server_name: Option<String>,
     /// Accept any certificate
-    #[serde(default, deserialize_with = "plain")]
+    #[serde(default, deserialize_with = "deserialize_scalar")]
     insecure_skip_verify: bool,
 }
 
@@ -156,8 +156,8 @@ impl TryFrom<CheckSettings> for NamedCheck {
     type Error = anyhow::Error;
 
     fn try_from(settings: CheckSettings) -> anyhow::Result<Self> {
-        let mut kinds = settings.kinds();
-        kinds.extend(settings.any_of.as_deref().map(any_of).transpose()?);
+        let mut kinds = settings.configured_checks();
+        kinds.extend(settings.any_of.as_deref().map(combine_alternatives).transpose()?);
         let Ok([mut check]) = <[Check; 1]>::try_from(kinds) else {
             bail!("expected one of tcp, http, exec, path, mount and grpc, or any_of");
         };
@@ -184,10 +184,10 @@ impl TryFrom<CheckSettings> for NamedCheck {
     }
 }
 
-fn any_of(alternatives: &[Alternative]) -> anyhow::Result<Check> {
+fn combine_alternatives(alternatives: &[Alternative]) -> anyhow::Result<Check> {
     let mut checks = Vec::new();
     for alternative in alternatives {
-        let Ok([check]) = <[Check; 1]>::try_from(alternative.kinds()) else {
+        let Ok([check]) = <[Check; 1]>::try_from(alternative.configured_checks()) else {
             bail!("expected one of tcp, http, exec, path, mount and grpc in each entry of any_of");
         };
         checks.push(check);
@@ -196,33 +196,33 @@ fn any_of(alternatives: &[Alternative]) -> anyhow::Result<Check> {
 }
 
 /// What a check looks at, which has a short form and one with more keys.
-trait Kind: Sized {
+trait CheckTarget: Sized {
     fn from_text(text: String) -> Self;
-    fn check(self) -> anyhow::Result<Check>;
+    fn into_check(self) -> anyhow::Result<Check>;
 }
 
-impl Kind for String {
+impl CheckTarget for String {
     fn from_text(text: String) -> Self {
         text
     }
 
-    fn check(self) -> anyhow::Result<Check> {
-        let address = expand(&self)?;
+    fn into_check(self) -> anyhow::Result<Check> {
+        let address = expand_bracketed_variables(&self)?;
         let check = Check::tcp(&address)?;
-        ensure_reachable(&address)?;
+        validate_host_and_port(&address)?;
         Ok(check)
     }
 }
 
-impl Kind for Http {
+impl CheckTarget for Http {
     fn from_text(url: String) -> Self {
         Self { url, ..Self::default() }
     }
 
-    fn check(self) -> anyhow::Result<Check> {
-        let url = expand(&self.url)?;
+    fn into_check(self) -> anyhow::Result<Check> {
+        let url = expand_bracketed_variables(&self.url)?;
         let mut check = Check::http(&url)?;
-        ensure_reachable(&url)?;
+        validate_host_and_port(&url)?;
         if let Some(status) = self.status {
             ensure!(
                 (200..600).contains(&status),
@@ -248,7 +248,7 @@ impl Kind for Http {
             "expected either ca_file or insecure_skip_verify, got both"
         );
         if let Some(file) = self.ca_file {
-            check = check.ca_file(file_path(&file)?);
+            check = check.ca_file(expand_path(&file)?);
         }
         if let Some(name) = &self.server_name {
             let is_host = !name.is_empty() && !name.contains([':', '/', ' ', '*']);
@@ -266,13 +266,13 @@ impl Kind for Http {
     }
 }
 
-impl Kind for Mount {
+impl CheckTarget for Mount {
     fn from_text(path: String) -> Self {
         Self { path, fs_type: None }
     }
 
-    fn check(self) -> anyhow::Result<Check> {
-        let check = Check::mount(file_path(&self.path)?);
+    fn into_check(self) -> anyhow::Result<Check> {
+        let check = Check::mount(expand_path(&self.path)?);
         Ok(match &self.fs_type {
             Some(fs_type) => check.fs_type(fs_type),
             None => check,
@@ -280,13 +280,13 @@ impl Kind for Mount {
     }
 }
 
-impl Kind for Grpc {
+impl CheckTarget for Grpc {
     fn from_text(endpoint: String) -> Self {
         Self { endpoint, service: None, health_service: None }
     }
 
-    fn check(self) -> anyhow::Result<Check> {
-        let check = Check::grpc(expand(&self.endpoint)?.parse()?);
+    fn into_check(self) -> anyhow::Result<Check> {
+        let check = Check::grpc(expand_bracketed_variables(&self.endpoint)?.parse()?);
         Ok(match (self.service, self.health_service) {
             (Some(GrpcService::Csi) | None, None) => check,
             (_, name) => check.health_service(&name.unwrap_or_default()),
@@ -295,7 +295,7 @@ impl Kind for Grpc {
 }
 
 /// Rejects the hosts and ports to which no connection can ever be made.
-fn ensure_reachable(address: &str) -> anyhow::Result<()> {
+fn validate_host_and_port(address: &str) -> anyhow::Result<()> {
     let uri: Uri = address.parse()?;
     let host = uri.host().unwrap_or_default();
     let is_valid = match host.strip_prefix('[') {
@@ -313,14 +313,14 @@ fn ensure_reachable(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn file_path(text: &str) -> anyhow::Result<PathBuf> {
+fn expand_path(text: &str) -> anyhow::Result<PathBuf> {
     ensure!(!text.is_empty(), "expected a path, got an empty text");
-    Ok(expand(text)?.into())
+    Ok(expand_bracketed_variables(text)?.into())
 }
 
-fn path<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
+fn deserialize_path_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
-    text.map(|text| file_path(&text).map(Check::path).map_err(D::Error::custom)).transpose()
+    text.map(|text| expand_path(&text).map(Check::path).map_err(D::Error::custom)).transpose()
 }
 
 /// For the schema: text, or the form with more keys
@@ -333,11 +333,11 @@ enum Short<T> {
 }
 
 /// Reads a check in its short or its full form, so that an error has the right line.
-fn short<'de, D: Deserializer<'de>, T: Kind + Deserialize<'de>>(
+fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de>>(
     from: D,
 ) -> Result<Option<Check>, D::Error> {
-    struct Form<T>(PhantomData<T>);
-    impl<'de, T: Kind + Deserialize<'de>> Visitor<'de> for Form<T> {
+    struct TargetVisitor<T>(PhantomData<T>);
+    impl<'de, T: CheckTarget + Deserialize<'de>> Visitor<'de> for TargetVisitor<T> {
         type Value = T;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -359,14 +359,14 @@ fn short<'de, D: Deserializer<'de>, T: Kind + Deserialize<'de>>(
             T::deserialize(MapAccessDeserializer::new(map))
         }
     }
-    let kind = from.deserialize_any(Form::<T>(PhantomData))?;
-    kind.check().map(Some).map_err(D::Error::custom)
+    let kind = from.deserialize_any(TargetVisitor::<T>(PhantomData))?;
+    kind.into_check().map(Some).map_err(D::Error::custom)
 }
 
 /// Reads a command. There is no shell, so what only a shell understands needs a list.
-fn exec<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
-    struct Words;
-    impl<'de> Visitor<'de> for Words {
+fn deserialize_exec_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
+    struct CommandVisitor;
+    impl<'de> Visitor<'de> for CommandVisitor {
         type Value = Vec<String>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -386,7 +386,7 @@ fn exec<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
             Vec::deserialize(SeqAccessDeserializer::new(list))
         }
     }
-    let command = from.deserialize_any(Words)?;
+    let command = from.deserialize_any(CommandVisitor)?;
     if command.first().is_none_or(String::is_empty) {
         return Err(D::Error::custom("expected a command such as [pg_isready, -q]"));
     }

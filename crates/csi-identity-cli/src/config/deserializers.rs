@@ -10,7 +10,7 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
 
 /// Reads a value that the library parses from text.
-pub(super) fn parsed<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+pub(super) fn deserialize_from_str<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: FromStr<Err: Display>,
@@ -19,19 +19,21 @@ where
     text.map(|text| text.parse().map_err(D::Error::custom)).transpose()
 }
 
-pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+pub(super) fn deserialize_duration<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Duration>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
     text.map(|text| csi_identity::parse_duration(&text).map_err(D::Error::custom)).transpose()
 }
 
 /// Reads a number or a boolean, also one in quotes.
-pub(super) fn plain<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+pub(super) fn deserialize_scalar<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     from: D,
 ) -> Result<T, D::Error> {
-    unquote(Option::<String>::deserialize(from)?.as_deref())
+    parse_scalar(Option::<String>::deserialize(from)?.as_deref())
 }
 
-fn unquote<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, E> {
+fn parse_scalar<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, E> {
     let text = text.unwrap_or("null");
     let type_name = std::any::type_name::<T>();
     let expected = if type_name.contains("bool") { "true or false" } else { "a whole number" };
@@ -40,20 +42,24 @@ fn unquote<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, E> {
 }
 
 /// Reads text in which `$NAME`, `${NAME}` and `$(NAME)` stand for environment variables.
-pub(super) fn variable<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+pub(super) fn deserialize_with_variables<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<String>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
-    text.map(|text| replace(&text, |name| env::var(name).ok()).map_err(D::Error::custom))
+    text.map(|text| replace_variables(&text, |name| env::var(name).ok()).map_err(D::Error::custom))
         .transpose()
 }
 
 /// Replaces the variables in an address, URL or path. `$NAME` stays, because Redfish URLs have it.
-pub(super) fn expand(text: &str) -> anyhow::Result<String> {
+pub(super) fn expand_bracketed_variables(text: &str) -> anyhow::Result<String> {
     let mut parts = text.split('$');
     let mut expanded = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let whole = format!("${part}");
         expanded += &match part.starts_with(['(', '{']) {
-            true => replace(&whole, |name| env::var(name).ok()).map_err(anyhow::Error::msg)?,
+            true => {
+                replace_variables(&whole, |name| env::var(name).ok()).map_err(anyhow::Error::msg)?
+            }
             false => whole,
         };
     }
@@ -61,8 +67,10 @@ pub(super) fn expand(text: &str) -> anyhow::Result<String> {
 }
 
 /// A node without a name would have no Node service.
-pub(super) fn node_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
-    match variable(from)? {
+pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<String>, D::Error> {
+    match deserialize_with_variables(from)? {
         Some(name) if !name.is_empty() => Ok(Some(name)),
         _ => {
             Err(D::Error::custom("node_id is blank: expected the name of the node, or no such key"))
@@ -71,13 +79,15 @@ pub(super) fn node_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Strin
 }
 
 /// Reads a list, which is blank if all its entries are commented out.
-pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(super) fn deserialize_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-pub(super) fn taint_key<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<String>, D::Error> {
     let Some(key) = Option::<String>::deserialize(from)? else { return Ok(None) };
     // The same rules as for --startup-taint
     if key.starts_with("node.kubernetes.io/") || csi_identity::check_label_syntax(&key, "").is_err()
@@ -88,25 +98,30 @@ pub(super) fn taint_key<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Str
     Ok(Some(key))
 }
 
-pub(super) fn segments<'de, D: Deserializer<'de>>(
+pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<BTreeMap<String, String>, D::Error> {
     let mut segments = BTreeMap::<String, String>::deserialize(from)?;
     for value in segments.values_mut() {
-        *value = replace(value, |name| env::var(name).ok()).map_err(D::Error::custom)?;
+        *value = replace_variables(value, |name| env::var(name).ok()).map_err(D::Error::custom)?;
     }
     Ok(segments)
 }
 
 /// Without a list, every user may connect, which is not what a blank one looks like.
-pub(super) fn uids<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<u32>>, D::Error> {
+pub(super) fn deserialize_uids<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Vec<u32>>, D::Error> {
     let Some(uids) = Option::<Vec<String>>::deserialize(from)? else {
         return Err(D::Error::custom("allow_uids is blank: expected a list, or no such key"));
     };
-    uids.iter().map(|uid| unquote(Some(uid))).collect::<Result<_, _>>().map(Some)
+    uids.iter().map(|uid| parse_scalar(Some(uid))).collect::<Result<_, _>>().map(Some)
 }
 
-fn replace(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+fn replace_variables(
+    text: &str,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<String, String> {
     let mut replaced = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
@@ -141,12 +156,12 @@ mod tests {
 
     use super::*;
 
-    fn example(text: &str) -> Result<String, String> {
-        replace(text, |name| (name == "NODE").then(|| "node-1".to_owned()))
+    fn replace_with_node_variable(text: &str) -> Result<String, String> {
+        replace_variables(text, |name| (name == "NODE").then(|| "node-1".to_owned()))
     }
 
     #[test]
-    fn variables_are_replaced() {
+    fn each_variable_syntax_is_replaced_and_an_unset_variable_is_an_error() {
         for (text, expected) in [
             ("$NODE", "node-1"),
             ("${NODE}", "node-1"),
@@ -155,16 +170,19 @@ mod tests {
             ("5 $", "5 $"),
             ("plain", "plain"),
         ] {
-            assert_eq!(example(text).unwrap(), expected);
+            assert_eq!(replace_with_node_variable(text).unwrap(), expected);
         }
-        assert_eq!(example("$NODES").unwrap_err(), "the environment variable NODES is not set");
-        assert_eq!(example("${NODE").unwrap_err(), "\"${NODE\" has no '}'");
+        assert_eq!(
+            replace_with_node_variable("$NODES").unwrap_err(),
+            "the environment variable NODES is not set"
+        );
+        assert_eq!(replace_with_node_variable("${NODE").unwrap_err(), "\"${NODE\" has no '}'");
     }
 
     proptest! {
         #[test]
-        fn no_text_is_too_odd(text in ".{0,40}") {
-            let replaced = example(&text);
+        fn random_text_causes_no_panic_and_is_unchanged_without_a_dollar_sign(text in ".{0,40}") {
+            let replaced = replace_with_node_variable(&text);
             if !text.contains('$') {
                 prop_assert_eq!(replaced.unwrap(), text);
             }

@@ -11,11 +11,11 @@ use serde_saphyr::{UserMessageFormatter, render_options};
 use super::{Settings, text_file};
 
 /// The size limit of a ConfigMap.
-const MAX_MIB: u32 = 1;
+const MAX_FILE_MIB: u32 = 1;
 
 /// A valid configuration file.
 #[derive(Clone, Debug)]
-pub(crate) struct File {
+pub(crate) struct ConfigFile {
     pub(crate) settings: Settings,
     /// The top-level keys as they were written. `settings` does not tell them from defaults.
     pub(crate) keys: BTreeSet<String>,
@@ -24,7 +24,7 @@ pub(crate) struct File {
     pub(crate) bytes: Vec<u8>,
 }
 
-impl File {
+impl ConfigFile {
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         Self::parse(path, read_bytes(path)?)
     }
@@ -34,7 +34,7 @@ impl File {
         let text = text_file::decode(bytes.clone()).with_context(|| name.clone())?;
         let text = text_file::without_json_comments(text);
         let explain = |error: serde_saphyr::Error| {
-            if let Some(place) = text_file::odd_space(&text) {
+            if let Some(place) = text_file::find_non_ascii_space(&text) {
                 return anyhow!("{name}: {place}");
             }
             let options = render_options! {
@@ -76,5 +76,5 @@ impl File {
 }
 
 pub(super) fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
-    read_limited(path, MAX_MIB).with_context(|| format!("cannot read {}", path.display()))
+    read_limited(path, MAX_FILE_MIB).with_context(|| format!("cannot read {}", path.display()))
 }

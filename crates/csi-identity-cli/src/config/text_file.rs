@@ -35,7 +35,7 @@ pub(super) fn without_json_comments(text: String) -> String {
 }
 
 /// Finds a space that looks like one and is none for YAML, so that the error is reported elsewhere.
-pub(super) fn odd_space(text: &str) -> Option<String> {
+pub(super) fn find_non_ascii_space(text: &str) -> Option<String> {
     text.lines().enumerate().find_map(|(number, line)| {
         let line = line.split(" #").next()?;
         let column = line.chars().position(|c| c != ' ' && c.is_whitespace() && !c.is_ascii())?;
@@ -50,7 +50,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn comments_do_not_change_json(value: String, comment in "[^\n]*") {
+        fn removing_comment_lines_keeps_the_json_value(value: String, comment in "[^\n]*") {
             let json = serde_json::json!({"url": format!("//{value}")});
             let text = without_json_comments(format!("//{comment}\n{json:#}\n  //{comment}"));
             assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap(), json);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_save_a_file_is_read() {
+    fn utf8_and_utf16_are_decoded_with_or_without_a_byte_order_mark() {
         let text = "name: é\n";
         let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();

@@ -15,20 +15,20 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::observations::{Cluster, MissingPod, User};
+use super::observations::{ClusterState, DriverReference, MissingPod};
 
 /// For all answers. They are asked for at the same time.
-const TIME_LIMIT: Duration = Duration::from_secs(4);
+const API_TIMEOUT: Duration = Duration::from_secs(4);
 /// For what was answered until then.
-const GRACE: Duration = Duration::from_millis(200);
+const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// How many objects of a kind to look at.
 const MAX_OBJECTS: u32 = 500;
 
 /// Reasons for which a new container waits although all is well.
-const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+const NORMAL_WAITING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
-struct Server {
+struct ObjectLister {
     client: Client,
     deadline: Instant,
     /// What it did not answer, and why.
@@ -39,28 +39,28 @@ struct Server {
 ///
 /// A kubeconfig can name an `auth-provider` that runs a program, and waiting for that stops a thread.
 /// So this has its own, which may go on until the process ends.
-pub(super) async fn ask(node: String) -> Result<Cluster, String> {
+pub(super) async fn read_cluster_state(node: String) -> Result<ClusterState, String> {
     let (sender, answer) = oneshot::channel();
     thread::spawn(move || {
         let cluster = match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(ask_server(&node)),
+            Ok(runtime) => runtime.block_on(query_api_server(&node)),
             Err(error) => Err(error.to_string()),
         };
         let _ = sender.send(cluster);
     });
-    match timeout(TIME_LIMIT + GRACE, answer).await {
+    match timeout(API_TIMEOUT + RESULT_GRACE_PERIOD, answer).await {
         Ok(Ok(cluster)) => cluster,
         Ok(Err(_)) => Err("the request failed".to_owned()),
         Err(_) => Err("timed out while getting credentials".to_owned()),
     }
 }
 
-async fn ask_server(node: &str) -> Result<Cluster, String> {
-    let deadline = Instant::now() + TIME_LIMIT;
+async fn query_api_server(node: &str) -> Result<ClusterState, String> {
+    let deadline = Instant::now() + API_TIMEOUT;
     let config = csi_controllers::find_cluster(None, None).map_err(|error| error.to_string())?;
-    let client = csi_controllers::log_in(config, TIME_LIMIT).await;
+    let client = csi_controllers::log_in(config, API_TIMEOUT).await;
     let client = client.map_err(|error| error.to_string())?;
-    let server = Server { client, deadline, unchecked: RefCell::default() };
+    let server = ObjectLister { client, deadline, unchecked: RefCell::default() };
     let (by_name, by_node) = (format!("metadata.name={node}"), format!("spec.nodeName={node}"));
     let (nodes, csi_nodes, drivers, classes, volumes, claims, daemon_sets, pods, events) = tokio::join!(
         server.list::<Node>(&by_name),
@@ -73,7 +73,7 @@ async fn ask_server(node: &str) -> Result<Cluster, String> {
         server.list::<Pod>(&by_node),
         server.list::<Event>("type=Warning"),
     );
-    let mut cluster = Cluster { node: node.to_owned(), ..Cluster::default() };
+    let mut cluster = ClusterState { node: node.to_owned(), ..ClusterState::default() };
     let node_object = nodes.as_ref().and_then(|nodes| nodes.first());
     if nodes.as_ref().is_some_and(Vec::is_empty) {
         return Err(format!("it has no Node {node}; set NODE_NAME to the right name"));
@@ -82,7 +82,7 @@ async fn ask_server(node: &str) -> Result<Cluster, String> {
         .map(|node| node.labels().iter().map(|(key, value)| format!("{key}={value}")).collect());
     // Such as v1.33.2
     cluster.version = node_object.and_then(|node| {
-        let version = text(&node.data["status"]["nodeInfo"]["kubeletVersion"]);
+        let version = str_or_empty(&node.data["status"]["nodeInfo"]["kubeletVersion"]);
         let mut numbers = version.trim_start_matches('v').split('.');
         format!("{}.{}", numbers.next()?, numbers.next()?).parse().ok()
     });
@@ -100,13 +100,13 @@ async fn ask_server(node: &str) -> Result<Cluster, String> {
     // Other provisioners have nothing to do with CSI.
     cluster.users.extend(classes.iter().flatten().filter_map(|class| {
         let object = format!("StorageClass {}", class.name_any());
-        let driver = text(&class.data["provisioner"]).to_owned();
-        drivers.contains(&driver).then_some(User { object, driver })
+        let driver = str_or_empty(&class.data["provisioner"]).to_owned();
+        drivers.contains(&driver).then_some(DriverReference { object, driver })
     }));
     cluster.users.extend(volumes.iter().flatten().filter_map(|volume| {
         let object = format!("PersistentVolume {}", volume.name_any());
         let driver = volume.data["spec"]["csi"]["driver"].as_str()?.to_owned();
-        Some(User { object, driver })
+        Some(DriverReference { object, driver })
     }));
     if let Some(pods) = &pods {
         let daemon_sets = daemon_sets.into_iter().flatten();
@@ -120,13 +120,13 @@ async fn ask_server(node: &str) -> Result<Cluster, String> {
         .filter_map(ResourceExt::uid)
         .collect();
     let events = events.iter().flatten().map(|event| &event.data);
-    let events = events.filter(|it| waiting.contains(text(&it["involvedObject"]["uid"])));
-    cluster.events = events.map(describe).collect();
+    let events = events.filter(|it| waiting.contains(str_or_empty(&it["involvedObject"]["uid"])));
+    cluster.events = events.map(describe_warning).collect();
     cluster.unchecked = server.unchecked.into_inner();
     Ok(cluster)
 }
 
-impl Server {
+impl ObjectLister {
     /// The objects of a type. Code that reads them into that type would be a tenth of this program.
     async fn list<T: Resource<DynamicType = ()>>(
         &self,
@@ -146,23 +146,24 @@ impl Server {
             }
             Ok(Err(kube::Error::Api(status))) => status.message.clone(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {}", humantime::format_duration(TIME_LIMIT)),
+            Err(_) => format!("no answer within {}", humantime::format_duration(API_TIMEOUT)),
         };
         self.unchecked.borrow_mut().push(format!("{}: {problem}", T::plural(&())));
         None
     }
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 fn driver_names(node: &DynamicObject) -> impl Iterator<Item = String> {
-    items(&node.data["spec"]["drivers"]).map(|driver| text(&driver["name"]).to_owned())
+    array_items(&node.data["spec"]["drivers"])
+        .map(|driver| str_or_empty(&driver["name"]).to_owned())
 }
 
 /// What keeps the pod of a driver from running, if it should run on this node.
@@ -178,21 +179,22 @@ fn missing_pod(daemon_set: &DynamicObject, pods: &[DynamicObject]) -> Option<Mis
         return Some(MissingPod { daemon_set, template, waits_for: None });
     };
     let status = &pod.data["status"];
-    let containers =
-        items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"]));
+    let containers = array_items(&status["initContainerStatuses"])
+        .chain(array_items(&status["containerStatuses"]));
     let waits_for = containers.into_iter().find_map(|container| {
         let reason = container["state"]["waiting"]["reason"].as_str()?;
-        (!STARTING.contains(&reason)).then(|| reason.to_owned())
+        (!NORMAL_WAITING_REASONS.contains(&reason)).then(|| reason.to_owned())
     })?;
     Some(MissingPod { daemon_set, template, waits_for: Some(waits_for) })
 }
 
-fn describe(event: &Value) -> String {
+fn describe_warning(event: &Value) -> String {
     let object = &event["involvedObject"];
-    let [kind, namespace, name] = ["kind", "namespace", "name"].map(|key| text(&object[key]));
+    let [kind, namespace, name] =
+        ["kind", "namespace", "name"].map(|key| str_or_empty(&object[key]));
     let reporter = event["source"]["component"].as_str().unwrap_or("an event");
     format!(
         "{kind} {namespace}/{name} is waiting, according to {reporter}: {}",
-        text(&event["message"])
+        str_or_empty(&event["message"])
     )
 }

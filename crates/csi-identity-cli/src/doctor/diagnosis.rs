@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use grpc_socket::Authority;
 use serde::Serialize;
 
-use self::driver::Driver;
-use super::observations::{Facts, Limit, Plugin, Registration};
+use self::driver::DriverDiagnosis;
+use super::observations::{DriverSocket, InotifyLimit, NodeObservations, RegistrationSocket};
 
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -47,49 +47,50 @@ pub(super) enum Cause {
 
 impl Finding {
     /// Puts what shows it best first.
-    fn because(mut self, evidence: String) -> Self {
+    fn with_first_evidence(mut self, evidence: String) -> Self {
         self.evidence.insert(0, evidence);
         self
     }
 }
 
 /// Everything that is wrong with one driver, or with all that can be seen.
-pub(super) fn diagnose(facts: &Facts, driver: Option<&str>) -> Vec<Finding> {
-    let names = driver.map_or_else(|| facts.drivers(), |name| BTreeSet::from([name]));
+pub(super) fn diagnose(facts: &NodeObservations, driver: Option<&str>) -> Vec<Finding> {
+    let names = driver.map_or_else(|| facts.driver_names(), |name| BTreeSet::from([name]));
     let mut findings: Vec<_> =
-        names.iter().filter_map(|name| Driver { name, facts }.check()).collect();
+        names.iter().filter_map(|name| DriverDiagnosis { name, facts }.check()).collect();
     if names.is_empty() {
         findings.push(Finding {
             cause: Cause::NotOnThisNode,
             driver: None,
             problem: "No CSI driver runs on this node.".to_owned(),
-            fix: MISSING_POD.to_owned(),
+            fix: MISSING_POD_FIX.to_owned(),
             evidence: vec![facts.kubelet_evidence()],
         });
     }
     findings.extend(check_kubelet(facts, &findings));
     if let Some(cluster) = &facts.cluster {
-        findings.extend(cluster::check(facts, cluster, &names, &findings));
+        findings.extend(cluster::check_cluster(facts, cluster, &names, &findings));
         if driver.is_none() {
-            findings.extend(cluster::check_users(cluster, &names));
+            findings.extend(cluster::check_driver_references(cluster, &names));
         }
     }
     findings.sort_by_key(|finding| finding.cause);
     findings
 }
 
-const MISSING_POD: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
+const MISSING_POD_FIX: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
      or an image that cannot be pulled.";
 
-impl Facts {
+impl NodeObservations {
     /// Drivers that run here, should run here, or have left a registration socket.
-    pub(super) fn drivers(&self) -> BTreeSet<&str> {
-        let is_live = |it: &&Registration| it.is_in_place || it.answer.is_ok();
-        let registered = self.registrations.iter().filter(is_live).filter_map(Registration::driver);
+    pub(super) fn driver_names(&self) -> BTreeSet<&str> {
+        let is_live = |it: &&RegistrationSocket| it.is_in_place || it.answer.is_ok();
+        let registered =
+            self.registrations.iter().filter(is_live).filter_map(RegistrationSocket::driver_name);
         let lost = self.lost.iter().map(|registrar| &*registrar.driver);
         // Those with only a Controller service do not register.
-        let is_for_nodes = |it: &&Plugin| it.answer.as_ref().is_ok_and(|it| it.node.is_ok());
-        let plugins = self.plugins.iter().filter(is_for_nodes).filter_map(Plugin::name);
+        let is_for_nodes = |it: &&DriverSocket| it.answer.as_ref().is_ok_and(|it| it.node.is_ok());
+        let plugins = self.plugins.iter().filter(is_for_nodes).filter_map(DriverSocket::name);
         let used = self.used.iter().map(|name| &**name);
         registered.chain(lost).chain(plugins).chain(used).filter(|name| !name.is_empty()).collect()
     }
@@ -101,12 +102,13 @@ impl Facts {
     }
 
     /// Problems that would only show up with other kubelets.
-    pub(super) fn notes(&self) -> Vec<String> {
+    pub(super) fn compatibility_notes(&self) -> Vec<String> {
         if self.has_old_kubelet().is_some() {
             return Vec::new();
         }
-        let refuses = |it: &&Plugin| it.answer.as_ref().is_ok_and(|it| !it.accepts_old_kubelets);
-        let plugins = self.plugins.iter().filter(refuses).filter_map(Plugin::name);
+        let refuses =
+            |it: &&DriverSocket| it.answer.as_ref().is_ok_and(|it| !it.accepts_old_kubelets);
+        let plugins = self.plugins.iter().filter(refuses).filter_map(DriverSocket::name);
         let notes = plugins.map(|name| {
             format!("kubelets before 1.26 cannot talk to {name}, which rejects their :authority")
         });
@@ -121,7 +123,7 @@ impl Facts {
 }
 
 /// Looks at what concerns all drivers, after their own problems were found.
-fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
+fn check_kubelet(facts: &NodeObservations, findings: &[Finding]) -> Vec<Finding> {
     let kubelet = &facts.kubelet;
     let registry = kubelet.root.join("plugins_registry");
     let (registry, root) = (registry.display(), kubelet.root.display());
@@ -133,8 +135,8 @@ fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
         evidence: vec![facts.kubelet_evidence()],
     };
     let limit = kubelet.used_up.map(|limit| match limit {
-        Limit::Instances => ("inotify instances", "fs.inotify.max_user_instances"),
-        Limit::Watches => ("inotify watches", "fs.inotify.max_user_watches"),
+        InotifyLimit::Instances => ("inotify instances", "fs.inotify.max_user_instances"),
+        InotifyLimit::Watches => ("inotify watches", "fs.inotify.max_user_watches"),
     });
     let mut found = Vec::new();
     match (kubelet.is_watching, limit) {
@@ -181,7 +183,7 @@ fn check_kubelet(facts: &Facts, findings: &[Finding]) -> Vec<Finding> {
 }
 
 /// Text from a driver can be long. The beginning and the end say most.
-fn shorten(text: &str) -> String {
+fn shorten_message(text: &str) -> String {
     const HALF: usize = 100;
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let text = text.trim_end_matches('.');

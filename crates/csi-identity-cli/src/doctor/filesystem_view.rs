@@ -13,17 +13,17 @@ use rustix::io::Errno;
 
 use super::procfs::{self, FileId};
 
-const FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const OPEN_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 #[derive(Debug)]
-pub(super) struct View {
+pub(super) struct FilesystemView {
     root: OwnedFd,
     mounts: Mounts,
 }
 
 /// A file that was found, but not opened for reading.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct FileHandle {
     pub(super) id: FileId,
     pub(super) is_socket: bool,
     pub(super) is_deleted: bool,
@@ -31,30 +31,34 @@ pub(super) struct Entry {
     file: OwnedFd,
 }
 
-impl Entry {
+impl FileHandle {
     /// A path that leads to the file from this process, and is short enough for a socket.
-    pub(super) fn address(&self) -> PathBuf {
+    pub(super) fn proc_fd_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 }
 
-impl View {
+impl FilesystemView {
     pub(super) fn new(root: &Path, mounts: Mounts) -> io::Result<Self> {
-        let root = openat(CWD, root, FLAGS | OFlags::DIRECTORY, Mode::empty())?;
+        let root = openat(CWD, root, OPEN_FLAGS | OFlags::DIRECTORY, Mode::empty())?;
         Ok(Self { root, mounts })
     }
 
     /// Finds a file by its absolute path. Links lead to where they lead for the other process.
-    pub(super) fn find(&self, path: &Path) -> io::Result<Entry> {
-        let file = match openat2(&self.root, path, FLAGS, Mode::empty(), ResolveFlags::IN_ROOT) {
+    pub(super) fn find(&self, path: &Path) -> io::Result<FileHandle> {
+        let file = match openat2(&self.root, path, OPEN_FLAGS, Mode::empty(), ResolveFlags::IN_ROOT)
+        {
             // Linux before 5.6, and container runtimes that do not know the call.
-            Err(Errno::NOSYS | Errno::PERM) => {
-                openat(&self.root, path.strip_prefix("/").unwrap_or(path), FLAGS, Mode::empty())
-            }
+            Err(Errno::NOSYS | Errno::PERM) => openat(
+                &self.root,
+                path.strip_prefix("/").unwrap_or(path),
+                OPEN_FLAGS,
+                Mode::empty(),
+            ),
             result => result,
         }?;
         let metadata = fs::metadata(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        Ok(Entry {
+        Ok(FileHandle {
             id: FileId { device: self.device(&file, metadata.dev()), inode: metadata.ino() },
             is_socket: metadata.file_type().is_socket(),
             is_deleted: metadata.nlink() == 0,
@@ -65,12 +69,12 @@ impl View {
 
     /// The path here of a directory in another view.
     pub(super) fn translate(&self, other: &Self, path: &Path, id: FileId) -> Option<PathBuf> {
-        let mut paths = procfs::translate(path, &other.mounts, &self.mounts).into_iter();
+        let mut paths = procfs::translate_path(path, &other.mounts, &self.mounts).into_iter();
         paths.find(|path| self.find(path).is_ok_and(|entry| entry.id == id))
     }
 
     /// Whether two paths lead to one file.
-    pub(super) fn is_same(&self, a: &Path, b: &Path) -> bool {
+    pub(super) fn is_same_file(&self, a: &Path, b: &Path) -> bool {
         matches!((self.find(a), self.find(b)), (Ok(a), Ok(b)) if a.id == b.id)
     }
 
@@ -90,7 +94,7 @@ impl View {
 
     /// Returns an error if we may not read the directory. A missing directory is fine.
     pub(super) fn check_access(&self, directory: &Path) -> io::Result<()> {
-        match self.find(directory).and_then(|entry| fs::read_dir(entry.address())) {
+        match self.find(directory).and_then(|entry| fs::read_dir(entry.proc_fd_path())) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
             _ => Ok(()),
         }
@@ -98,7 +102,7 @@ impl View {
 
     /// What is in a directory, without hidden files. Nothing if it cannot be read.
     pub(super) fn list(&self, directory: &Path) -> Vec<(PathBuf, fs::FileType)> {
-        let entries = self.find(directory).and_then(|entry| fs::read_dir(entry.address()));
+        let entries = self.find(directory).and_then(|entry| fs::read_dir(entry.proc_fd_path()));
         let mut found = Vec::new();
         for entry in entries.into_iter().flatten().flatten() {
             if let Ok(file_type) = entry.file_type()
@@ -119,7 +123,8 @@ impl View {
     /// The device as inotify and the list of mounts have it. For Btrfs, `stat` has another one.
     fn device(&self, file: &OwnedFd, from_stat: u64) -> u64 {
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
-        let mount = info.ok().and_then(|info| procfs::field(&info, "mnt_id")?.parse::<u64>().ok());
+        let mount =
+            info.ok().and_then(|info| procfs::field_value(&info, "mnt_id")?.parse::<u64>().ok());
         let mount = self.mounts.iter().find(|it| Some(it.id) == mount);
         mount.map_or(from_stat, |mount| mount.device)
     }

@@ -14,15 +14,18 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 use rustix::system::uname;
 
-use super::filesystem_view::{Entry, View};
-use super::observations::{Fault, Kubelet, Limit, Lost, LostRegistrar, driver_of};
+use super::filesystem_view::{FileHandle, FilesystemView};
+use super::observations::{
+    InotifyLimit, KubeletState, LostReason, LostRegistrar, SocketError, driver_name_from_socket,
+};
 use super::process::{
-    Listener, Process, find_kubelet, is_of_kubelet, is_of_registrar, listeners, processes,
+    Listener, Process, find_kubelet, find_listeners, is_kubelet_socket, is_registrar_socket,
+    list_processes,
 };
 use super::procfs;
 
 /// Root directories of kubelets that manifests name.
-const ROOTS: [&str; 6] = [
+const KNOWN_KUBELET_ROOTS: [&str; 6] = [
     "/var/lib/kubelet",
     "/var/lib/k0s/kubelet",
     "/var/lib/rancher/k3s/agent/kubelet",
@@ -32,26 +35,26 @@ const ROOTS: [&str; 6] = [
 ];
 
 /// Where a kubelet looks for registration sockets.
-const REGISTRY: &str = "plugins_registry";
+const REGISTRY_DIRECTORY: &str = "plugins_registry";
 
 /// A node whose sockets have not been asked yet.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct InspectedNode {
     /// What the cluster probably calls it.
     pub(super) name: String,
-    pub(super) kubelet: Kubelet,
-    pub(super) registrations: Vec<RegistrationSocket>,
+    pub(super) kubelet: KubeletState,
+    pub(super) registrations: Vec<FoundRegistrationSocket>,
     /// Sockets below `plugins`, where most drivers have theirs.
     pub(super) plugins: Vec<PathBuf>,
     pub(super) folders: Vec<(String, Duration)>,
     pub(super) used: BTreeSet<String>,
     pub(super) unchecked: Vec<String>,
     registrars: Vec<Registrar>,
-    view: View,
+    view: FilesystemView,
 }
 
 #[derive(Debug)]
-pub(super) struct RegistrationSocket {
+pub(super) struct FoundRegistrationSocket {
     pub(super) path: PathBuf,
     pub(super) is_in_place: bool,
     pub(super) is_from_last_boot: bool,
@@ -62,30 +65,31 @@ pub(super) struct RegistrationSocket {
 struct Registrar {
     driver: String,
     pids: Vec<u32>,
-    directory: Directory,
+    directory: RegistrarDirectory,
 }
 
 /// Where a registrar has its socket.
 #[derive(Debug)]
-enum Directory {
+enum RegistrarDirectory {
     /// The path for the kubelet.
     At(PathBuf),
     Deleted,
 }
 
 /// Looks at the node whose filesystem is at `root`. Asks and changes nothing.
-pub(super) fn look(root: &Path) -> anyhow::Result<Node> {
+pub(super) fn inspect_node(root: &Path) -> anyhow::Result<InspectedNode> {
     let proc = root.join("proc");
-    let processes = processes(&proc).with_context(|| format!("cannot read {}", proc.display()))?;
-    let listeners = listeners(&processes);
+    let processes =
+        list_processes(&proc).with_context(|| format!("cannot read {}", proc.display()))?;
+    let listeners = find_listeners(&processes);
     let process = find_kubelet(&processes, &listeners)?;
     let view = process
-        .view()
-        .or_else(|_| View::new(root, Mounts::default()))
+        .filesystem_view()
+        .or_else(|_| FilesystemView::new(root, Mounts::default()))
         .with_context(|| format!("cannot open {}", root.display()))?;
-    let directories = directories(&listeners, &view);
+    let directories = registrar_directories(&listeners, &view);
     let (mut kubelet, unchecked) = inspect_kubelet(process, &listeners, &directories, &view);
-    let registry = kubelet.root.join(REGISTRY);
+    let registry = kubelet.root.join(REGISTRY_DIRECTORY);
     // Without this, it would look as if there were no drivers.
     if let Err(error) = view.check_access(&registry) {
         bail!("cannot read {}: {error}; run this as root", registry.display());
@@ -94,35 +98,35 @@ pub(super) fn look(root: &Path) -> anyhow::Result<Node> {
         kubelet.is_disk_full = is_disk_full(&root);
     }
     // The limits are for each user.
-    if process.owner().is_ok_and(|owner| owner == geteuid().as_raw()) {
-        kubelet.used_up = used_up(view.find(&registry).ok());
+    if process.owner_uid().is_ok_and(|owner| owner == geteuid().as_raw()) {
+        kubelet.used_up = exhausted_inotify_limit(view.find(&registry).ok());
     }
     let plugins = kubelet.root.join("plugins");
     let folders = view.list(&plugins).into_iter().filter_map(|(path, _)| {
         let age = view.find(&path).ok()?.modified.elapsed().unwrap_or_default();
         Some((path.file_name()?.to_str()?.to_owned(), Duration::from_secs(age.as_secs())))
     });
-    Ok(Node {
-        name: name(process),
-        registrations: registration_sockets(&registry, &directories, &view, boot_time(&proc)),
+    Ok(InspectedNode {
+        name: node_name(process),
+        registrations: find_registration_sockets(&registry, &directories, &view, boot_time(&proc)),
         plugins: view.sockets(&plugins),
         folders: folders.collect(),
-        used: used_drivers(&kubelet.root, &view),
+        used: drivers_in_use(&kubelet.root, &view),
         unchecked,
-        registrars: registrars(&listeners, &registry, directories, &view),
+        registrars: find_registrars(&listeners, &registry, directories, &view),
         kubelet,
         view,
     })
 }
 
-impl Node {
+impl InspectedNode {
     /// The socket that the kubelet finds at a path.
-    pub(super) fn socket(&self, path: &Path) -> Result<Entry, Fault> {
+    pub(super) fn open_socket(&self, path: &Path) -> Result<FileHandle, SocketError> {
         let entry = self.view.find(path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Fault::Missing,
-            _ => Fault::Failed(error.to_string()),
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => SocketError::Missing,
+            _ => SocketError::Failed(error.to_string()),
         })?;
-        if entry.is_socket { Ok(entry) } else { Err(Fault::NotASocket) }
+        if entry.is_socket { Ok(entry) } else { Err(SocketError::NotASocket) }
     }
 
     /// Registrars that are not among the processes behind the sockets that the kubelet finds.
@@ -133,8 +137,8 @@ impl Node {
             driver: registrar.driver.clone(),
             pid: registrar.pids[0],
             reason: match registrar.directory {
-                Directory::Deleted => Lost::Directory,
-                Directory::At(_) => Lost::Socket,
+                RegistrarDirectory::Deleted => LostReason::RegistryDeleted,
+                RegistrarDirectory::At(_) => LostReason::SocketDeleted,
             },
         })
         .collect()
@@ -142,15 +146,18 @@ impl Node {
 }
 
 /// The directory of each registrar's socket, if it can be seen.
-fn directories(listeners: &[Listener<'_>], view: &View) -> Vec<Option<Directory>> {
+fn registrar_directories(
+    listeners: &[Listener<'_>],
+    view: &FilesystemView,
+) -> Vec<Option<RegistrarDirectory>> {
     let directory = |listener: &Listener<'_>| {
-        let own_view = listener.owners.first()?.view().ok()?;
-        let path = listener.path.parent().filter(|_| is_of_registrar(&listener.path))?;
+        let own_view = listener.owners.first()?.filesystem_view().ok()?;
+        let path = listener.path.parent().filter(|_| is_registrar_socket(&listener.path))?;
         let entry = own_view.find(path).ok()?;
         if entry.is_deleted {
-            return Some(Directory::Deleted);
+            return Some(RegistrarDirectory::Deleted);
         }
-        Some(Directory::At(view.translate(&own_view, path, entry.id)?))
+        Some(RegistrarDirectory::At(view.translate(&own_view, path, entry.id)?))
     };
     listeners.iter().map(directory).collect()
 }
@@ -159,25 +166,27 @@ fn directories(listeners: &[Listener<'_>], view: &View) -> Vec<Option<Directory>
 fn inspect_kubelet(
     process: &Process,
     listeners: &[Listener<'_>],
-    directories: &[Option<Directory>],
-    view: &View,
-) -> (Kubelet, Vec<String>) {
+    directories: &[Option<RegistrarDirectory>],
+    view: &FilesystemView,
+) -> (KubeletState, Vec<String>) {
     let arguments = process.read("cmdline");
     let flag =
-        procfs::argument(&arguments, "root-dir").map(Path::new).filter(|it| it.is_absolute());
+        procfs::kubelet_flag(&arguments, "root-dir").map(Path::new).filter(|it| it.is_absolute());
     let listens = listeners.iter().map(|listener| &*listener.path);
-    let listens = listens.filter(|path| is_of_kubelet(path)).find_map(|it| it.parent()?.parent());
+    let listens =
+        listens.filter(|path| is_kubelet_socket(path)).find_map(|it| it.parent()?.parent());
     let registrars = directories.iter().filter_map(|directory| match directory {
-        Some(Directory::At(path)) => path.parent(),
+        Some(RegistrarDirectory::At(path)) => path.parent(),
         _ => None,
     });
-    let candidates = flag.into_iter().chain(listens).chain(ROOTS.map(Path::new)).chain(registrars);
+    let candidates =
+        flag.into_iter().chain(listens).chain(KNOWN_KUBELET_ROOTS.map(Path::new)).chain(registrars);
 
     let mut unchecked = Vec::new();
-    let watches = process.watches().ok();
+    let watches = process.inotify_watches().ok();
     let watched = watches.as_ref().map(|watches| {
         let is_watched = |root: &&Path| {
-            view.find(&root.join(REGISTRY)).is_ok_and(|entry| watches.contains(&entry.id))
+            view.find(&root.join(REGISTRY_DIRECTORY)).is_ok_and(|entry| watches.contains(&entry.id))
         };
         candidates.clone().find(is_watched)
     });
@@ -191,9 +200,11 @@ fn inspect_kubelet(
         (Some(root), _, _) => (root, "watches plugins_registry there"),
         (None, Some(root), _) => (root, "has this --root-dir"),
         (None, None, Some(root)) => (root, "listens on a socket there"),
-        (None, None, None) => (Path::new(ROOTS[0]), "has no --root-dir, so this is the default"),
+        (None, None, None) => {
+            (Path::new(KNOWN_KUBELET_ROOTS[0]), "has no --root-dir, so this is the default")
+        }
     };
-    let kubelet = Kubelet {
+    let kubelet = KubeletState {
         pid: process.pid,
         root: root.to_owned(),
         evidence: evidence.to_owned(),
@@ -207,26 +218,28 @@ fn inspect_kubelet(
 
 /// Registration sockets where the kubelet looks, where it might be expected to, and where registrars
 /// put them.
-fn registration_sockets(
+fn find_registration_sockets(
     registry: &Path,
-    directories: &[Option<Directory>],
-    view: &View,
+    directories: &[Option<RegistrarDirectory>],
+    view: &FilesystemView,
     boot_time: SystemTime,
-) -> Vec<RegistrationSocket> {
+) -> Vec<FoundRegistrationSocket> {
     let used = directories.iter().filter_map(|directory| match directory {
-        Some(Directory::At(path)) => Some(path.clone()),
+        Some(RegistrarDirectory::At(path)) => Some(path.clone()),
         _ => None,
     });
-    let usual = ROOTS.iter().map(|root| Path::new(root).join(REGISTRY));
+    let usual = KNOWN_KUBELET_ROOTS.iter().map(|root| Path::new(root).join(REGISTRY_DIRECTORY));
     let mut seen = HashSet::new();
     let mut found = Vec::new();
     for directory in [registry.to_owned()].into_iter().chain(usual).chain(used) {
         // One may be a link to another one.
         if view.find(&directory).is_ok_and(|entry| seen.insert(entry.id)) {
-            found.extend(view.sockets(&directory).into_iter().map(|path| RegistrationSocket {
-                is_in_place: directory == registry,
-                is_from_last_boot: view.find(&path).is_ok_and(|it| it.modified < boot_time),
-                path,
+            found.extend(view.sockets(&directory).into_iter().map(|path| {
+                FoundRegistrationSocket {
+                    is_in_place: directory == registry,
+                    is_from_last_boot: view.find(&path).is_ok_and(|it| it.modified < boot_time),
+                    path,
+                }
             }));
         }
     }
@@ -234,34 +247,34 @@ fn registration_sockets(
 }
 
 /// Registrars whose socket should be in the kubelet's registry, as far as their driver is known.
-fn registrars(
+fn find_registrars(
     listeners: &[Listener<'_>],
     registry: &Path,
-    directories: Vec<Option<Directory>>,
-    view: &View,
+    directories: Vec<Option<RegistrarDirectory>>,
+    view: &FilesystemView,
 ) -> Vec<Registrar> {
     let known = listeners.iter().zip(directories).filter_map(|(listener, directory)| {
         Some(Registrar {
-            driver: driver_of(&listener.path)?.to_owned(),
+            driver: driver_name_from_socket(&listener.path)?.to_owned(),
             pids: listener.owners.iter().map(|owner| owner.pid).collect(),
             directory: directory?,
         })
     });
     known
         .filter(|registrar| match &registrar.directory {
-            Directory::At(path) => view.is_same(path, registry),
-            Directory::Deleted => true,
+            RegistrarDirectory::At(path) => view.is_same_file(path, registry),
+            RegistrarDirectory::Deleted => true,
         })
         .collect()
 }
 
 /// Drivers of the volumes that pods have, as the kubelet notes them for the time after a restart.
-fn used_drivers(root: &Path, view: &View) -> BTreeSet<String> {
+fn drivers_in_use(root: &Path, view: &FilesystemView) -> BTreeSet<String> {
     let mut drivers = BTreeSet::new();
     for (pod, _) in view.list(&root.join("pods")) {
         for (volume, _) in view.list(&pod.join("volumes/kubernetes.io~csi")) {
             let data = view.find(&volume.join("vol_data.json"));
-            let data = data.and_then(|file| fs::read(file.address())).unwrap_or_default();
+            let data = data.and_then(|file| fs::read(file.proc_fd_path())).unwrap_or_default();
             if let Ok(data) = serde_json::from_slice::<serde_json::Value>(&data)
                 && let Some(driver) = data["driverName"].as_str()
             {
@@ -273,29 +286,30 @@ fn used_drivers(root: &Path, view: &View) -> BTreeSet<String> {
 }
 
 /// Whether no socket can be created any more.
-fn is_disk_full(directory: &Entry) -> bool {
-    statvfs(directory.address()).is_ok_and(|disk| {
+fn is_disk_full(directory: &FileHandle) -> bool {
+    statvfs(directory.proc_fd_path()).is_ok_and(|disk| {
         // Some file systems do not count files.
         disk.f_bfree == 0 || (disk.f_files > 0 && disk.f_ffree == 0)
     })
 }
 
 /// Tries whether a process of this user can still watch a directory.
-fn used_up(directory: Option<Entry>) -> Option<Limit> {
+fn exhausted_inotify_limit(directory: Option<FileHandle>) -> Option<InotifyLimit> {
     let inotify = match inotify::init(CreateFlags::CLOEXEC) {
         Ok(inotify) => inotify,
-        Err(Errno::MFILE) => return Some(Limit::Instances),
+        Err(Errno::MFILE) => return Some(InotifyLimit::Instances),
         Err(_) => return None,
     };
-    let watch = inotify::add_watch(&inotify, directory?.address(), WatchFlags::DELETE_SELF);
-    (watch == Err(Errno::NOSPC)).then_some(Limit::Watches)
+    let watch = inotify::add_watch(&inotify, directory?.proc_fd_path(), WatchFlags::DELETE_SELF);
+    (watch == Err(Errno::NOSPC)).then_some(InotifyLimit::Watches)
 }
 
 /// The name of the Node: from the manifest of a pod, or as a kubelet chooses it.
-fn name(kubelet: &Process) -> String {
+fn node_name(kubelet: &Process) -> String {
     let arguments = kubelet.read("cmdline");
     let name = std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty());
-    let name = name.or_else(|| Some(procfs::argument(&arguments, "hostname-override")?.to_owned()));
+    let name =
+        name.or_else(|| Some(procfs::kubelet_flag(&arguments, "hostname-override")?.to_owned()));
     name.unwrap_or_else(|| uname().nodename().to_string_lossy().to_lowercase())
 }
 

@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use csi_identity::Mounts;
 
-use super::filesystem_view::View;
+use super::filesystem_view::FilesystemView;
 use super::procfs::{self, FileId};
 
 /// Programs with a kubelet in them.
-const KUBELETS: [&str; 5] = ["kubelet", "kubelite", "k3s-server", "k3s-agent", "hyperkube"];
+const KUBELET_PROCESS_NAMES: [&str; 5] =
+    ["kubelet", "kubelite", "k3s-server", "k3s-agent", "hyperkube"];
 
 #[derive(Debug)]
 pub(super) struct Process {
@@ -32,7 +33,7 @@ pub(super) struct Listener<'a> {
 }
 
 /// All processes in a `/proc`.
-pub(super) fn processes(proc: &Path) -> io::Result<Vec<Process>> {
+pub(super) fn list_processes(proc: &Path) -> io::Result<Vec<Process>> {
     let mut processes = Vec::new();
     for entry in fs::read_dir(proc)? {
         let folder = entry?.path();
@@ -47,7 +48,7 @@ pub(super) fn processes(proc: &Path) -> io::Result<Vec<Process>> {
 }
 
 /// Sockets of kubelets and registrars.
-pub(super) fn listeners(processes: &[Process]) -> Vec<Listener<'_>> {
+pub(super) fn find_listeners(processes: &[Process]) -> Vec<Listener<'_>> {
     let mut namespaces = HashSet::new();
     let mut found = HashMap::new();
     for process in processes {
@@ -56,16 +57,16 @@ pub(super) fn listeners(processes: &[Process]) -> Vec<Listener<'_>> {
             && namespaces.insert(namespace)
         {
             let text = process.read("net/unix");
-            let sockets = procfs::listeners(&text);
+            let sockets = procfs::parse_listening_sockets(&text);
             found.extend(
                 sockets
-                    .filter(|(_, path)| is_of_kubelet(path) || is_of_registrar(path))
+                    .filter(|(_, path)| is_kubelet_socket(path) || is_registrar_socket(path))
                     .map(|(inode, path)| (inode, Listener { path: path.into(), owners: vec![] })),
             );
         }
     }
     for process in processes {
-        let sockets: HashSet<_> = process.sockets().collect();
+        let sockets: HashSet<_> = process.socket_inodes().collect();
         for inode in sockets {
             if let Some(listener) = found.get_mut(&inode) {
                 listener.owners.push(process);
@@ -78,13 +79,13 @@ pub(super) fn listeners(processes: &[Process]) -> Vec<Listener<'_>> {
 }
 
 /// A kubelet has a socket in this directory of its root directory. Its file is renamed afterwards.
-pub(super) fn is_of_kubelet(socket: &Path) -> bool {
+pub(super) fn is_kubelet_socket(socket: &Path) -> bool {
     socket.parent().is_some_and(|folder| folder.ends_with("pod-resources"))
 }
 
 /// Registrars have their sockets in the kubelet's `plugins_registry`, which most see as
 /// `/registration`.
-pub(super) fn is_of_registrar(socket: &Path) -> bool {
+pub(super) fn is_registrar_socket(socket: &Path) -> bool {
     let is_in = |name| socket.parent().is_some_and(|folder| folder.ends_with(name));
     socket.as_os_str().as_encoded_bytes().ends_with(b"-reg.sock")
         || is_in("registration")
@@ -96,15 +97,15 @@ pub(super) fn find_kubelet<'a>(
     listeners: &[Listener<'a>],
 ) -> anyhow::Result<&'a Process> {
     let listens = |process: &Process| {
-        let mut theirs = listeners.iter().filter(|listener| is_of_kubelet(&listener.path));
+        let mut theirs = listeners.iter().filter(|listener| is_kubelet_socket(&listener.path));
         theirs.any(|listener| listener.owners.iter().any(|owner| owner.pid == process.pid))
     };
-    let is_kubelet = |it: &&Process| KUBELETS.contains(&&*it.name) || listens(it);
+    let is_kubelet = |it: &&Process| KUBELET_PROCESS_NAMES.contains(&&*it.name) || listens(it);
     let mut found: Vec<_> = processes.iter().filter(is_kubelet).collect();
     if found.len() > 1 {
         // A program that a kubelet starts has its name for a moment.
         let pids: Vec<_> = found.iter().map(|process| process.pid).collect();
-        found.retain(|process| process.parent().is_none_or(|parent| !pids.contains(&parent)));
+        found.retain(|process| process.parent_pid().is_none_or(|parent| !pids.contains(&parent)));
     }
     match found[..] {
         [kubelet] => Ok(kubelet),
@@ -124,34 +125,34 @@ impl Process {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    pub(super) fn view(&self) -> io::Result<View> {
+    pub(super) fn filesystem_view(&self) -> io::Result<FilesystemView> {
         let mounts = fs::read(self.folder.join("mountinfo"))?;
-        View::new(&self.folder.join("root"), Mounts::parse(&mounts))
+        FilesystemView::new(&self.folder.join("root"), Mounts::parse(&mounts))
     }
 
-    pub(super) fn owner(&self) -> io::Result<u32> {
+    pub(super) fn owner_uid(&self) -> io::Result<u32> {
         use std::os::unix::fs::MetadataExt;
         fs::metadata(&self.folder).map(|folder| folder.uid())
     }
 
     /// The files and directories that it watches.
-    pub(super) fn watches(&self) -> io::Result<HashSet<FileId>> {
+    pub(super) fn inotify_watches(&self) -> io::Result<HashSet<FileId>> {
         let mut watches = HashSet::new();
         for entry in fs::read_dir(self.folder.join("fdinfo"))? {
             // It may be closed by now.
             if let Ok(text) = fs::read_to_string(entry?.path()) {
-                watches.extend(procfs::watches(&text));
+                watches.extend(procfs::parse_inotify_watches(&text));
             }
         }
         Ok(watches)
     }
 
-    fn parent(&self) -> Option<u32> {
-        procfs::field(&self.read("status"), "PPid")?.parse().ok()
+    fn parent_pid(&self) -> Option<u32> {
+        procfs::field_value(&self.read("status"), "PPid")?.parse().ok()
     }
 
     /// Inodes of its sockets.
-    fn sockets(&self) -> impl Iterator<Item = u64> {
+    fn socket_inodes(&self) -> impl Iterator<Item = u64> {
         let entries = fs::read_dir(self.folder.join("fd")).into_iter().flatten().flatten();
         entries.filter_map(|entry| {
             let link = fs::read_link(entry.path()).ok()?;

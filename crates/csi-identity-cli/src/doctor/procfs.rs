@@ -6,7 +6,7 @@ use csi_identity::Mounts;
 use rustix::fs::makedev;
 
 /// Flag of a Unix socket that accepts connections.
-const ACCEPTS: u32 = 1 << 16;
+const ACCEPTS_CONNECTIONS: u32 = 1 << 16;
 
 /// A file: the device of its filesystem, and its inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -16,35 +16,35 @@ pub(super) struct FileId {
 }
 
 /// Sockets in `/proc/PID/net/unix` that accept connections and have a path: inode and path.
-pub(super) fn listeners(text: &str) -> impl Iterator<Item = (u64, &Path)> {
+pub(super) fn parse_listening_sockets(text: &str) -> impl Iterator<Item = (u64, &Path)> {
     text.lines().filter_map(|line| {
         // Names that are not in the file system start with an '@'.
         let (numbers, path) = line.split_at(line.find(" /")?);
         let numbers: Vec<_> = numbers.split_ascii_whitespace().collect();
         let [_, _, _, flags, _, _, inode] = numbers[..] else { return None };
-        let accepts = u32::from_str_radix(flags, 16).ok()? & ACCEPTS != 0;
+        let accepts = u32::from_str_radix(flags, 16).ok()? & ACCEPTS_CONNECTIONS != 0;
         accepts.then_some((inode.parse().ok()?, Path::new(&path[1..])))
     })
 }
 
 /// What an inotify instance watches, from `/proc/PID/fdinfo/FD`.
-pub(super) fn watches(text: &str) -> impl Iterator<Item = FileId> {
+pub(super) fn parse_inotify_watches(text: &str) -> impl Iterator<Item = FileId> {
     text.lines().filter_map(|line| {
         let fields = line.strip_prefix("inotify ")?;
-        let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
-        let device = u32::from_str_radix(field("sdev:")?, 16).ok()?;
+        let field_value = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
+        let device = u32::from_str_radix(field_value("sdev:")?, 16).ok()?;
         let device = makedev(device >> 20, device & 0xf_ffff);
-        Some(FileId { device, inode: u64::from_str_radix(field("ino:")?, 16).ok()? })
+        Some(FileId { device, inode: u64::from_str_radix(field_value("ino:")?, 16).ok()? })
     })
 }
 
 /// The value of a line such as `mnt_id: 25`.
-pub(super) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn field_value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
 }
 
 /// An argument of a kubelet, such as `root-dir`. k3s has them inside of `--kubelet-arg`.
-pub(super) fn argument<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn kubelet_flag<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> {
     let mut args = cmdline.split('\0').map(|arg| {
         let arg = arg.strip_prefix("--kubelet-arg=").unwrap_or(arg);
         arg.trim_start_matches('-')
@@ -62,7 +62,7 @@ pub(super) fn argument<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> {
 
 /// Where a directory of one process can be found by another one, the shortest path first. Something
 /// else may be mounted over it.
-pub(super) fn translate(path: &Path, from: &Mounts, to: &Mounts) -> Vec<PathBuf> {
+pub(super) fn translate_path(path: &Path, from: &Mounts, to: &Mounts) -> Vec<PathBuf> {
     let Some(mount) = from.above(path) else { return Vec::new() };
     let inside = mount.root.join(path.strip_prefix(&mount.point).unwrap_or(path));
     let same_device = to.iter().filter(|other| other.device == mount.device);
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_that_accept_connections() {
+    fn only_listening_sockets_with_a_path_are_parsed() {
         let text = "\
 Num       RefCount Protocol Flags    Type St Inode Path
 ffff8881: 00000002 00000000 00010000 0001 01 20480 /run/a b.sock
@@ -94,11 +94,11 @@ ffff8883: 00000003 00000000 00000000 0001 03 20482 /run/a b.sock
 ffff8884: 00000002 00000000 00010000 0001 01 20483
 ffff8885: 00000002 00000000 00010000 0001 01    17 /run/c.sock";
         let expected = [(20480, Path::new("/run/a b.sock")), (17, Path::new("/run/c.sock"))];
-        assert_eq!(listeners(text).collect::<Vec<_>>(), expected);
+        assert_eq!(parse_listening_sockets(text).collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn watched_files() {
+    fn inotify_watches_and_fields_are_parsed_from_fdinfo() {
         let text = "\
 pos:	0
 flags:	02004000
@@ -109,13 +109,13 @@ inotify wd:2 ino:a111 sdev:fd00001 mask:800afce ignored_mask:0
 inotify wd:1";
         let expected = [(8, 19, 0x9e7e), (253, 1, 0xa111)]
             .map(|(major, minor, inode)| FileId { device: makedev(major, minor), inode });
-        assert_eq!(watches(text).collect::<Vec<_>>(), expected);
-        assert_eq!(field(text, "mnt_id"), Some("16"));
-        assert_eq!(field(text, "mnt"), None);
+        assert_eq!(parse_inotify_watches(text).collect::<Vec<_>>(), expected);
+        assert_eq!(field_value(text, "mnt_id"), Some("16"));
+        assert_eq!(field_value(text, "mnt"), None);
     }
 
     #[test]
-    fn arguments_of_kubelets() {
+    fn root_dir_is_found_in_the_command_lines_of_kubelet_and_k3s() {
         for (cmdline, expected) in [
             ("kubelet\0--v=2\0--root-dir=/a\0", Some("/a")),
             ("kubelet\0-root-dir\0/a\0", Some("/a")),
@@ -127,12 +127,12 @@ inotify wd:1";
             ("kubelet\0--root-directory=/a", None),
             ("", None),
         ] {
-            assert_eq!(argument(cmdline, "root-dir"), expected, "{cmdline:?}");
+            assert_eq!(kubelet_flag(cmdline, "root-dir"), expected, "{cmdline:?}");
         }
     }
 
     #[test]
-    fn directories_of_containers_are_found_on_the_node() {
+    fn a_container_path_is_translated_to_its_host_path() {
         let node = Mounts::parse(
             br"20 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
 21 20 0:5 / /proc rw - proc proc rw
@@ -150,7 +150,7 @@ inotify wd:1";
             ("/csi", Some("/data disk/plugins/a")),
             ("/tmp", None),
         ] {
-            let found = translate(Path::new(path), &container, &node);
+            let found = translate_path(Path::new(path), &container, &node);
             assert_eq!(found, Vec::from_iter(expected.map(PathBuf::from)), "{path}");
         }
     }
@@ -159,14 +159,14 @@ inotify wd:1";
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn no_file_is_too_odd(
+        fn parsing_random_text_causes_no_panic(
             prefix in "(inotify |mnt_id:|1 2 3:4 / / |0: 0 0 00010000 1 1 5 /)?",
             rest in "[ -~\n\\\\]{0,60}",
         ) {
             let text = prefix + &rest;
-            let _ = (listeners(&text).count(), watches(&text).count(), argument(&text, "a"));
+            let _ = (parse_listening_sockets(&text).count(), parse_inotify_watches(&text).count(), kubelet_flag(&text, "a"));
             let mounts = Mounts::parse(text.as_bytes());
-            let _ = translate(Path::new("/a"), &mounts, &mounts);
+            let _ = translate_path(Path::new("/a"), &mounts, &mounts);
         }
     }
 }

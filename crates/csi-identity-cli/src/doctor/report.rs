@@ -5,13 +5,13 @@ use std::io::{self, Write};
 use serde_json::json;
 
 use super::diagnosis::Finding;
-use super::observations::Facts;
-use crate::output::{Format, printable, write_json};
+use super::observations::NodeObservations;
+use crate::output::{OutputFormat, printable, write_json};
 
-pub(super) fn write(
+pub(super) fn write_report(
     out: &mut dyn Write,
-    format: Format,
-    facts: &Facts,
+    format: OutputFormat,
+    facts: &NodeObservations,
     driver: Option<&str>,
     findings: &[Finding],
 ) -> io::Result<()> {
@@ -24,15 +24,15 @@ pub(super) fn write(
             "problems that this one may hide; run doctor again after the fix".to_owned(),
         );
     }
-    let notes = facts.notes();
-    if format == Format::Json {
+    let notes = facts.compatibility_notes();
+    if format == OutputFormat::Json {
         let kubelet = json!({ "pid": facts.kubelet.pid, "root_dir": facts.kubelet.root });
         return write_json(
             out,
             &json!({
                 "findings": findings,
                 "kubelet": kubelet,
-                "drivers": facts.drivers(),
+                "drivers": facts.driver_names(),
                 "notes": notes,
                 "unchecked": unchecked,
             }),
@@ -41,7 +41,7 @@ pub(super) fn write(
     let mut line = |text: &str| writeln!(out, "{}", printable(text));
     match findings {
         [] => {
-            let drivers = facts.drivers().into_iter().collect::<Vec<_>>().join(", ");
+            let drivers = facts.driver_names().into_iter().collect::<Vec<_>>().join(", ");
             line(&format!("No problem found with {} on this node.", driver.unwrap_or(&drivers)))?;
             line("")?;
             line(&format!("- {}", facts.kubelet_evidence()))?;

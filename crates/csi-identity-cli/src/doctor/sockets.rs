@@ -9,19 +9,21 @@ use grpc_socket::{Authority, Channel, ConnectOptions};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::filesystem_view::Entry;
-use super::node::{Node, RegistrationSocket};
-use super::observations::{Answers, Facts, Fault, Plugin, Registration};
+use super::filesystem_view::FileHandle;
+use super::node::{FoundRegistrationSocket, InspectedNode};
+use super::observations::{
+    DriverResponses, DriverSocket, NodeObservations, RegistrationSocket, SocketError,
+};
 
 /// How long a registrar may take for GetInfo, as in a kubelet.
 const GET_INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a driver may take. A kubelet waits two minutes for NodeGetInfo, people do not.
-const PLUGIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks registrars first, because they know where the drivers are.
-pub(super) async fn ask(node: &Node) -> Facts {
-    let registrations = node.registrations.iter().map(|socket| ask_registrar(node, socket));
+pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
+    let registrations = node.registrations.iter().map(|socket| query_registrar(node, socket));
     let (registrations, pids): (Vec<_>, Vec<_>) = join_all(registrations).await.into_iter().unzip();
 
     let answering = registrations.iter().zip(pids).filter(|(it, _)| it.answer.is_ok());
@@ -30,13 +32,13 @@ pub(super) async fn ask(node: &Node) -> Facts {
         answering.filter(|(it, _)| it.is_in_place).map(|(_, pid)| pid).collect();
     let lost = found.map_or(Vec::new(), |found| node.lost_registrars(&found));
 
-    let offered = registrations.iter().filter_map(Registration::endpoint);
+    let offered = registrations.iter().filter_map(RegistrationSocket::endpoint);
     let mut paths: Vec<_> = offered.map(Path::to_owned).chain(node.plugins.clone()).collect();
     paths.retain(|path| path.is_absolute());
     paths.sort();
     paths.dedup();
-    let plugins = join_all(paths.into_iter().map(|path| ask_plugin(node, path))).await;
-    Facts {
+    let plugins = join_all(paths.into_iter().map(|path| query_driver(node, path))).await;
+    NodeObservations {
         kubelet: node.kubelet.clone(),
         registrations,
         lost,
@@ -49,66 +51,71 @@ pub(super) async fn ask(node: &Node) -> Facts {
 }
 
 /// Also returns the process that listens.
-async fn ask_registrar(node: &Node, socket: &RegistrationSocket) -> (Registration, Option<u32>) {
-    let mut registration = Registration {
+async fn query_registrar(
+    node: &InspectedNode,
+    socket: &FoundRegistrationSocket,
+) -> (RegistrationSocket, Option<u32>) {
+    let mut registration = RegistrationSocket {
         path: socket.path.clone(),
         is_in_place: socket.is_in_place,
         is_from_last_boot: socket.is_from_last_boot,
-        answer: Err(Fault::Missing),
+        answer: Err(SocketError::Missing),
         refuses_kubelets: None,
     };
-    let entry = match node.socket(&socket.path) {
+    let entry = match node.open_socket(&socket.path) {
         Ok(entry) => entry,
         Err(fault) => {
             registration.answer = Err(fault);
             return (registration, None);
         }
     };
-    let plain = client(&entry, Authority::Localhost, GET_INFO_TIMEOUT);
-    let kubelet = client(&entry, Authority::EncodedPath, GET_INFO_TIMEOUT);
+    let plain = new_client(&entry, Authority::Localhost, GET_INFO_TIMEOUT);
+    let kubelet = new_client(&entry, Authority::EncodedPath, GET_INFO_TIMEOUT);
     let (answer, as_kubelet, pid) =
-        tokio::join!(plain.registration_info(), kubelet.registration_info(), peer(&entry));
+        tokio::join!(plain.registration_info(), kubelet.registration_info(), listener_pid(&entry));
     if answer.is_ok() {
         registration.refuses_kubelets = as_kubelet.err().map(|error| error.to_string());
     }
-    registration.answer = answer.map_err(Fault::from);
+    registration.answer = answer.map_err(SocketError::from);
     (registration, pid)
 }
 
-async fn ask_plugin(node: &Node, path: PathBuf) -> Plugin {
-    let entry = match node.socket(&path) {
+async fn query_driver(node: &InspectedNode, path: PathBuf) -> DriverSocket {
+    let entry = match node.open_socket(&path) {
         Ok(entry) => entry,
-        Err(fault) => return Plugin { path, answer: Err(fault) },
+        Err(fault) => return DriverSocket { path, answer: Err(fault) },
     };
     let started = Instant::now();
-    let plain = client(&entry, Authority::Localhost, PLUGIN_TIMEOUT);
-    let old_kubelet = client(&entry, Authority::Path, PLUGIN_TIMEOUT);
-    let info = async { (plain.plugin_info().await.map_err(Fault::from), started.elapsed()) };
+    let plain = new_client(&entry, Authority::Localhost, DRIVER_TIMEOUT);
+    let old_kubelet = new_client(&entry, Authority::Path, DRIVER_TIMEOUT);
+    let info = async { (plain.plugin_info().await.map_err(SocketError::from), started.elapsed()) };
     let ((info, name_took), ready, node, as_old_kubelet) =
         tokio::join!(info, plain.probe(), plain.node_info(), old_kubelet.plugin_info());
     let answer = match info {
-        Err(fault @ (Fault::Missing | Fault::NotASocket | Fault::Dead)) => Err(fault),
-        info => Ok(Answers {
+        Err(fault @ (SocketError::Missing | SocketError::NotASocket | SocketError::NoListener)) => {
+            Err(fault)
+        }
+        info => Ok(DriverResponses {
             accepts_old_kubelets: as_old_kubelet.is_ok() || info.is_err(),
             name: info.map(|info| info.name),
             name_took,
-            is_ready: ready.map(|ready| ready != Some(false)).map_err(Fault::from),
-            node: node.map_err(Fault::from),
+            is_ready: ready.map(|ready| ready != Some(false)).map_err(SocketError::from),
+            node: node.map_err(SocketError::from),
         }),
     };
-    Plugin { path, answer }
+    DriverSocket { path, answer }
 }
 
-fn client(socket: &Entry, authority: Authority, limit: Duration) -> Client {
+fn new_client(socket: &FileHandle, authority: Authority, limit: Duration) -> Client {
     // The limit of the call ends first, and is what people read.
     let options = ConnectOptions { timeout: limit * 2, authority };
-    let endpoint = Endpoint::from_path(socket.address()).expect("it is a short absolute path");
+    let endpoint = Endpoint::from_path(socket.proc_fd_path()).expect("it is a short absolute path");
     Client::with_channel(Channel::new(endpoint, &options), limit)
 }
 
 /// The process that listens on a socket. None if it is in another container or does not answer.
-async fn peer(socket: &Entry) -> Option<u32> {
+async fn listener_pid(socket: &FileHandle) -> Option<u32> {
     let stream =
-        timeout(GET_INFO_TIMEOUT, UnixStream::connect(socket.address())).await.ok()?.ok()?;
+        timeout(GET_INFO_TIMEOUT, UnixStream::connect(socket.proc_fd_path())).await.ok()?.ok()?;
     u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)
 }

@@ -14,7 +14,7 @@ const MAX_NAMES: usize = 3;
 const MAX_REASONS: usize = 3;
 
 #[derive(Serialize)]
-pub(super) struct Summary<'a> {
+pub(super) struct DriverSummary<'a> {
     /// None if no node is known to be ready, but some may be.
     pub(super) ready: Option<usize>,
     /// The number of nodes with each version.
@@ -30,20 +30,22 @@ pub(super) struct Summary<'a> {
     pub(super) driver: &'a Driver,
 }
 
-impl<'a> Summary<'a> {
+impl<'a> DriverSummary<'a> {
     /// A driver that `is_named` by the user is expected to run somewhere.
     pub(super) fn new(driver: &'a Driver, is_named: bool) -> Self {
         let in_state = |state| driver.nodes.iter().filter(move |it| it.state == state);
         let ready = in_state(NodeState::Ready).count();
-        let unknown = group(in_state(NodeState::Unknown), |it| (it.identity.is_some(), &it.reason));
+        let unknown =
+            group_by(in_state(NodeState::Unknown), |it| (it.identity.is_some(), &it.reason));
         let unknown = unknown.iter().take(MAX_REASONS).map(|((has_version, reason), nodes)| {
             let facts = if *has_version { "readiness" } else { "version and readiness" };
-            format!("{facts} on {}: {reason}", count(nodes.len(), "node"))
+            format!("{facts} on {}: {reason}", count_with_noun(nodes.len(), "node"))
         });
         let unknown: Vec<_> = unknown.collect();
 
-        let mut problems: Vec<_> = driver.workload_failures.iter().map(workload_failure).collect();
-        let mut notes = differences(driver);
+        let mut problems: Vec<_> =
+            driver.workload_failures.iter().map(describe_workload_failure).collect();
+        let mut notes = describe_node_differences(driver);
         let is_needed = is_named || !driver.storage_classes.is_empty();
         if driver.registered == Some(0) && driver.nodes.is_empty() && is_needed {
             match &driver.updating_daemon_set {
@@ -51,20 +53,25 @@ impl<'a> Summary<'a> {
                 None => problems.push("not registered on any node".to_owned()),
             }
         }
-        problems.extend(outages(driver));
-        problems.extend(pauses(driver, true));
-        problems.extend(node_states(driver, false));
-        problems.extend(storage_faults(driver));
-        problems.extend(missing_leaders(driver));
-        problems.extend(unready_leaders(driver, false));
-        problems.extend(waits(driver, true));
-        let updates = node_states(driver, true).into_iter().chain(unready_leaders(driver, true));
+        problems.extend(describe_outages(driver));
+        problems.extend(describe_pauses(driver, true));
+        problems.extend(describe_node_states(driver, false));
+        problems.extend(describe_storage_faults(driver));
+        problems.extend(describe_missing_leaders(driver));
+        problems.extend(describe_unready_leaders(driver, false));
+        problems.extend(describe_waiting_objects(driver, true));
+        let updates = describe_node_states(driver, true)
+            .into_iter()
+            .chain(describe_unready_leaders(driver, true));
         notes.extend(updates.map(|text| format!("while its pod starts or stops, {text}")));
-        notes.extend(pauses(driver, false));
-        notes.extend(waits(driver, false));
+        notes.extend(describe_pauses(driver, false));
+        notes.extend(describe_waiting_objects(driver, false));
         Self {
             ready: driver.registered.and(Some(ready)).filter(|_| ready > 0 || unknown.is_empty()),
-            versions: versions(driver).iter().map(|(it, nodes)| (*it, nodes.len())).collect(),
+            versions: nodes_by_version(driver)
+                .iter()
+                .map(|(it, nodes)| (*it, nodes.len()))
+                .collect(),
             problems,
             notes,
             warnings: driver.unsupported.clone(),
@@ -75,7 +82,7 @@ impl<'a> Summary<'a> {
 }
 
 /// Each kind of object that can wait. None if they cannot be read.
-pub(super) fn waiting(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5] {
+pub(super) fn waiting_by_kind(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5] {
     [
         ("PVC", driver.claims.as_deref()),
         ("attachment", driver.attachments.as_deref()),
@@ -86,20 +93,20 @@ pub(super) fn waiting(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5
 }
 
 /// The nodes with each version, the most common one first.
-pub(super) fn versions(driver: &Driver) -> Vec<(&str, Vec<&Node>)> {
-    by_fact(driver, |identity| Some(identity.version.as_str()))
+pub(super) fn nodes_by_version(driver: &Driver) -> Vec<(&str, Vec<&Node>)> {
+    group_nodes_by_identity(driver, |identity| Some(identity.version.as_str()))
 }
 
 /// The same for the lists of capabilities.
-pub(super) fn capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)> {
-    by_fact(driver, |identity| match identity.capabilities.as_deref()? {
+pub(super) fn nodes_by_capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)> {
+    group_nodes_by_identity(driver, |identity| match identity.capabilities.as_deref()? {
         [] => Some("none".to_owned()),
         names => Some(names.join(", ")),
     })
 }
 
 /// Groups items by a key, the largest group first.
-pub(super) fn group<T: Copy, K: Ord>(
+pub(super) fn group_by<T: Copy, K: Ord>(
     items: impl IntoIterator<Item = T>,
     key: impl Fn(T) -> K,
 ) -> Vec<(K, Vec<T>)> {
@@ -111,40 +118,40 @@ pub(super) fn group<T: Copy, K: Ord>(
 }
 
 /// The pod or host in the identity of a Lease's holder, without the random suffix.
-pub(super) fn replica(holder: &str) -> &str {
+pub(super) fn replica_name(holder: &str) -> &str {
     holder.split_once('_').map_or(holder, |(name, _)| name)
 }
 
-pub(super) fn count(number: usize, noun: &str) -> String {
+pub(super) fn count_with_noun(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Such as `a, b, c and 7 more`.
-pub(super) fn some_of(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
+pub(super) fn list_examples(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
     let more = names.len().saturating_sub(MAX_NAMES);
     let first = names.take(MAX_NAMES).map(|it| it.to_string()).collect::<Vec<_>>().join(", ");
     if more == 0 { first } else { format!("{first} and {more} more") }
 }
 
-fn by_fact<'a, K: Ord>(
+fn group_nodes_by_identity<'a, K: Ord>(
     driver: &'a Driver,
     fact: impl Fn(&'a Identity) -> Option<K>,
 ) -> Vec<(K, Vec<&'a Node>)> {
-    let groups = group(&driver.nodes, |node| fact(node.identity.as_ref()?));
+    let groups = group_by(&driver.nodes, |node| fact(node.identity.as_ref()?));
     groups.into_iter().filter_map(|(fact, nodes)| Some((fact?, nodes))).collect()
 }
 
 /// Groups by the most common reasons, and puts all others into one last group.
-fn by_reason<'a, T>(
+fn group_by_reason<'a, T>(
     items: impl IntoIterator<Item = &'a T>,
     reason: impl Fn(&'a T) -> &'a str,
 ) -> Vec<(String, Vec<&'a T>)> {
     let given = |it| Some(reason(it)).filter(|it| !it.is_empty()).unwrap_or("no reason given");
-    most_common(group(items, |item| given(item).to_owned()))
+    merge_rare_reasons(group_by(items, |item| given(item).to_owned()))
 }
 
 /// Keeps the first groups, and joins the others.
-fn most_common<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<T>)> {
+fn merge_rare_reasons<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<T>)> {
     if groups.len() > MAX_REASONS {
         let rest = groups.split_off(MAX_REASONS - 1);
         let reason = format!("{} other reasons, such as: {}", rest.len(), rest[0].0);
@@ -155,34 +162,34 @@ fn most_common<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<T>)> {
 
 /// Groups mounts whose errors differ only in paths, IDs and numbers. If that leaves too many groups, it groups
 /// them by the step and the gRPC code, which precede the driver's message.
-fn by_mount_error(mounts: Vec<&Waiting>) -> Vec<(String, Vec<&Waiting>)> {
+fn group_by_mount_error(mounts: Vec<&Waiting>) -> Vec<(String, Vec<&Waiting>)> {
     let is_variable = |letter: char| letter == '/' || letter.is_ascii_digit();
-    let mut groups = group(mounts.clone(), |mount| {
+    let mut groups = group_by(mounts.clone(), |mount| {
         let words = mount.reason.split(' ').filter(|word| !word.contains(is_variable));
         words.collect::<String>()
     });
     if groups.len() > MAX_REASONS {
         let start =
             |mount: &Waiting| mount.reason.split(" desc = ").next().unwrap_or_default().to_owned();
-        groups = group(mounts.clone(), start);
+        groups = group_by(mounts.clone(), start);
     }
     let groups = groups.into_iter().map(|(_, mounts)| {
         let example = &mounts[0].reason;
         let is_same = mounts.iter().all(|mount| mount.reason == *example);
         (if is_same { example.clone() } else { format!("for example, {example}") }, mounts)
     });
-    most_common(groups.collect())
+    merge_rare_reasons(groups.collect())
 }
 
-fn names(nodes: &[&Node]) -> String {
-    some_of(nodes.iter().map(|it| &it.name))
+fn list_node_names(nodes: &[&Node]) -> String {
+    list_examples(nodes.iter().map(|it| &it.name))
 }
 
-fn faults(node: &Node) -> Option<&str> {
+fn reported_faults(node: &Node) -> Option<&str> {
     node.identity.as_ref()?.faults.as_deref()
 }
 
-fn node_states(driver: &Driver, updating: bool) -> Vec<String> {
+fn describe_node_states(driver: &Driver, updating: bool) -> Vec<String> {
     let mut sentences = Vec::new();
     for (state, words) in [
         (NodeState::NotReady, "not ready"),
@@ -191,23 +198,23 @@ fn node_states(driver: &Driver, updating: bool) -> Vec<String> {
         (NodeState::NodeDown, "unavailable"),
     ] {
         let nodes = driver.nodes.iter().filter(|it| it.state == state && it.updating == updating);
-        for (reason, nodes) in by_reason(nodes, |it| &it.reason) {
+        for (reason, nodes) in group_by_reason(nodes, |it| &it.reason) {
             let probes = nodes.iter().filter_map(|it| Some(&it.identity.as_ref()?.readiness));
             let since = probes.filter(|it| it.reason == reason).map(|it| it.since).min();
             let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
-            sentences.push(format!("{words} on {}{since}: {reason}", names(&nodes)));
+            sentences.push(format!("{words} on {}{since}: {reason}", list_node_names(&nodes)));
         }
     }
     sentences
 }
 
-fn storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
-    let faulty = driver.nodes.iter().filter(|it| faults(it).is_some());
-    let groups = by_reason(faulty, |it| faults(it).unwrap_or_default()).into_iter();
-    groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", names(&nodes)))
+fn describe_storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
+    let faulty = driver.nodes.iter().filter(|it| reported_faults(it).is_some());
+    let groups = group_by_reason(faulty, |it| reported_faults(it).unwrap_or_default()).into_iter();
+    groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", list_node_names(&nodes)))
 }
 
-fn workload_failure(failure: &WorkloadFailure) -> String {
+fn describe_workload_failure(failure: &WorkloadFailure) -> String {
     let WorkloadFailure { workload, pods, crashing_container, reason, .. } = failure;
     let Some(pod) = &failure.pod else { return format!("{workload} {reason}") };
     let (namespace, name) = pod.split_once('/').unwrap_or_default();
@@ -219,11 +226,11 @@ fn workload_failure(failure: &WorkloadFailure) -> String {
 }
 
 /// One sentence for each method. With local volumes, many nodes may report it.
-fn outages(driver: &Driver) -> impl Iterator<Item = String> {
-    let methods = group(driver.outages.iter().flatten(), |outage| &outage.method);
+fn describe_outages(driver: &Driver) -> impl Iterator<Item = String> {
+    let methods = group_by(driver.outages.iter().flatten(), |outage| &outage.method);
     methods.into_iter().map(|(_, outages)| {
         let mut total = outages[0].clone();
-        total.instance = some_of(outages.iter().map(|outage| &outage.instance));
+        total.instance = list_examples(outages.iter().map(|outage| &outage.instance));
         for outage in &outages[1..] {
             total.objects = total.objects.saturating_add(outage.objects);
             total.since = total.since.min(outage.since);
@@ -234,22 +241,29 @@ fn outages(driver: &Driver) -> impl Iterator<Item = String> {
     })
 }
 
-fn pauses(driver: &Driver, are_problems: bool) -> impl Iterator<Item = String> {
-    let all =
-        driver.pauses.iter().flatten().filter(|pause| stops_work(driver, pause) == are_problems);
-    by_reason(all, |pause| &pause.reason).into_iter().map(|(reason, pauses)| {
+fn describe_pauses(driver: &Driver, are_problems: bool) -> impl Iterator<Item = String> {
+    let all = driver
+        .pauses
+        .iter()
+        .flatten()
+        .filter(|pause| pause_stops_work(driver, pause) == are_problems);
+    group_by_reason(all, |pause| &pause.reason).into_iter().map(|(reason, pauses)| {
         let instances = BTreeSet::from_iter(pauses.iter().map(|pause| &pause.instance));
         let controllers = pauses.iter().flat_map(|pause| &pause.controllers).map(String::as_str);
         let controllers = Vec::from_iter(BTreeSet::from_iter(controllers)).join(", ");
         let since = pauses.iter().map(|pause| pause.since).min().unwrap_or_default();
-        format!("paused in {} ({controllers}) since {since}: {reason}", some_of(instances.iter()))
+        format!(
+            "paused in {} ({controllers}) since {since}: {reason}",
+            list_examples(instances.iter())
+        )
     })
 }
 
 /// A pause does no harm while another replica works, or during a rolling update.
-pub(super) fn stops_work(driver: &Driver, pause: &Pause) -> bool {
+pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
     let leaders = driver.leaders.iter().flatten().filter(|leader| {
-        let is_other = leader.holder.as_deref().is_some_and(|name| replica(name) != pause.instance);
+        let is_other =
+            leader.holder.as_deref().is_some_and(|name| replica_name(name) != pause.instance);
         leader.updating || (is_other && !leader.not_ready)
     });
     let working: Vec<_> = leaders.map(|leader| &leader.controller).collect();
@@ -257,7 +271,7 @@ pub(super) fn stops_work(driver: &Driver, pause: &Pause) -> bool {
 }
 
 /// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
-fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
+fn describe_missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
     // A paused controller has released its Lease, and the pause has the cause.
     let paused = || driver.pauses.iter().flatten().flat_map(|pause| &pause.controllers);
     let leaders = driver.leaders.iter().flatten();
@@ -267,10 +281,10 @@ fn missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
         .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
 }
 
-fn unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = String> {
+fn describe_unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = String> {
     let unready =
         driver.leaders.iter().flatten().filter(|it| it.not_ready && it.updating == updating);
-    let mut holders = group(unready, |it| it.holder.as_deref().map_or("", replica));
+    let mut holders = group_by(unready, |it| it.holder.as_deref().map_or("", replica_name));
     // The report of a pause also has the reason.
     holders.retain(|(holder, _)| {
         driver.pauses.iter().flatten().all(|pause| pause.instance != *holder)
@@ -281,10 +295,10 @@ fn unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = Stri
     })
 }
 
-fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
-    let all = waiting(driver).into_iter().flat_map(|(_, all)| all.unwrap_or_default());
+fn describe_waiting_objects(driver: &Driver, stuck: bool) -> Vec<String> {
+    let all = waiting_by_kind(driver).into_iter().flat_map(|(_, all)| all.unwrap_or_default());
     let mut sentences = Vec::new();
-    for (operation, all) in group(all.filter(|it| it.stuck == stuck), |it| it.operation) {
+    for (operation, all) in group_by(all.filter(|it| it.stuck == stuck), |it| it.operation) {
         let (noun, goal) = match operation {
             Operation::Schedule => ("PVC", "a node"),
             Operation::Populate => ("PVC", "data"),
@@ -306,12 +320,12 @@ fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
             format!("{}{pod}{node}", it.name)
         };
         let groups = match operation {
-            Operation::Mount => by_mount_error(all),
-            _ => by_reason(all, |waiting| &waiting.reason),
+            Operation::Mount => group_by_mount_error(all),
+            _ => group_by_reason(all, |waiting| &waiting.reason),
         };
         for (reason, all) in groups {
             let (plural, verb) = if all.len() == 1 { ("", "waits") } else { ("s", "wait") };
-            let names = some_of(all.iter().map(name));
+            let names = list_examples(all.iter().map(name));
             let since = all.iter().filter_map(|it| it.since).min();
             let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
             let state = match operation {
@@ -325,16 +339,16 @@ fn waits(driver: &Driver, stuck: bool) -> Vec<String> {
 }
 
 /// The nodes that are not like most.
-fn differences(driver: &Driver) -> Vec<String> {
+fn describe_node_differences(driver: &Driver) -> Vec<String> {
     let mut notes = Vec::new();
-    for (version, nodes) in versions(driver).iter().skip(1).take(MAX_REASONS) {
-        notes.push(format!("version {version} on {}", names(nodes)));
+    for (version, nodes) in nodes_by_version(driver).iter().skip(1).take(MAX_REASONS) {
+        notes.push(format!("version {version} on {}", list_node_names(nodes)));
     }
-    for (list, nodes) in capabilities(driver).iter().skip(1).take(MAX_REASONS) {
-        notes.push(format!("other capabilities on {}: {list}", names(nodes)));
+    for (list, nodes) in nodes_by_capabilities(driver).iter().skip(1).take(MAX_REASONS) {
+        notes.push(format!("other capabilities on {}: {list}", list_node_names(nodes)));
     }
     if !driver.absent_from.is_empty() && !driver.nodes.is_empty() {
-        notes.push(format!("absent from {}", some_of(driver.absent_from.iter())));
+        notes.push(format!("absent from {}", list_examples(driver.absent_from.iter())));
     }
     notes
 }

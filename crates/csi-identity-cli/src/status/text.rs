@@ -6,19 +6,20 @@ use std::io::{self, Write};
 use csi_controllers::status::{Driver, NodeState, Waiting};
 
 use super::summary::{
-    Summary, capabilities, count, group, replica, some_of, stops_work, versions, waiting,
+    DriverSummary, count_with_noun, group_by, list_examples, nodes_by_capabilities,
+    nodes_by_version, pause_stops_work, replica_name, waiting_by_kind,
 };
 use crate::output::printable;
 
 const UNKNOWN: &str = "?";
 /// Problems of all drivers below the table, and the characters of each. The reason comes last.
 const MAX_PROBLEMS: usize = 10;
-const MAX_LENGTH: usize = 480;
+const MAX_LINE_CHARS: usize = 480;
 
 /// Writes one line for each driver, and their problems.
 pub(super) fn write_table(
     out: &mut dyn Write,
-    drivers: &[Summary],
+    drivers: &[DriverSummary],
     unchecked: &[String],
 ) -> io::Result<()> {
     if drivers.is_empty() {
@@ -31,17 +32,17 @@ pub(super) fn write_table(
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     let mut unknown = Vec::new();
-    for summary @ Summary { driver, .. } in drivers {
+    for summary @ DriverSummary { driver, .. } in drivers {
         let name = &driver.name;
-        let ready = format!("{}/{}", number(summary.ready), number(driver.registered));
+        let ready = format!("{}/{}", format_count(summary.ready), format_count(driver.registered));
         rows.push([
             name.clone(),
             version_list(driver),
             ready,
-            leader(driver),
+            main_leader(driver),
             waiting_list(driver),
         ]);
-        let line = |text: &String| format!("{name}: {}", shorten(text));
+        let line = |text: &String| format!("{name}: {}", truncate_line(text));
         // A last problem takes no more room than the line that would count it.
         let shown = if summary.problems.len() == share + 1 { share + 1 } else { share };
         problems.extend(summary.problems.iter().take(shown).map(line));
@@ -60,13 +61,13 @@ pub(super) fn write_table(
 /// Writes all about one driver. `flags` lead kubectl to its cluster.
 pub(super) fn write_details(
     out: &mut dyn Write,
-    summary: &Summary,
+    summary: &DriverSummary,
     unchecked: &[String],
     flags: &str,
 ) -> io::Result<()> {
     let driver = summary.driver;
-    let capabilities = capabilities(driver).into_iter().next().map(|(list, _)| list);
-    let (ready, registered) = (number(summary.ready), number(driver.registered));
+    let capabilities = nodes_by_capabilities(driver).into_iter().next().map(|(list, _)| list);
+    let (ready, registered) = (format_count(summary.ready), format_count(driver.registered));
     let rows = [
         ("Driver:", driver.name.clone()),
         ("Versions:", version_list(driver)),
@@ -83,7 +84,7 @@ pub(super) fn write_details(
     write_section(out, "Unknown", &[&summary.unknown, unchecked].concat())?;
 
     let (node, name) = (node_to_examine(driver).unwrap_or("NODE"), &driver.name);
-    let image = driver.image.as_deref().filter(|image| is_plain(image)).unwrap_or("IMAGE");
+    let image = driver.image.as_deref().filter(|image| is_shell_safe(image)).unwrap_or("IMAGE");
     let command = format!(
         "kubectl{flags} debug node/{node} -it --profile=sysadmin --image={image} \
          --arguments-only -- doctor {name}"
@@ -94,7 +95,7 @@ pub(super) fn write_details(
 }
 
 /// Whether an image's name means nothing special to a shell.
-fn is_plain(image: &str) -> bool {
+fn is_shell_safe(image: &str) -> bool {
     image.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter))
 }
 
@@ -110,7 +111,9 @@ fn node_to_examine(driver: &Driver) -> Option<&str> {
 /// Never "ready", because only trouble is reported.
 fn controller_state(driver: &Driver) -> &'static str {
     match driver.outages.as_deref() {
-        _ if driver.pauses.iter().flatten().any(|pause| stops_work(driver, pause)) => "paused",
+        _ if driver.pauses.iter().flatten().any(|pause| pause_stops_work(driver, pause)) => {
+            "paused"
+        }
         Some([_, ..]) => "calls are failing",
         Some([]) => "unknown (no failing calls reported)",
         None => "unknown",
@@ -118,19 +121,20 @@ fn controller_state(driver: &Driver) -> &'static str {
 }
 
 fn version_list(driver: &Driver) -> String {
-    match &versions(driver)[..] {
+    match &nodes_by_version(driver)[..] {
         [] => UNKNOWN.to_owned(),
         [(version, nodes)] if nodes.len() == driver.nodes.len() => (*version).to_owned(),
-        all => {
-            some_of(all.iter().map(|(it, nodes)| format!("{it} ({})", count(nodes.len(), "node"))))
-        }
+        all => list_examples(
+            all.iter()
+                .map(|(it, nodes)| format!("{it} ({})", count_with_noun(nodes.len(), "node"))),
+        ),
     }
 }
 
 /// The replica with the most Leases, and how many other replicas hold one.
-fn leader(driver: &Driver) -> String {
+fn main_leader(driver: &Driver) -> String {
     let Some(leaders) = &driver.leaders else { return UNKNOWN.to_owned() };
-    match &group(leaders.iter().filter_map(|it| it.holder.as_deref()), replica)[..] {
+    match &group_by(leaders.iter().filter_map(|it| it.holder.as_deref()), replica_name)[..] {
         [] if leaders.is_empty() => "-".to_owned(),
         [] => "none".to_owned(),
         [(only, _)] => (*only).to_owned(),
@@ -139,8 +143,8 @@ fn leader(driver: &Driver) -> String {
 }
 
 fn leader_list(driver: &Driver) -> String {
-    let Some(leaders @ [_, ..]) = driver.leaders.as_deref() else { return leader(driver) };
-    let holders = group(leaders, |it| it.holder.as_deref().map_or("none", replica));
+    let Some(leaders @ [_, ..]) = driver.leaders.as_deref() else { return main_leader(driver) };
+    let holders = group_by(leaders, |it| it.holder.as_deref().map_or("none", replica_name));
     let holders = holders.iter().map(|(holder, leases)| {
         let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
         format!("{holder} ({})", controllers.join(", "))
@@ -152,18 +156,18 @@ fn waiting_list(driver: &Driver) -> String {
     let part = |(noun, all): (_, Option<&[Waiting]>)| match all {
         None => Some(format!("{UNKNOWN} {noun}s")),
         Some([]) => None,
-        Some(all) => Some(count(all.len(), noun)),
+        Some(all) => Some(count_with_noun(all.len(), noun)),
     };
-    let parts: Vec<_> = waiting(driver).into_iter().filter_map(part).collect();
+    let parts: Vec<_> = waiting_by_kind(driver).into_iter().filter_map(part).collect();
     if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
 }
 
-fn number(number: Option<usize>) -> String {
+fn format_count(number: Option<usize>) -> String {
     number.map_or_else(|| UNKNOWN.to_owned(), |it| it.to_string())
 }
 
-fn shorten(text: &str) -> String {
-    match text.char_indices().nth(MAX_LENGTH) {
+fn truncate_line(text: &str) -> String {
+    match text.char_indices().nth(MAX_LINE_CHARS) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
     }

@@ -20,7 +20,7 @@ const ATTACHER: &str = "csi-attacher:v4.13.1";
 const REGISTRAR: &str = "csi-node-driver-registrar:v2.17.0 --kubelet-registration-path=/a/csi.sock";
 const LIVENESS: &str = "livenessprobe:v2.19.0";
 /// Lacks only `list` on events.
-const RBAC: &str = "\
+const RBAC_MANIFESTS: &str = "\
 # A comment
 kind:   ClusterRole
 metadata: {name: acme}
@@ -38,13 +38,13 @@ subjects: [{kind: ServiceAccount, name: acme, namespace: storage}]
 
 const CSI_DRIVER: &str = "kind: CSIDriver\nmetadata: {name: disk.acme.io}\n---\n";
 
-struct Output {
+struct SwitchOutput {
     text: String,
     summary: String,
     objects: Vec<Value>,
 }
 
-impl Output {
+impl SwitchOutput {
     fn object(&self, kind: &str) -> &Value {
         self.objects.iter().rfind(|object| object["kind"] == kind).expect(kind)
     }
@@ -54,12 +54,12 @@ impl Output {
     }
 
     #[track_caller]
-    fn says(&self, text: &str) {
+    fn assert_summary_contains(&self, text: &str) {
         assert!(self.summary.contains(text), "no {text:?} in\n{}", self.summary);
     }
 }
 
-fn run(input: &str, flags: &str) -> Result<Output, String> {
+fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
     let line = format!("csi-identity switch --image={IMAGE} {flags}");
     let cli = Cli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
     let Command::Switch(command) = cli.command else { unreachable!() };
@@ -67,14 +67,14 @@ fn run(input: &str, flags: &str) -> Result<Output, String> {
     documents.read(input).map_err(|error| error.to_string())?;
     let summary = command.apply(&mut documents).map_err(|error| format!("{error:#}"))?.join("\n");
     let text = documents.to_string();
-    Ok(Output { objects: serde_saphyr::from_multiple(&text).unwrap(), text, summary })
+    Ok(SwitchOutput { objects: serde_saphyr::from_multiple(&text).unwrap(), text, summary })
 }
 
 /// Also checks that a second run changes nothing.
 #[track_caller]
-fn switch(input: &str, flags: &str) -> Output {
-    let output = run(input, flags).unwrap();
-    assert_eq!(run(&output.text, flags).unwrap().text, output.text);
+fn switch(input: &str, flags: &str) -> SwitchOutput {
+    let output = try_switch(input, flags).unwrap();
+    assert_eq!(try_switch(&output.text, flags).unwrap().text, output.text);
     output
 }
 
@@ -86,21 +86,21 @@ fn chart(sidecars: &[impl AsRef<str>]) -> String {
         let image = std::mem::replace(&mut args[0], "--csi-address=/csi/csi.sock");
         let mounts = json!([{"name": "socket", "mountPath": "/csi"}]);
         let mut container = json!({"name": format!("c{index}"), "image": image, "args": args, "volumeMounts": mounts});
-        container.as_object_mut().unwrap().extend(yaml(&format!("{{{fields}}}")).as_object().cloned().unwrap());
+        container.as_object_mut().unwrap().extend(parse_yaml(&format!("{{{fields}}}")).as_object().cloned().unwrap());
         container
     });
     format!(
-        "{RBAC}{CSI_DRIVER}kind: Deployment\nmetadata: {{name: acme}}\nspec:\n template:\n  spec:\n   serviceAccountName: acme\n   \
+        "{RBAC_MANIFESTS}{CSI_DRIVER}kind: Deployment\nmetadata: {{name: acme}}\nspec:\n template:\n  spec:\n   serviceAccountName: acme\n   \
          volumes: [{{name: socket, emptyDir: {{}}}}]\n   containers: {}\n",
         Value::from_iter(containers)
     )
 }
 
-fn yaml(text: &str) -> Value {
+fn parse_yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap()
 }
 
-fn words(container: &Value) -> Vec<&str> {
+fn command_line(container: &Value) -> Vec<&str> {
     let words = ["command", "args"]
         .into_iter()
         .flat_map(|field| container[field].as_array().into_iter().flatten());
@@ -129,40 +129,42 @@ fn each_sidecar_keeps_its_container_and_gets_only_an_image_a_command_and_a_marke
         variables.extend(container["env"].as_array().cloned().unwrap_or_default());
         container["env"] = variables.into();
         container["image"] = IMAGE.into();
-        container["command"] = yaml(command);
+        container["command"] = parse_yaml(command);
     }
     assert_eq!(output.containers(), expected);
-    output.says("without Leases");
-    output.says("c2 has flags without an effect: --logtostderr");
-    assert!(output.text.starts_with(RBAC));
+    output.assert_summary_contains("without Leases");
+    output.assert_summary_contains("c2 has flags without an effect: --logtostderr");
+    assert!(output.text.starts_with(RBAC_MANIFESTS));
 }
 
 #[test]
-fn the_arguments_of_the_chart_override_the_old_defaults_in_the_command() {
+fn container_args_override_the_old_defaults_that_switch_adds_to_the_command() {
     let output = switch(&chart(&["csi-attacher:v3.5.0 --default-fstype=xfs"]), "");
     let attacher = &output.containers()[0];
     assert_eq!(attacher["command"][1], "--default-fstype=ext4");
     assert!(!output.summary.contains("ext4"), "{}", output.summary);
-    let cli = crate::sidecars::parse(words(attacher).into_iter().map(Into::into)).unwrap();
+    let cli = crate::sidecars::parse_as_sidecar(command_line(attacher).into_iter().map(Into::into))
+        .unwrap();
     let Command::Agent(agent) = cli.command else { unreachable!() };
-    assert_eq!(agent.controllers.for_mode().unwrap().1.default_fstype, "xfs");
+    assert_eq!(agent.controllers.resolve_mode().unwrap().1.default_fstype, "xfs");
 }
 
 /// The container into which release fb71e54 merged a provisioner and an attacher.
-const MERGED: &str = "old/tools:1 | name: csi-identity, command: [/csi-identity], \
+const MERGED_CONTAINER: &str = "old/tools:1 | name: csi-identity, command: [/csi-identity], \
     args: [agent, '--controllers=provisioner,attacher', --single-replica, --endpoint=/csi/csi.sock], \
     env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
 
 #[test]
 fn a_merged_container_of_an_earlier_release_only_gets_the_new_image() {
-    let output = switch(&chart(&[MERGED]), "");
+    let output = switch(&chart(&[MERGED_CONTAINER]), "");
     let [agent] = output.containers() else { panic!("{}", output.text) };
     assert_eq!(
-        (&agent["image"], &words(agent)[..2]),
+        (&agent["image"], &command_line(agent)[..2]),
         (&json!(IMAGE), &["/csi-identity", "agent"][..])
     );
     assert!(!output.summary.contains("Needs action"), "{}", output.summary);
-    switch(&chart(&[MERGED, ATTACHER]), "").says("remove the container csi-identity");
+    switch(&chart(&[MERGED_CONTAINER, ATTACHER]), "")
+        .assert_summary_contains("remove the container csi-identity");
 }
 
 #[test]
@@ -170,13 +172,14 @@ fn a_sidecar_whose_image_was_restored_is_switched_again() {
     let first = switch(&chart(&["csi-provisioner:v4.0.0"]), "");
     let restored = first.text.replace(IMAGE, "csi-provisioner:v4.0.0");
     let second = switch(&restored, "");
-    second.says("c0 gets the new image");
+    second.assert_summary_contains("c0 gets the new image");
     assert_eq!(second.containers(), first.containers());
 }
 
 #[test]
-fn the_summary_starts_with_what_needs_action_and_what_stays() {
-    let input = chart(&["csi-provisioner:v4.0.0", "csi-attacher:v2.2.0"]).replace(RBAC, "");
+fn the_summary_lists_required_actions_first_and_unchanged_sidecars_second() {
+    let input =
+        chart(&["csi-provisioner:v4.0.0", "csi-attacher:v2.2.0"]).replace(RBAC_MANIFESTS, "");
     let summary = switch(&input, "").summary;
     let positions = ["RBAC permissions yourself", "c1 stays", "c0 keeps the defaults"]
         .map(|text| summary.find(text).unwrap());
@@ -184,13 +187,14 @@ fn the_summary_starts_with_what_needs_action_and_what_stays() {
 }
 
 #[test]
-fn an_input_without_sidecars_points_to_the_pods_of_an_operator() {
+fn manifests_without_sidecars_give_a_hint_about_operators() {
     let output = switch(&chart(&["disk-operator:1.0.0"]), "");
-    output.says("If an operator creates the pods, preview them with `kubectl get");
+    output
+        .assert_summary_contains("If an operator creates the pods, preview them with `kubectl get");
 }
 
 #[test]
-fn the_preview_of_an_export_names_what_the_sidecar_images_need() {
+fn objects_exported_from_a_cluster_give_a_preview_of_the_required_changes() {
     let input = chart(&["csi-provisioner:v4.0.0 | command: [/usr/bin/csi-provisioner]"]);
     let output = switch(&input.replace("{name: acme}", "{name: acme, uid: a}"), "");
     for text in [
@@ -199,21 +203,21 @@ fn the_preview_of_an_export_names_what_the_sidecar_images_need() {
         "adds list on events",
         "command /usr/bin/csi-provisioner",
     ] {
-        output.says(text);
+        output.assert_summary_contains(text);
     }
 }
 
 #[test]
-fn an_aggregated_role_is_completed() {
+fn missing_permissions_are_added_for_an_aggregated_cluster_role() {
     let aggregated = "kind: ClusterRole\nmetadata: {name: acme}\naggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}\n---\n";
     let input = chart(&[PROVISIONER])
         .replacen("{name: acme}", "{name: part, labels: {a: b}}", 1)
         .replace("[create,", "[watch, create,");
-    switch(&[aggregated, &input].concat(), "").says("adds list on events");
+    switch(&[aggregated, &input].concat(), "").assert_summary_contains("adds list on events");
 }
 
 #[test]
-fn what_cannot_be_replaced_stays_with_the_reason() {
+fn an_unsupported_sidecar_is_left_unchanged_and_the_summary_says_why() {
     let with = |rest| chart(&[format!("{PROVISIONER} {rest}")]);
     for (input, flags, reason) in [
         (with("--turbo"), "", "unknown flag --turbo"),
@@ -228,28 +232,28 @@ fn what_cannot_be_replaced_stays_with_the_reason() {
         (chart(&["csi-attacher:v2.2.0"]), "", "before v3.0"),
         (chart(&["volume-group-provisioner:v3.0.0"]), "", "not a known upstream sidecar"),
         (chart(&[REGISTRAR, PROVISIONER]), "", "--nodes"),
-        (RBAC.to_owned(), "", "nothing changed"),
+        (RBAC_MANIFESTS.to_owned(), "", "nothing changed"),
     ] {
         let output = switch(&input, flags);
         assert_eq!(output.text, input);
-        output.says(reason);
+        output.assert_summary_contains(reason);
     }
 }
 
 #[test]
-fn a_driver_with_unsupported_in_tree_volumes_needs_a_flag() {
+fn a_driver_with_in_tree_volumes_is_switched_only_with_the_confirmation_flag() {
     for driver in ["cinder-csi-plugin:v1.31.0", "driver:v3.3.1 | name: vsphere-csi-controller"] {
         let input = chart(&[PROVISIONER, driver]);
         let output = switch(&input, "");
         assert_eq!(output.text, input);
-        output.says("add --no-in-tree-volumes");
+        output.assert_summary_contains("add --no-in-tree-volumes");
         assert_eq!(switch(&input, "--no-in-tree-volumes").containers()[0]["image"], IMAGE);
     }
-    switch(&chart(&[PROVISIONER]), "--no-in-tree-volumes").says("has no effect");
+    switch(&chart(&[PROVISIONER]), "--no-in-tree-volumes").assert_summary_contains("has no effect");
 }
 
 #[test]
-fn a_default_that_cannot_be_kept_is_named() {
+fn the_summary_names_an_old_sidecar_default_that_cannot_be_kept() {
     for (resizer, is_named) in [("csi-resizer:v1.12.0", true), ("csi-resizer:v1.13.0", false)] {
         let summary = switch(&chart(&[resizer]), "").summary;
         assert_eq!(summary.contains("RecoverVolumeExpansionFailure"), is_named, "{summary}");
@@ -257,7 +261,7 @@ fn a_default_that_cannot_be_kept_is_named() {
 }
 
 #[test]
-fn a_sidecar_keeps_the_defaults_of_its_version() {
+fn a_switched_sidecar_gets_flags_for_the_defaults_of_its_upstream_version() {
     let before_5 =
         "--feature-gates=Topology=false,HonorPVReclaimPolicy=false,VolumeAttributesClass=false";
     let given = "--sidecar-version=csi-provisioner=v4.0.0";
@@ -282,7 +286,7 @@ fn a_sidecar_keeps_the_defaults_of_its_version() {
         ("livenessprobe:latest --probe-timeout=3s", "", "--csi-address=/csi/csi.sock"),
     ] {
         assert_eq!(
-            words(&switch(&chart(&[sidecar]), flags).containers()[0])[1],
+            command_line(&switch(&chart(&[sidecar]), flags).containers()[0])[1],
             first,
             "{sidecar}"
         );
@@ -290,7 +294,7 @@ fn a_sidecar_keeps_the_defaults_of_its_version() {
 }
 
 #[test]
-fn errors_say_what_to_do() {
+fn invalid_manifests_or_flags_give_an_error_that_explains_the_mistake() {
     let good = chart(&[PROVISIONER]);
     for (input, flags, expected) in [
         (&*chart(&["csi-provisioner@sha256:12"]), "", "--sidecar-version=csi-provisioner=vX.Y.Z"),
@@ -302,32 +306,33 @@ fn errors_say_what_to_do() {
         ("{{- if .Values.a }}\nkind: A", "", "Helm template"),
         ("some words", "", "expected Kubernetes objects"),
     ] {
-        let error = run(input, flags).err().expect(expected);
+        let error = try_switch(input, flags).err().expect(expected);
         assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn only_missing_permissions_are_added() {
+fn only_missing_rbac_permissions_are_added() {
     let input = chart(&[PROVISIONER]);
     let output = switch(&input, "");
     assert_eq!(
         output.object("ClusterRole")["rules"],
-        yaml("[{apiGroups: [''], resources: [events], verbs: [list]}]")
+        parse_yaml("[{apiGroups: [''], resources: [events], verbs: [list]}]")
     );
     assert_eq!(output.objects[5]["subjects"], output.objects[1]["subjects"]);
     assert_eq!(switch(&input.replace("[create, patch]", "['*']"), "").objects.len(), 4);
-    let without_roles = switch(&input.replace(RBAC, ""), "");
+    let without_roles = switch(&input.replace(RBAC_MANIFESTS, ""), "");
     assert_eq!(without_roles.objects.len(), 2);
-    without_roles.says("check the RBAC permissions yourself");
+    without_roles.assert_summary_contains("check the RBAC permissions yourself");
 }
 
 #[test]
-fn a_node_pod_gets_the_configuration_and_its_permissions() {
+fn the_config_flag_adds_a_config_map_and_rbac_permissions_for_a_node_pod() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let flags = format!("--nodes --namespace=storage --config={}", file.path().display());
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
-    let mut input = chart(&[&format!("{REGISTRAR} | {hook}"), LIVENESS]).replace(RBAC, "");
+    let mut input =
+        chart(&[&format!("{REGISTRAR} | {hook}"), LIVENESS]).replace(RBAC_MANIFESTS, "");
     // The second file changes manifests that are already switched.
     for (text, resource) in
         [("publish_identity: true\n", "csinodes"), ("startup_taint: a.io/b", "nodes")]
@@ -340,15 +345,15 @@ fn a_node_pod_gets_the_configuration_and_its_permissions() {
         assert!(
             output.text.contains(&format!("- {resource}\n")) && !output.text.contains("preStop")
         );
-        output.says("FUSE");
+        output.assert_summary_contains("FUSE");
         input = output.text;
     }
-    let error = run(&input.replace("serviceAccountName", "other"), &flags).err().unwrap();
+    let error = try_switch(&input.replace("serviceAccountName", "other"), &flags).err().unwrap();
     assert!(error.contains("its own service account"), "{error}");
 }
 
 #[test]
-fn values_mean_what_they_mean_to_kubernetes() {
+fn ambiguous_yaml_scalars_keep_the_type_that_kubernetes_gives_them() {
     let strings = ["no", "on", "y", "~", "0755", "1_000", "1e3", "0x1F", "12:30", "2001-01-01"];
     let fields = format!(
         "mode: 0644\nplain: [inf, NaN, 1.2.3, é, 1234e56789, 7e777]\nstrings: {}\n",
@@ -370,14 +375,14 @@ fn values_mean_what_they_mean_to_kubernetes() {
 }
 
 #[test]
-fn a_list_in_json_is_switched() {
+fn sidecars_inside_a_json_list_object_are_switched() {
     let items: Vec<Value> = serde_saphyr::from_multiple(&chart(&[PROVISIONER])).unwrap();
     let output = switch(&json!({"kind": "List", "items": items}).to_string(), "");
     assert!(output.object("List")["items"][3].to_string().contains(IMAGE));
 }
 
 #[test]
-fn json_objects_in_a_row_give_the_same_containers_as_yaml() {
+fn concatenated_json_objects_give_the_same_containers_as_yaml() {
     let input = chart(&[PROVISIONER]);
     let objects: Vec<Value> = serde_saphyr::from_multiple(&input).unwrap();
     for separator in ["", "\n", "\r\n\n"] {
@@ -388,7 +393,7 @@ fn json_objects_in_a_row_give_the_same_containers_as_yaml() {
 }
 
 /// The four controllers, with random versions and flags.
-fn controllers() -> impl Strategy<Value = Vec<String>> {
+fn random_controller_sidecars() -> impl Strategy<Value = Vec<String>> {
     let some = |flags: &'static str, most| {
         subsequence(Vec::from_iter(flags.split(' ')), 0..=most).prop_map(|flags| flags.join(" "))
     };
@@ -434,18 +439,18 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 24, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn our_images_accept_each_new_command_line(sidecars in controllers()) {
-        let output = run(&chart(&sidecars), "--kube-version=1.34").unwrap();
+    fn our_sidecar_parser_accepts_every_command_line_that_switch_writes(sidecars in random_controller_sidecars()) {
+        let output = try_switch(&chart(&sidecars), "--kube-version=1.34").unwrap();
         for container in output.containers() {
-            let cli = crate::sidecars::parse(words(container).into_iter().map(Into::into)).unwrap();
+            let cli = crate::sidecars::parse_as_sidecar(command_line(container).into_iter().map(Into::into)).unwrap();
             let Command::Agent(agent) = cli.command else { unreachable!() };
-            prop_assert!(agent.controllers.for_mode().is_ok(), "{container}");
+            prop_assert!(agent.controllers.resolve_mode().is_ok(), "{container}");
         }
     }
 
     #[test]
-    fn a_second_run_changes_nothing(
-        mut sidecars in controllers().prop_shuffle(),
+    fn switching_the_output_again_changes_nothing(
+        mut sidecars in random_controller_sidecars().prop_shuffle(),
         others in subsequence(vec![REGISTRAR, LIVENESS, ATTACHER, "csi-resizer:v2.0.0 --turbo"], 0..4),
         verbs in select(vec!["['*']", "[list]", "[watch]"]),
     ) {
@@ -454,15 +459,15 @@ proptest! {
     }
 
     #[test]
-    fn strings_stay_strings(strings in prop::collection::vec("[-0-9.:_exo+]{0,6}|[ -~\n\té类]{0,9}|( |\n|---|#|a|<<){0,6}", 40)) {
+    fn random_strings_in_a_switched_object_keep_their_type_and_value(strings in prop::collection::vec("[-0-9.:_exo+]{0,6}|[ -~\n\té类]{0,9}|( |\n|---|#|a|<<){0,6}", 40)) {
         let map = Value::from_iter(strings.iter().map(|text| (text.clone(), json!([text]))));
         let output = switch(&format!("{}strings: {map}", chart(&[LIVENESS])), "");
         prop_assert_eq!(&output.object("Deployment")["strings"], &map);
     }
 
     #[test]
-    fn other_documents_stay_byte_for_byte(others in "(---( # a)?\r?\n(# b\n|\n){0,2}(kind:  A\nb: \\|\n  ---\n|\\{\"kind\": \"B\"\\}\n)?){0,4}") {
+    fn unrelated_yaml_documents_are_copied_byte_for_byte(others in "(---( # a)?\r?\n(# b\n|\n){0,2}(kind:  A\nb: \\|\n  ---\n|\\{\"kind\": \"B\"\\}\n)?){0,4}") {
         let output = switch(&format!("{others}---\n{}{others}", chart(&[LIVENESS])), "");
-        prop_assert!(output.text.starts_with(&[&others, "---\n", RBAC].concat()) && output.text.ends_with(&others));
+        prop_assert!(output.text.starts_with(&[&others, "---\n", RBAC_MANIFESTS].concat()) && output.text.ends_with(&others));
     }
 }

@@ -7,13 +7,13 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
 use csi_testkit::verify::manifests::Manifests;
 
-use crate::manifest_files::read_each;
+use crate::manifest_files::read_manifest_files;
 use crate::{Cli, Command};
 
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "With manifests")]
 #[group(id = "with-manifests")]
-pub(super) struct Args {
+pub(super) struct ManifestFlags {
     /// Check the driver's Kubernetes manifests in these files or directories; - is standard input
     ///
     /// Pass the output of helm template, kustomize or kubectl get -o yaml.
@@ -23,14 +23,14 @@ pub(super) struct Args {
     manifests: Vec<PathBuf>,
 }
 
-impl Args {
+impl ManifestFlags {
     /// Reads all files. Returns `None` without --manifests.
     pub(super) fn read(&self) -> anyhow::Result<Option<Manifests>> {
         if self.manifests.is_empty() {
             return Ok(None);
         }
         let mut manifests = Manifests::default();
-        read_each(&self.manifests, |path, text| match path {
+        read_manifest_files(&self.manifests, |path, text| match path {
             Some(path) => manifests.read_named(&path.to_string_lossy(), text),
             None => manifests.read(text),
         })?;
@@ -40,13 +40,16 @@ impl Args {
 
 /// Tries the arguments of a container on the real parser. The relations between flags are checked
 /// only if the manifests show all arguments.
-pub(super) fn parse_agent(arguments: &[String], is_complete: bool) -> Result<(), String> {
+pub(super) fn validate_agent_arguments(
+    arguments: &[String],
+    is_complete: bool,
+) -> Result<(), String> {
     thread_local!(static PARSER: RefCell<clap::Command> = RefCell::new(Cli::command()));
     let line = ["csi-identity"].into_iter().chain(arguments.iter().map(String::as_str));
     let matches = PARSER.with_borrow_mut(|parser| parser.try_get_matches_from_mut(line));
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(Cli { command: Command::Agent(agent), .. }) if is_complete => {
-            agent.controllers.for_mode().map(drop).map_err(|error| error.to_string())
+            agent.controllers.resolve_mode().map(drop).map_err(|error| error.to_string())
         }
         // A variable of the container can supply a required value.
         Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {

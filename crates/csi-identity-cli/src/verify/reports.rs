@@ -10,10 +10,10 @@ use clap::ValueEnum;
 use csi_testkit::Report;
 use csi_testkit::verify::{Notes, Verdict, volumes};
 
-use crate::output::{for_terminal, write_json};
+use crate::output::{format_for_terminal, write_json};
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-pub(super) enum Format {
+pub(super) enum ReportFormat {
     Text,
     Json,
     Junit,
@@ -23,26 +23,29 @@ pub(super) enum Format {
 
 /// A format, and its file if that is not standard output.
 #[derive(Clone, Debug)]
-pub(super) struct Output {
-    pub(super) format: Format,
+pub(super) struct ReportOutput {
+    pub(super) format: ReportFormat,
     path: Option<PathBuf>,
 }
 
 /// The results of a run.
-pub(super) enum Results {
-    Plain(Report, Notes),
+pub(super) enum VerifyResults {
+    Basic(Report, Notes),
     WithVolumes(volumes::Report),
 }
 
 /// The open outputs. Opening them first finds a wrong path before the run, and removes an old report.
-pub(super) struct Reports<'a> {
-    outputs: Vec<(&'a Output, Option<File>)>,
+pub(super) struct ReportWriter<'a> {
+    outputs: Vec<(&'a ReportOutput, Option<File>)>,
     stdout: &'a mut dyn Write,
 }
 
-impl<'a> Reports<'a> {
-    pub(super) fn open(outputs: &'a [Output], stdout: &'a mut dyn Write) -> anyhow::Result<Self> {
-        let mut opened: Vec<(&Output, _)> = Vec::new();
+impl<'a> ReportWriter<'a> {
+    pub(super) fn open(
+        outputs: &'a [ReportOutput],
+        stdout: &'a mut dyn Write,
+    ) -> anyhow::Result<Self> {
+        let mut opened: Vec<(&ReportOutput, _)> = Vec::new();
         for output in outputs {
             let file = output.path.as_ref().map(|path| {
                 let is_taken = opened.iter().any(|(other, _)| other.path == output.path);
@@ -59,14 +62,14 @@ impl<'a> Reports<'a> {
     }
 
     /// Writes to every output, even if one of them fails.
-    pub(super) fn write(&mut self, render: impl Fn(Format) -> String) -> anyhow::Result<()> {
+    pub(super) fn write(&mut self, render: impl Fn(ReportFormat) -> String) -> anyhow::Result<()> {
         let mut result = Ok(());
         for (output, file) in &mut self.outputs {
             let text = render(output.format);
             result = result.and(match file {
-                Some(file) => output.replace(file, &text),
-                None if output.format == Format::Text => {
-                    write!(self.stdout, "{}", for_terminal(&text)).map_err(Into::into)
+                Some(file) => output.overwrite(file, &text),
+                None if output.format == ReportFormat::Text => {
+                    write!(self.stdout, "{}", format_for_terminal(&text)).map_err(Into::into)
                 }
                 None => write!(self.stdout, "{text}").map_err(Into::into),
             });
@@ -75,32 +78,32 @@ impl<'a> Reports<'a> {
     }
 
     /// Writes only to regular files, where a later report can replace this one.
-    pub(super) fn write_files(&mut self, results: &Results) {
+    pub(super) fn write_regular_files(&mut self, results: &VerifyResults) {
         for (output, file) in &mut self.outputs {
-            if let Some(file) = file.as_mut().filter(|file| is_regular(file)) {
+            if let Some(file) = file.as_mut().filter(|file| is_regular_file(file)) {
                 // The final report will run into the same error, and report it.
-                let _ = output.replace(file, &results.render(output.format));
+                let _ = output.overwrite(file, &results.render(output.format));
             }
         }
     }
 }
 
-impl Results {
+impl VerifyResults {
     pub(super) fn verdict(&self) -> Verdict {
         match self {
-            Self::Plain(report, notes) => report.with(notes).verdict(),
+            Self::Basic(report, notes) => report.with(notes).verdict(),
             Self::WithVolumes(report) => report.verdict(),
         }
     }
 
-    pub(super) fn notes(&mut self) -> &mut Notes {
+    pub(super) fn notes_mut(&mut self) -> &mut Notes {
         match self {
-            Self::Plain(_, notes) => notes,
+            Self::Basic(_, notes) => notes,
             Self::WithVolumes(report) => &mut report.notes,
         }
     }
 
-    pub(super) fn render(&self, format: Format) -> String {
+    pub(super) fn render(&self, format: ReportFormat) -> String {
         let json = |value| {
             let mut text = Vec::new();
             // Writing to memory does not fail.
@@ -108,24 +111,27 @@ impl Results {
             String::from_utf8_lossy(&text).into_owned()
         };
         match (self, format) {
-            (Self::Plain(report, notes), Format::Text) => report.with(notes).to_string(),
-            (Self::Plain(report, notes), Format::Json) => json(report.with(notes).json()),
-            (Self::Plain(report, notes), Format::Junit) => report.with(notes).junit(),
-            (Self::Plain(report, notes), Format::Markdown) => report.with(notes).markdown(),
-            (Self::Plain(report, notes), Format::Github) => report.with(notes).github(),
-            (Self::WithVolumes(report), Format::Github) => report.github(),
-            (Self::WithVolumes(report), Format::Text) => report.to_string(),
-            (Self::WithVolumes(report), Format::Json) => json(report.json()),
-            (Self::WithVolumes(report), Format::Junit) => report.junit(),
-            (Self::WithVolumes(report), Format::Markdown) => report.markdown(),
+            (Self::Basic(report, notes), ReportFormat::Text) => report.with(notes).to_string(),
+            (Self::Basic(report, notes), ReportFormat::Json) => json(report.with(notes).json()),
+            (Self::Basic(report, notes), ReportFormat::Junit) => report.with(notes).junit(),
+            (Self::Basic(report, notes), ReportFormat::Markdown) => report.with(notes).markdown(),
+            (Self::Basic(report, notes), ReportFormat::Github) => report.with(notes).github(),
+            (Self::WithVolumes(report), ReportFormat::Github) => report.github(),
+            (Self::WithVolumes(report), ReportFormat::Text) => report.to_string(),
+            (Self::WithVolumes(report), ReportFormat::Json) => json(report.json()),
+            (Self::WithVolumes(report), ReportFormat::Junit) => report.junit(),
+            (Self::WithVolumes(report), ReportFormat::Markdown) => report.markdown(),
         }
     }
 }
 
-impl Output {
-    fn replace(&self, file: &mut File, text: &str) -> anyhow::Result<()> {
-        let emptied =
-            if is_regular(file) { file.set_len(0).and_then(|()| file.rewind()) } else { Ok(()) };
+impl ReportOutput {
+    fn overwrite(&self, file: &mut File, text: &str) -> anyhow::Result<()> {
+        let emptied = if is_regular_file(file) {
+            file.set_len(0).and_then(|()| file.rewind())
+        } else {
+            Ok(())
+        };
         let path = self.path.clone().unwrap_or_default();
         emptied
             .and_then(|()| file.write_all(text.as_bytes()))
@@ -133,7 +139,7 @@ impl Output {
     }
 }
 
-impl FromStr for Output {
+impl FromStr for ReportOutput {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -141,12 +147,12 @@ impl FromStr for Output {
             Some((format, path)) => (format, Some(path.into())),
             None => (text, None),
         };
-        let format = Format::from_str(format, false)
+        let format = ReportFormat::from_str(format, false)
             .map_err(|_| "expected text, json, junit, markdown or github")?;
         Ok(Self { format, path })
     }
 }
 
-fn is_regular(file: &File) -> bool {
+fn is_regular_file(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.is_file())
 }

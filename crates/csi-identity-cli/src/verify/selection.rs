@@ -4,25 +4,25 @@ use anyhow::bail;
 use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
 
 /// The IDs of removed rules, which scripts may still name.
-const RETIRED: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI-ID-363"];
+const RETIRED_RULES: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI-ID-363"];
 
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None)]
-pub(super) struct Selection {
+pub(super) struct RuleSelection {
     /// Check only these rules, or these cases of rules with volumes
-    #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = selector)]
+    #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = parse_selector)]
     pub(super) only: Vec<String>,
     /// Leave out these rules or cases, to accept their findings
     ///
     /// A finding shows its case, such as CSI-ID-243:running-pod. The cases raw-block, snapshot, clone
     /// and inline can also be given alone, for all rules.
-    #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = selector)]
+    #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = parse_selector)]
     pub(super) skip: Vec<String>,
 }
 
-impl Selection {
+impl RuleSelection {
     /// For a rule without cases.
-    pub(super) fn wants(&self, rule: &Rule) -> bool {
+    pub(super) fn includes(&self, rule: &Rule) -> bool {
         let is_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
         (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
     }
@@ -35,16 +35,16 @@ impl Selection {
                 Some((id, _)) => id == rule.id,
                 None => cases.iter().any(|case| case.contains(selector)),
             };
-            self.wants(rule) || self.only.iter().any(is_case)
+            self.includes(rule) || self.only.iter().any(is_case)
         })
     }
 
-    pub(super) fn wants_plain_rules(&self) -> bool {
-        plain_rules().any(|rule| self.wants(rule))
+    pub(super) fn includes_basic_rules(&self) -> bool {
+        basic_rules().any(|rule| self.includes(rule))
     }
 
     /// Rejects a value of `--only` that this run cannot test. One list for `--skip` fits every run.
-    pub(super) fn check(
+    pub(super) fn validate(
         &self,
         has_driver: bool,
         has_volumes: bool,
@@ -52,12 +52,12 @@ impl Selection {
     ) -> anyhow::Result<()> {
         for selector in &self.only {
             let id = selector.split(':').next().unwrap_or_default();
-            if RETIRED.contains(&id) {
+            if RETIRED_RULES.contains(&id) {
                 tracing::warn!("--only: the rule {id} is retired, and is not tested");
                 continue;
             }
             let is_it = |rule: &Rule| rule.id == id;
-            let (is_given, flag) = if plain_rules().any(is_it) {
+            let (is_given, flag) = if basic_rules().any(is_it) {
                 (has_driver, "--endpoint or --command")
             } else if manifests::rules().any(is_it) {
                 if id != selector {
@@ -76,33 +76,33 @@ impl Selection {
 }
 
 /// Finds a rule by its ID, or by the number in its ID.
-pub(crate) fn rule(id: &str) -> Result<&'static Rule, &'static str> {
-    if RETIRED.iter().any(|retired| names_rule(id, retired)) {
+pub(crate) fn parse_rule(id: &str) -> Result<&'static Rule, &'static str> {
+    if RETIRED_RULES.iter().any(|retired| refers_to_rule(id, retired)) {
         return Err("this rule is retired");
     }
-    let listing = Listing::new(|rule| names_rule(id, rule.id));
+    let listing = Listing::new(|rule| refers_to_rule(id, rule.id));
     listing.rules().next().ok_or("no such rule; `verify --list` shows all")
 }
 
 /// Whether the user's text is this ID, or the number in this ID.
-fn names_rule(text: &str, id: &str) -> bool {
+fn refers_to_rule(text: &str, id: &str) -> bool {
     id.eq_ignore_ascii_case(text) || id.strip_prefix("CSI-ID-") == Some(text)
 }
 
-fn plain_rules() -> impl Iterator<Item = &'static Rule> {
+fn basic_rules() -> impl Iterator<Item = &'static Rule> {
     RULES.iter().flat_map(|(_, rules)| *rules)
 }
 
 /// Returns the value with the rule's ID as the rules spell it.
-fn selector(text: &str) -> Result<String, String> {
+fn parse_selector(text: &str) -> Result<String, String> {
     if volumes::cases(None).contains(&text) {
         return Ok(text.to_owned());
     }
     let (id, case) = text.split_once(':').map_or((text, None), |(id, case)| (id, Some(case)));
-    if let Some(retired) = RETIRED.iter().find(|retired| names_rule(id, retired)) {
+    if let Some(retired) = RETIRED_RULES.iter().find(|retired| refers_to_rule(id, retired)) {
         return Ok((*retired).to_owned());
     }
-    let id = rule(id)?.id;
+    let id = parse_rule(id)?.id;
     let Some(case) = case else { return Ok(id.to_owned()) };
     // The cases of a rule about manifests are the user's objects.
     let is_about_manifests = manifests::rules().any(|rule| rule.id == id);

@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None, next_help_heading = "With volumes")]
 #[group(id = "with-volumes")]
-pub(super) struct Volumes {
+pub(super) struct VolumeFlags {
     /// Create, fill, copy and delete volumes, to test the declared capabilities
     ///
     /// This needs root. With --command or --restart-command, it also kills the driver and simulates
@@ -52,7 +52,7 @@ pub(super) struct Volumes {
     #[arg(long, value_name = "ID", requires = "volumes")]
     other_node_id: Option<String>,
     /// Also test an inline volume, with these attributes
-    #[arg(long, value_name = "KEY=VALUE", num_args = 0.., value_parser = attribute, requires = "volumes")]
+    #[arg(long, value_name = "KEY=VALUE", num_args = 0.., value_parser = parse_attribute, requires = "volumes")]
     inline: Option<Vec<(String, String)>>,
     /// Ask for ReadWriteMany, for a driver that rejects ReadWriteOnce
     #[arg(long, requires = "volumes")]
@@ -61,7 +61,7 @@ pub(super) struct Volumes {
     #[arg(long, requires = "volumes")]
     extra_create_metadata: bool,
     /// Ask for volumes of this size, such as 1Gi; a plain number is in MiB
-    #[arg(long, value_name = "SIZE", default_value = "128Mi", value_parser = size, requires = "volumes")]
+    #[arg(long, value_name = "SIZE", default_value = "128Mi", value_parser = parse_size, requires = "volumes")]
     volume_size: u64,
     /// Mount below this directory, for a driver that can mount only there [default: a temporary directory]
     #[arg(long, value_name = "DIR", requires = "volumes")]
@@ -74,7 +74,7 @@ pub(super) struct Volumes {
     retry_for: Duration,
 }
 
-impl Volumes {
+impl VolumeFlags {
     /// Reads the files. Returns `None` without --volumes.
     pub(super) fn options(&self) -> anyhow::Result<Option<Options>> {
         if !self.volumes {
@@ -107,13 +107,13 @@ impl Volumes {
     }
 }
 
-fn attribute(text: &str) -> Result<(String, String), &'static str> {
+fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Returns bytes.
-fn size(text: &str) -> Result<u64, &'static str> {
+fn parse_size(text: &str) -> Result<u64, &'static str> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit: u64 = match text[number.len()..].trim_end_matches('B') {
         "" if number == text => MIB,
@@ -145,11 +145,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn valid_sizes_are_parsed_and_invalid_sizes_give_the_reason() {
         for (text, bytes) in
             [("128", 128 << 20), ("1Gi", 1 << 30), ("1.5GiB", 3 << 29), ("20G", 20_000_000_000)]
         {
-            assert_eq!(size(text), Ok(bytes), "{text}");
+            assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
         for (text, message) in [
             ("1gi", "expected a size"),
@@ -159,7 +159,7 @@ mod tests {
             ("1073741824", "not in bytes"),
             ("2000Ti", "at most"),
         ] {
-            assert!(size(text).is_err_and(|error| error.contains(message)), "{text}");
+            assert!(parse_size(text).is_err_and(|error| error.contains(message)), "{text}");
         }
     }
 
@@ -167,10 +167,10 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_size_is_exact_or_rejected(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
-            prop_assert_eq!(size(&mib.to_string()), Ok(mib << 20));
-            prop_assert_eq!(size(&format!("{mib}Mi")), Ok(mib << 20));
-            prop_assert!(size(&other).ok().is_none_or(|bytes| bytes >= 16 * MIB));
+        fn sizes_in_mib_are_parsed_exactly_and_no_accepted_size_is_below_16_mib(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
+            prop_assert_eq!(parse_size(&mib.to_string()), Ok(mib << 20));
+            prop_assert_eq!(parse_size(&format!("{mib}Mi")), Ok(mib << 20));
+            prop_assert!(parse_size(&other).ok().is_none_or(|bytes| bytes >= 16 * MIB));
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{Cluster, DRIVER, EARLIER, NOW};
+use super::{DRIVER, EARLIER, FakeCluster, NOW};
 
-fn with_report(report: &Value, time: &str) -> Cluster {
-    let mut cluster = Cluster::with_nodes(&["a"]);
+fn cluster_with_health_report(report: &Value, time: &str) -> FakeCluster {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
     let event = cluster.add_event(DRIVER, ["Warning", "ControllerHealth", ""], time);
     event["metadata"]["annotations"] = json!({"csi-identity/health": report.to_string()});
     cluster
@@ -18,48 +18,51 @@ fn an_outage_is_a_problem_until_its_report_expires() {
     let expected = format!(
         "outage: CreateVolume has been failing in ctl-0 since {EARLIER} for 3 objects (last attempt {NOW}, no success yet): full"
     );
-    with_report(&report, NOW).status("").expect(1, &[&expected]);
-    with_report(&report, EARLIER).status(DRIVER).expect(0, &["Controllers: unknown"]);
+    cluster_with_health_report(&report, NOW).run_status("").assert_exit(1, &[&expected]);
+    cluster_with_health_report(&report, EARLIER)
+        .run_status(DRIVER)
+        .assert_exit(0, &["Controllers: unknown"]);
 }
 
 #[test]
 fn an_unsupported_api_is_a_warning_in_the_table_and_in_the_details() {
-    let cluster = with_report(&json!({"warnings": ["group snapshots do not work"]}), NOW);
+    let cluster =
+        cluster_with_health_report(&json!({"warnings": ["group snapshots do not work"]}), NOW);
     for arguments in ["", DRIVER] {
-        cluster.status(arguments).expect(0, &["Warnings:", "group snapshots do not work"]);
+        cluster.run_status(arguments).assert_exit(0, &["Warnings:", "group snapshots do not work"]);
     }
 }
 
 #[test]
-fn a_pause_is_a_problem_unless_another_replica_works() {
+fn a_paused_controller_is_a_problem_unless_another_replica_holds_the_lease() {
     let pause = json!({"instance": "ctl-1", "controllers": ["provisioner"], "since": NOW, "reason": "no array"});
-    let mut cluster = with_report(&json!({"pause": pause}), NOW);
+    let mut cluster = cluster_with_health_report(&json!({"pause": pause}), NOW);
     let expected = format!("paused in ctl-1 (provisioner) since {NOW}: no array");
-    cluster.status(DRIVER).expect(1, &["Controllers: paused", &expected]);
+    cluster.run_status(DRIVER).assert_exit(1, &["Controllers: paused", &expected]);
     cluster.add_lease("disk-acme-io", NOW);
-    cluster.status(DRIVER).expect(0, &[&expected]);
+    cluster.run_status(DRIVER).assert_exit(0, &[&expected]);
 }
 
 #[test]
 fn a_paused_controller_is_not_also_reported_as_having_no_leader() {
     let pause = json!({"instance": "ctl-0", "controllers": ["provisioner"], "since": NOW, "reason": "no socket"});
-    let mut cluster = with_report(&json!({"pause": pause}), NOW);
+    let mut cluster = cluster_with_health_report(&json!({"pause": pause}), NOW);
     cluster.add_lease("disk-acme-io", EARLIER);
-    let problems = cluster.status("-o json").json()["drivers"][0]["problems"].take();
+    let problems = cluster.run_status("-o json").json()["drivers"][0]["problems"].take();
     assert_eq!(problems.as_array().unwrap().len(), 1, "{problems}");
 }
 
 #[test]
-fn mounts_whose_errors_differ_only_in_their_volumes_are_one_line() {
+fn mount_errors_that_differ_only_in_the_volume_are_merged_into_one_problem() {
     for (names, causes, lines) in [
         (["a/1", "a/2", "a/3", "a/4"], ["timed out"; 4], 1),
         (["a/1", "a/2", "a/3", "a/4"], ["timed out", "timed out", "denied", "denied"], 2),
         (["ann", "bob", "eve", "joe"], ["timed out"; 4], 1),
     ] {
-        let mut cluster = Cluster::with_nodes(&["a"]);
+        let mut cluster = FakeCluster::with_nodes(&["a"]);
         for (index, (name, cause)) in names.iter().zip(causes).enumerate() {
             let claim = format!("data-{index}");
-            cluster.add_volume(&claim);
+            cluster.add_bound_pvc(&claim);
             let pod = &mut cluster.add_pod(&claim, Some("a"))["metadata"];
             pod["name"] = json!(claim);
             pod["uid"] = json!(format!("pod-{index}"));
@@ -68,13 +71,13 @@ fn mounts_whose_errors_differ_only_in_their_volumes_are_one_line() {
             cluster.add_event(&format!("pod-{index}"), ["Warning", "FailedMount", &message], NOW)
                 ["count"] = json!(5);
         }
-        let problems = cluster.status("-o json").json()["drivers"][0]["problems"].take();
+        let problems = cluster.run_status("-o json").json()["drivers"][0]["problems"].take();
         assert_eq!(problems.as_array().unwrap().len(), lines, "{problems}");
     }
 }
 
 #[test]
-fn the_most_informative_event_is_the_reason() {
+fn the_reason_for_a_waiting_pvc_comes_from_its_most_informative_event() {
     let generic = ["Normal", "ExternalProvisioning", "verify that the provisioner is running"];
     let running = ["Normal", "Provisioning", "Creating a volume"];
     let aborted = ["Warning", "ProvisioningFailed", "ABORTED: the volume is locked"];
@@ -87,11 +90,11 @@ fn the_most_informative_event_is_the_reason() {
         (timeout, &[running, aborted, generic], timeout),
         (limited, &[timeout], limited),
     ] {
-        let mut cluster = Cluster::with_nodes(&["a"]);
+        let mut cluster = FakeCluster::with_nodes(&["a"]);
         cluster.add_event("data", old, EARLIER);
-        cluster.add_claim("data", new);
+        cluster.add_pvc("data", new);
         assert_eq!(
-            cluster.status("-o json").json()["drivers"][0]["claims"][0]["reason"],
+            cluster.run_status("-o json").json()["drivers"][0]["claims"][0]["reason"],
             expected[2]
         );
     }

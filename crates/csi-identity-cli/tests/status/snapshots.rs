@@ -3,66 +3,70 @@
 use super::*;
 
 const SNAPSHOTS: &str = "volumesnapshots";
-const CLASSES: &str = "volumesnapshotclasses";
-const UNTOUCHED: &str = "snapshot shop/monday waits for completion since 2020-01-02T10:00:00Z: the \
+const SNAPSHOT_CLASSES: &str = "volumesnapshotclasses";
+const UNPROCESSED_SNAPSHOT: &str = "snapshot shop/monday waits for completion since 2020-01-02T10:00:00Z: the \
     snapshot-controller has not processed it";
 
-fn add_snapshot(cluster: &mut Cluster) {
-    cluster.add(CLASSES, json!({"metadata": {"name": "disk"}, "driver": DRIVER}));
+fn add_snapshot(cluster: &mut FakeCluster) {
+    cluster.add(SNAPSHOT_CLASSES, json!({"metadata": {"name": "disk"}, "driver": DRIVER}));
     let metadata = json!({"namespace": "shop", "name": "monday", "creationTimestamp": EARLIER});
     let spec = json!({"volumeSnapshotClassName": "disk"});
     cluster.add(SNAPSHOTS, json!({"metadata": metadata, "spec": spec}));
 }
 
-fn add_content(cluster: &mut Cluster, status: Value) -> &mut Value {
+fn add_snapshot_content(cluster: &mut FakeCluster, status: Value) -> &mut Value {
     let spec =
         json!({"driver": DRIVER, "volumeSnapshotRef": {"namespace": "shop", "name": "monday"}});
-    cluster.add(CONTENTS, json!({"spec": spec, "status": status}));
-    cluster.last(CONTENTS)
+    cluster.add(SNAPSHOT_CONTENTS, json!({"spec": spec, "status": status}));
+    cluster.last_mut(SNAPSHOT_CONTENTS)
 }
 
 #[test]
-fn a_missing_snapshot_controller_is_named() {
-    let cases: [Case; 10] = [
-        (|_| {}, 1, UNTOUCHED),
-        (|it| it.last(SNAPSHOTS)["metadata"]["creationTimestamp"] = json!(NOW), 0, "not processed"),
-        (|it| it.last(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 0, NOTHING),
-        (|it| it.last(CLASSES)["driver"] = json!("other.io"), 0, NOTHING),
+fn a_snapshot_that_the_snapshot_controller_has_not_processed_is_reported() {
+    let cases: [StatusCase; 10] = [
+        (|_| {}, 1, UNPROCESSED_SNAPSHOT),
+        (
+            |it| it.last_mut(SNAPSHOTS)["metadata"]["creationTimestamp"] = json!(NOW),
+            0,
+            "not processed",
+        ),
+        (|it| it.last_mut(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 0, NOTHING_WAITS),
+        (|it| it.last_mut(SNAPSHOT_CLASSES)["driver"] = json!("other.io"), 0, NOTHING_WAITS),
         (
             |it| {
-                it.last(SNAPSHOTS)["spec"] =
+                it.last_mut(SNAPSHOTS)["spec"] =
                     json!({"source": {"persistentVolumeClaimName": "data"}});
             },
             1,
-            UNTOUCHED,
+            UNPROCESSED_SNAPSHOT,
         ),
         (
-            |it| it.last(SNAPSHOTS)["spec"] = json!({}),
+            |it| it.last_mut(SNAPSHOTS)["spec"] = json!({}),
             0,
             "the driver of VolumeSnapshot shop/monday",
         ),
         (
-            |it| it.last(SNAPSHOTS)["status"] = json!({"error": {"message": "no PVC"}}),
+            |it| it.last_mut(SNAPSHOTS)["status"] = json!({"error": {"message": "no PVC"}}),
             1,
             "reports: no PVC",
         ),
-        (|it| it.missing = vec![CONTENTS], 1, "needs the CRD volumesnapshotcontents"),
-        (|it| _ = add_content(it, json!({"readyToUse": true})), 1, UNTOUCHED),
+        (|it| it.missing = vec![SNAPSHOT_CONTENTS], 1, "needs the CRD volumesnapshotcontents"),
+        (|it| _ = add_snapshot_content(it, json!({"readyToUse": true})), 1, UNPROCESSED_SNAPSHOT),
         (
             |it| {
-                add_content(it, json!({"readyToUse": true}))["metadata"] =
+                add_snapshot_content(it, json!({"readyToUse": true}))["metadata"] =
                     json!({"managedFields": [{"time": NOW}]});
             },
             0,
             "not processed",
         ),
     ];
-    check(add_snapshot, &cases);
+    check_cases(add_snapshot, &cases);
 }
 
 #[test]
-fn a_group_snapshot_needs_a_feature_gate_of_the_snapshot_controller() {
-    let add_group = |it: &mut Cluster| {
+fn an_unprocessed_group_snapshot_gives_a_hint_about_the_feature_gate() {
+    let add_group = |it: &mut FakeCluster| {
         it.add(
             "volumegroupsnapshotclasses",
             json!({"metadata": {"name": "disk"}, "driver": DRIVER}),
@@ -71,15 +75,15 @@ fn a_group_snapshot_needs_a_feature_gate_of_the_snapshot_controller() {
         let spec = json!({"volumeGroupSnapshotClassName": "disk"});
         it.add("volumegroupsnapshots", json!({"metadata": metadata, "spec": spec}));
     };
-    check(|_| {}, &[(add_group, 1, "feature gate CSIVolumeGroupSnapshot")]);
+    check_cases(|_| {}, &[(add_group, 1, "feature gate CSIVolumeGroupSnapshot")]);
 }
 
 #[test]
-fn a_restore_may_wait_only_for_a_snapshot_that_is_on_its_way() {
-    let prepare = |it: &mut Cluster| {
+fn a_waiting_restore_is_a_problem_unless_its_snapshot_is_in_progress() {
+    let prepare = |it: &mut FakeCluster| {
         add_snapshot(it);
-        it.last(SNAPSHOTS)["spec"] = json!({});
-        let claim = it.add_claim("restore", &[]);
+        it.last_mut(SNAPSHOTS)["spec"] = json!({});
+        let claim = it.add_pvc("restore", &[]);
         claim["metadata"]["creationTimestamp"] = json!(EARLIER);
         claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] = json!("a");
         claim["spec"]["dataSource"] = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"});
@@ -89,11 +93,15 @@ fn a_restore_may_wait_only_for_a_snapshot_that_is_on_its_way() {
             EARLIER,
         );
     };
-    let cases: [Case; 4] = [
-        (|it| _ = add_content(it, json!({"creationTime": 1})), 0, "the snapshot was taken"),
-        (|_| {}, 1, UNTOUCHED),
-        (|it| it.last(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 1, "has not retried"),
+    let cases: [StatusCase; 4] = [
+        (
+            |it| _ = add_snapshot_content(it, json!({"creationTime": 1})),
+            0,
+            "the snapshot was taken",
+        ),
+        (|_| {}, 1, UNPROCESSED_SNAPSHOT),
+        (|it| it.last_mut(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 1, "has not retried"),
         (|it| it.missing = vec![SNAPSHOTS], 1, "the CRD volumesnapshots is not installed"),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }

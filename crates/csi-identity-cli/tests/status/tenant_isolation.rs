@@ -2,36 +2,36 @@
 
 use super::*;
 
-const IGNORED: &str = "Lease shop/disk-acme-io is ignored";
+const TENANT_LEASE_IGNORED: &str = "Lease shop/disk-acme-io is ignored";
 
-fn add_team_lease(cluster: &mut Cluster, renewed: &str) {
+fn add_tenant_lease(cluster: &mut FakeCluster, renewed: &str) {
     cluster.add_lease("disk-acme-io", renewed);
-    let metadata = &mut cluster.last("leases")["metadata"];
+    let metadata = &mut cluster.last_mut("leases")["metadata"];
     metadata["namespace"] = json!("shop");
     metadata["creationTimestamp"] = json!(NOW);
 }
 
 #[test]
-fn a_lease_counts_only_in_the_namespaces_of_the_driver() {
-    type Evidence = fn(&mut Cluster);
+fn a_lease_outside_the_namespaces_of_the_driver_is_ignored() {
+    type Evidence = fn(&mut FakeCluster);
     let all: [Evidence; 3] = [
         |_| {},
         |it| {
-            it.last("csinodes")["metadata"]["annotations"] = json!({});
+            it.last_mut("csinodes")["metadata"]["annotations"] = json!({});
             let path = "/var/lib/kubelet/plugins_registry";
-            it.last("pods")["spec"]["volumes"] = json!([{"hostPath": {"path": path}}]);
+            it.last_mut("pods")["spec"]["volumes"] = json!([{"hostPath": {"path": path}}]);
         },
         |it| {
-            it.last("csinodes")["metadata"]["annotations"] = json!({});
+            it.last_mut("csinodes")["metadata"]["annotations"] = json!({});
             let annotations = json!({"meta.helm.sh/release-namespace": "storage"});
             it.add("csidrivers", json!({"metadata": {"name": DRIVER, "annotations": annotations}}));
         },
     ];
-    let cases: [Case; 3] = [
-        (|it| add_team_lease(it, EARLIER), 0, IGNORED),
+    let cases: [StatusCase; 3] = [
+        (|it| add_tenant_lease(it, EARLIER), 0, TENANT_LEASE_IGNORED),
         (
             |it| {
-                add_team_lease(it, NOW);
+                add_tenant_lease(it, NOW);
                 it.add_lease("disk-acme-io", EARLIER);
             },
             1,
@@ -39,7 +39,7 @@ fn a_lease_counts_only_in_the_namespaces_of_the_driver() {
         ),
         (
             |it| {
-                add_team_lease(it, EARLIER);
+                add_tenant_lease(it, EARLIER);
                 let annotations = json!({"csi-identity/namespace": "shop"});
                 it.add(
                     "csidrivers",
@@ -51,28 +51,30 @@ fn a_lease_counts_only_in_the_namespaces_of_the_driver() {
         ),
     ];
     for evidence in all {
-        check(evidence, &cases);
+        check_cases(evidence, &cases);
     }
 }
 
 #[test]
-fn the_oldest_lease_counts_if_the_namespace_of_the_driver_is_unknown() {
-    let mut cluster = Cluster::with_nodes(&["a"]);
-    cluster.last("csinodes")["metadata"]["annotations"] = json!({});
-    add_team_lease(&mut cluster, NOW);
+fn the_oldest_lease_is_used_if_the_namespace_of_the_driver_is_unknown() {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster.last_mut("csinodes")["metadata"]["annotations"] = json!({});
+    add_tenant_lease(&mut cluster, NOW);
     cluster.add_lease("disk-acme-io", EARLIER);
-    cluster.last("leases")["metadata"]["creationTimestamp"] = json!(EARLIER);
-    cluster.status(DRIVER).expect(1, &["Lease storage/disk-acme-io is not held", IGNORED]);
+    cluster.last_mut("leases")["metadata"]["creationTimestamp"] = json!(EARLIER);
+    cluster
+        .run_status(DRIVER)
+        .assert_exit(1, &["Lease storage/disk-acme-io is not held", TENANT_LEASE_IGNORED]);
 }
 
 #[test]
-fn an_object_that_cannot_be_parsed_affects_only_itself() {
-    let mut cluster = Cluster::with_nodes(&["a"]);
-    cluster.add_claim("odd", &[])["status"] = json!({"conditions": "private text"});
-    cluster.add_claim("failed", &[["Warning", "ProvisioningFailed", "pool is full"]]);
-    cluster.container(0)["ready"] = json!("private text");
-    let output = cluster.status(DRIVER);
+fn an_unparsable_object_neither_hides_other_problems_nor_reveals_its_content() {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster.add_pvc("odd", &[])["status"] = json!({"conditions": "private text"});
+    cluster.add_pvc("failed", &[["Warning", "ProvisioningFailed", "pool is full"]]);
+    cluster.container_status_mut(0)["ready"] = json!("private text");
+    let output = cluster.run_status(DRIVER);
     let unknown = ["persistentvolumeclaims: cannot read shop/odd", "its pod cannot be read"];
-    output.expect(1, &["pool is full", unknown[0], unknown[1]]);
+    output.assert_exit(1, &["pool is full", unknown[0], unknown[1]]);
     assert!(!format!("{output:?}").contains("private text"), "{output:#?}");
 }

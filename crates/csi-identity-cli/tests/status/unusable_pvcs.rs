@@ -2,170 +2,182 @@
 
 use super::*;
 
-fn delete(cluster: &mut Cluster, time: &str, finalizer: &str) {
-    cluster.last(CLAIMS)["metadata"]["deletionTimestamp"] = json!(time);
-    cluster.last(CLAIMS)["metadata"]["finalizers"] = json!([finalizer]);
+fn mark_pvc_deleted(cluster: &mut FakeCluster, time: &str, finalizer: &str) {
+    cluster.last_mut(PVCS)["metadata"]["deletionTimestamp"] = json!(time);
+    cluster.last_mut(PVCS)["metadata"]["finalizers"] = json!([finalizer]);
 }
 
-fn remove(cluster: &mut Cluster, plural: &str) {
+fn remove_last(cluster: &mut FakeCluster, plural: &str) {
     cluster.objects.get_mut(plural).unwrap().pop();
 }
 
-fn add_old_pod(cluster: &mut Cluster) {
-    cluster.last(CLAIMS)["metadata"]["creationTimestamp"] = json!(EARLIER);
+fn add_unscheduled_pod(cluster: &mut FakeCluster) {
+    cluster.last_mut(PVCS)["metadata"]["creationTimestamp"] = json!(EARLIER);
     cluster.add_pod("data", None);
 }
 
 #[test]
 fn a_lost_pvc_is_a_problem_when_a_pod_needs_it() {
-    let prepare = |it: &mut Cluster| {
-        it.last(CLAIMS)["status"]["phase"] = json!("Lost");
-        remove(it, VOLUMES);
+    let prepare = |it: &mut FakeCluster| {
+        it.last_mut(PVCS)["status"]["phase"] = json!("Lost");
+        remove_last(it, PVS);
     };
-    let cases: [Case; 3] = [
+    let cases: [StatusCase; 3] = [
         (|_| {}, 0, "PVC shop/data cannot be used: the PVC is Lost"),
         (|it| _ = it.add_pod("data", None), 1, "shop/data of pod shop/web cannot be used since"),
         (
             |it| {
                 it.add_pod("data", None);
-                it.last(CLAIMS)["metadata"]["annotations"] =
+                it.last_mut(PVCS)["metadata"]["annotations"] =
                     json!({"volume.kubernetes.io/storage-provisioner": "other.io"});
             },
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn a_terminating_pvc_holds_back_a_new_pod() {
+fn a_terminating_pvc_that_blocks_a_new_pod_is_reported() {
     const PROTECTION: &str = "kubernetes.io/pvc-protection";
-    fn delete_on_node(cluster: &mut Cluster, finalizer: &str) {
-        delete(cluster, EARLIER, finalizer);
-        cluster.last("pods")["spec"]["nodeName"] = json!("a");
+    fn delete_pvc_of_scheduled_pod(cluster: &mut FakeCluster, finalizer: &str) {
+        mark_pvc_deleted(cluster, EARLIER, finalizer);
+        cluster.last_mut("pods")["spec"]["nodeName"] = json!("a");
     }
-    let cases: [Case; 4] = [
-        (|it| delete(it, EARLIER, PROTECTION), 1, "the PVC is being deleted"),
-        (|it| delete(it, NOW, PROTECTION), 0, "the PVC is being deleted"),
-        (|it| delete_on_node(it, PROTECTION), 0, NOTHING),
-        (|it| delete_on_node(it, "backup.io/keep"), 1, "its finalizers are: backup.io/keep"),
+    let cases: [StatusCase; 4] = [
+        (|it| mark_pvc_deleted(it, EARLIER, PROTECTION), 1, "the PVC is being deleted"),
+        (|it| mark_pvc_deleted(it, NOW, PROTECTION), 0, "the PVC is being deleted"),
+        (|it| delete_pvc_of_scheduled_pod(it, PROTECTION), 0, NOTHING_WAITS),
+        (
+            |it| delete_pvc_of_scheduled_pod(it, "backup.io/keep"),
+            1,
+            "its finalizers are: backup.io/keep",
+        ),
     ];
-    check(add_old_pod, &cases);
+    check_cases(add_unscheduled_pod, &cases);
 }
 
 #[test]
-fn a_pvc_that_is_missing_or_not_bound_counts_only_for_its_driver() {
-    fn unbind(cluster: &mut Cluster, class: &str) {
-        remove(cluster, VOLUMES);
-        cluster.last(CLAIMS)["metadata"]["annotations"] = json!({});
-        cluster.last(CLAIMS)["spec"] = json!({"storageClassName": class});
+fn a_missing_or_unbound_pvc_is_a_problem_only_if_it_is_known_to_belong_to_the_driver() {
+    fn unbind_pvc(cluster: &mut FakeCluster, class: &str) {
+        remove_last(cluster, PVS);
+        cluster.last_mut(PVCS)["metadata"]["annotations"] = json!({});
+        cluster.last_mut(PVCS)["spec"] = json!({"storageClassName": class});
     }
-    let cases: [Case; 8] = [
+    let cases: [StatusCase; 8] = [
         (
-            |it| it.last(CLAIMS)["status"]["phase"] = json!("Pending"),
+            |it| it.last_mut(PVCS)["status"]["phase"] = json!("Pending"),
             1,
             "its PV pv-data is missing",
         ),
         (
             |it| {
-                it.last(CLAIMS)["status"]["phase"] = json!("Pending");
-                it.last(CLAIMS)["metadata"]["managedFields"] = json!([{"time": NOW}]);
+                it.last_mut(PVCS)["status"]["phase"] = json!("Pending");
+                it.last_mut(PVCS)["metadata"]["managedFields"] = json!([{"time": NOW}]);
             },
             0,
             "the PVC is not bound",
         ),
-        (|it| remove(it, CLAIMS), 1, "the PVC does not exist"),
+        (|it| remove_last(it, PVCS), 1, "the PVC does not exist"),
         (
             |it| {
-                remove(it, CLAIMS);
+                remove_last(it, PVCS);
                 it.forbidden = vec!["v1/persistentvolumeclaims"];
             },
             0,
-            NOTHING,
+            NOTHING_WAITS,
         ),
         (
-            |it| it.last(CLAIMS)["spec"] = json!(1),
+            |it| it.last_mut(PVCS)["spec"] = json!(1),
             0,
             "persistentvolumeclaims: cannot read shop/data",
         ),
         (
             |it| {
-                remove(it, CLAIMS);
-                remove(it, VOLUMES);
+                remove_last(it, PVCS);
+                remove_last(it, PVS);
             },
             0,
             "Unknown:\n- the driver of PVC shop/data, which is stuck: the PVC does not exist",
         ),
-        (|it| unbind(it, "typo"), 0, "which is stuck: StorageClass typo does not exist"),
+        (|it| unbind_pvc(it, "typo"), 0, "which is stuck: StorageClass typo does not exist"),
         (
             |it| {
-                unbind(it, "disk");
-                it.last("storageclasses")["volumeBindingMode"] = json!("Immediate");
+                unbind_pvc(it, "disk");
+                it.last_mut("storageclasses")["volumeBindingMode"] = json!("Immediate");
             },
             1,
             "the kube-controller-manager has not asked for a volume",
         ),
     ];
-    check(add_old_pod, &cases);
+    check_cases(add_unscheduled_pod, &cases);
 }
 
 #[test]
-fn a_pod_must_own_the_pvc_of_its_ephemeral_volume() {
-    fn add_claim(cluster: &mut Cluster, owner: &str) {
-        cluster.add_volume("web-scratch");
-        let metadata = &mut cluster.last(CLAIMS)["metadata"];
+fn an_ephemeral_volume_is_a_problem_if_its_pvc_is_missing_or_has_another_owner() {
+    fn add_ephemeral_pvc(cluster: &mut FakeCluster, owner: &str) {
+        cluster.add_bound_pvc("web-scratch");
+        let metadata = &mut cluster.last_mut(PVCS)["metadata"];
         metadata["creationTimestamp"] = json!(EARLIER);
         metadata["ownerReferences"] = json!([{"uid": owner, "controller": true}]);
     }
-    let prepare = |it: &mut Cluster| {
+    let prepare = |it: &mut FakeCluster| {
         let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
-        it.last("storageclasses")["metadata"]["annotations"] = annotations;
+        it.last_mut("storageclasses")["metadata"]["annotations"] = annotations;
         it.add_pod("", None)["spec"]["volumes"] = json!([{"name": "scratch", "ephemeral": {}}]);
     };
-    let cases: [Case; 4] = [
-        (|it| add_claim(it, "web"), 0, NOTHING),
-        (|it| add_claim(it, "earlier"), 1, "the pod does not own it"),
+    let cases: [StatusCase; 4] = [
+        (|it| add_ephemeral_pvc(it, "web"), 0, NOTHING_WAITS),
+        (|it| add_ephemeral_pvc(it, "earlier"), 1, "the pod does not own it"),
         (|_| {}, 1, "Kubernetes has not created the PVC"),
-        (|it| it.last("pods")["metadata"]["creationTimestamp"] = json!(NOW), 0, "has not created"),
+        (
+            |it| it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
+            0,
+            "has not created",
+        ),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }
 
 #[test]
-fn a_pod_may_wait_for_a_pvc_that_another_pod_uses() {
-    let refuse = |it: &mut Cluster| {
-        it.last(CLAIMS)["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
+fn waiting_for_a_read_write_once_pod_pvc_that_is_in_use_is_no_problem() {
+    let refuse = |it: &mut FakeCluster| {
+        it.last_mut(PVCS)["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
         let message = "PersistentVolumeClaim with ReadWriteOncePod access mode already in-use";
-        it.last("pods")["status"]["conditions"] =
+        it.last_mut("pods")["status"]["conditions"] =
             json!([{"type": "PodScheduled", "message": message}]);
     };
-    check(add_old_pod, &[(refuse, 0, "another pod uses this ReadWriteOncePod PVC")]);
+    check_cases(add_unscheduled_pod, &[(refuse, 0, "another pod uses this ReadWriteOncePod PVC")]);
 }
 
 #[test]
-fn an_infeasible_change_counts_at_once() {
-    fn modify(cluster: &mut Cluster, status: &str) {
-        let claim = cluster.last(CLAIMS);
+fn an_infeasible_expansion_or_modification_is_a_problem_immediately() {
+    fn request_modification(cluster: &mut FakeCluster, status: &str) {
+        let claim = cluster.last_mut(PVCS);
         claim["spec"]["volumeAttributesClassName"] = json!("fast");
         claim["status"]["modifyVolumeStatus"] =
             json!({"targetVolumeAttributesClassName": "fast", "status": status});
     }
-    let prepare = |it: &mut Cluster| {
-        it.last(CLAIMS)["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
-        it.last(CLAIMS)["status"]["conditions"] = json!([{"type": "FileSystemResizePending"}]);
+    let prepare = |it: &mut FakeCluster| {
+        it.last_mut(PVCS)["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
+        it.last_mut(PVCS)["status"]["conditions"] = json!([{"type": "FileSystemResizePending"}]);
     };
-    let cases: [Case; 3] = [
-        (|it| modify(it, "Infeasible"), 1, "the driver refuses VolumeAttributesClass fast"),
-        (|it| modify(it, "Pending"), 0, "VolumeAttributesClass fast does not exist"),
+    let cases: [StatusCase; 3] = [
+        (
+            |it| request_modification(it, "Infeasible"),
+            1,
+            "the driver refuses VolumeAttributesClass fast",
+        ),
+        (|it| request_modification(it, "Pending"), 0, "VolumeAttributesClass fast does not exist"),
         (
             |it| {
-                it.last(CLAIMS)["status"]["allocatedResourceStatuses"] =
+                it.last_mut(PVCS)["status"]["allocatedResourceStatuses"] =
                     json!({"storage": "NodeResizeInfeasible"});
             },
             1,
             "NodeResizeInfeasible",
         ),
     ];
-    check(prepare, &cases);
+    check_cases(prepare, &cases);
 }

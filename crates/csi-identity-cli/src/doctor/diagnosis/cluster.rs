@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Cause, Finding, shorten};
-use crate::doctor::observations::{Cluster, Facts};
+use super::{Cause, Finding, shorten_message};
+use crate::doctor::observations::{ClusterState, NodeObservations};
 
 /// How many objects to name in a sentence or as evidence.
 const MAX_NAMED: usize = 3;
 
 /// What the API server adds to the findings of the node about these drivers.
-pub(super) fn check(
-    facts: &Facts,
-    cluster: &Cluster,
+pub(super) fn check_cluster(
+    facts: &NodeObservations,
+    cluster: &ClusterState,
     names: &BTreeSet<&str>,
     findings: &[Finding],
 ) -> Vec<Finding> {
@@ -21,14 +21,14 @@ pub(super) fn check(
 }
 
 /// Evidence for what is wrong with a driver.
-pub(super) fn evidence(cluster: &Cluster, driver: &str) -> Vec<String> {
+pub(super) fn cluster_evidence(cluster: &ClusterState, driver: &str) -> Vec<String> {
     let pods = cluster.missing_pods.iter().filter(|pod| pod.template.contains(driver));
     let pods = pods.map(|pod| match &pod.waits_for {
         Some(reason) => format!("the pod of DaemonSet {} is waiting: {reason}", pod.daemon_set),
         None => format!("DaemonSet {} has no pod on this node", pod.daemon_set),
     });
     let events = cluster.events.iter().filter(|event| event.contains(driver));
-    let mut evidence: Vec<_> = pods.chain(events.map(|event| shorten(event))).collect();
+    let mut evidence: Vec<_> = pods.chain(events.map(|event| shorten_message(event))).collect();
     evidence.truncate(MAX_NAMED);
     if cluster.accepted.as_ref().is_some_and(|accepted| accepted.contains(driver)) {
         let node = &cluster.node;
@@ -41,8 +41,8 @@ pub(super) fn evidence(cluster: &Cluster, driver: &str) -> Vec<String> {
 
 /// Drivers that should be registered, and are not.
 fn check_csinode(
-    facts: &Facts,
-    cluster: &Cluster,
+    facts: &NodeObservations,
+    cluster: &ClusterState,
     names: &BTreeSet<&str>,
     findings: &[Finding],
 ) -> Vec<Finding> {
@@ -80,7 +80,7 @@ fn check_csinode(
 }
 
 /// Pods of drivers that wait, unless their driver was named already.
-fn check_pods(cluster: &Cluster, findings: &[Finding]) -> Vec<Finding> {
+fn check_pods(cluster: &ClusterState, findings: &[Finding]) -> Vec<Finding> {
     let is_known = |template: &str| {
         findings.iter().filter_map(|it| it.driver.as_deref()).any(|name| template.contains(name))
     };
@@ -97,7 +97,10 @@ fn check_pods(cluster: &Cluster, findings: &[Finding]) -> Vec<Finding> {
 }
 
 /// Objects that need a driver which is nowhere. Those on this node have been checked.
-pub(super) fn check_users(cluster: &Cluster, checked: &BTreeSet<&str>) -> Vec<Finding> {
+pub(super) fn check_driver_references(
+    cluster: &ClusterState,
+    checked: &BTreeSet<&str>,
+) -> Vec<Finding> {
     let Some(accepted) = &cluster.accepted else { return Vec::new() };
     let mut users = BTreeMap::<&str, Vec<&str>>::new();
     for user in cluster.users.iter().filter(|user| !checked.contains(&*user.driver)) {

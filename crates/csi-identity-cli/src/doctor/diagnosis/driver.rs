@@ -8,8 +8,10 @@ use csi_identity::{PluginName, check_node, reserved_labels};
 use csi_testkit::kubelet::highest_version;
 use humantime::format_duration;
 
-use super::{Cause, Finding, MISSING_POD, cluster, shorten};
-use crate::doctor::observations::{Answers, Facts, Fault, Lost, Plugin, Registration};
+use super::{Cause, Finding, MISSING_POD_FIX, cluster, shorten_message};
+use crate::doctor::observations::{
+    DriverResponses, DriverSocket, LostReason, NodeObservations, RegistrationSocket, SocketError,
+};
 
 /// Longest path of a socket that can be opened.
 const MAX_PATH_LEN: usize = 107;
@@ -18,29 +20,30 @@ const MAX_PATH_LEN: usize = 107;
 const REGISTRAR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// From which similarity on a name may be a mistake for another one.
-const SIMILAR: f64 = 0.6;
+const MIN_NAME_SIMILARITY: f64 = 0.6;
 
 /// One driver, and everything that was seen.
-pub(super) struct Driver<'a> {
+pub(super) struct DriverDiagnosis<'a> {
     pub(super) name: &'a str,
-    pub(super) facts: &'a Facts,
+    pub(super) facts: &'a NodeObservations,
 }
 
-impl<'a> Driver<'a> {
+impl<'a> DriverDiagnosis<'a> {
     fn finding(&self, cause: Cause, problem: String, fix: String) -> Finding {
         let cluster = self.facts.cluster.as_ref();
-        let mut evidence = cluster.map_or(Vec::new(), |it| cluster::evidence(it, self.name));
+        let mut evidence =
+            cluster.map_or(Vec::new(), |it| cluster::cluster_evidence(it, self.name));
         evidence.push(self.facts.kubelet_evidence());
         Finding { cause, driver: Some(self.name.to_owned()), problem, fix, evidence }
     }
 
-    fn registrations(&self) -> impl Iterator<Item = &'a Registration> {
-        self.facts.registrations.iter().filter(|it| it.driver() == Some(self.name))
+    fn registrations(&self) -> impl Iterator<Item = &'a RegistrationSocket> {
+        self.facts.registrations.iter().filter(|it| it.driver_name() == Some(self.name))
     }
 
     pub(super) fn check(&self) -> Option<Finding> {
         let in_place = self.registrations().filter(|it| it.is_in_place);
-        let mut offers = in_place.filter_map(|it| Some((it, it.offer()?)));
+        let mut offers = in_place.filter_map(|it| Some((it, it.csi_plugin_info()?)));
         let Some((registration, offer)) = offers.next() else {
             return Some(self.explain_absence());
         };
@@ -57,7 +60,11 @@ impl<'a> Driver<'a> {
     }
 
     /// Checks what the kubelet needs before it calls the driver.
-    fn check_registration(&self, socket: &Registration, offer: &PluginInfo) -> Option<Finding> {
+    fn check_registration(
+        &self,
+        socket: &RegistrationSocket,
+        offer: &PluginInfo,
+    ) -> Option<Finding> {
         let (name, path) = (self.name, socket.path.display());
         let len = socket.path.as_os_str().len();
         if len > MAX_PATH_LEN {
@@ -77,9 +84,9 @@ impl<'a> Driver<'a> {
             let fix = "Register the driver with `csi-identity agent`, or serve that socket with the \
                        crate grpc-socket.";
             let finding = self.finding(Cause::AuthorityRefused, problem, fix.into());
-            return Some(
-                finding.because(format!("{path} accepts only localhost as :authority: {error}")),
-            );
+            return Some(finding.with_first_evidence(format!(
+                "{path} accepts only localhost as :authority: {error}"
+            )));
         }
         if let Err(error) = offer.name.parse::<PluginName>() {
             return Some(self.finding(
@@ -100,7 +107,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Checks the driver that a registrar has named.
-    fn check_endpoint(&self, socket: &Registration, offer: &PluginInfo) -> Option<Finding> {
+    fn check_endpoint(&self, socket: &RegistrationSocket, offer: &PluginInfo) -> Option<Finding> {
         let name = self.name;
         let endpoint = socket.endpoint()?;
         let plugin = self.facts.plugins.iter().find(|plugin| plugin.path == endpoint);
@@ -109,10 +116,10 @@ impl<'a> Driver<'a> {
                 format!("is longer than {MAX_PATH_LEN} bytes")
             }
             None => "is not an absolute path".to_owned(),
-            Some(Err(Fault::Missing)) => "does not exist on the node".to_owned(),
-            Some(Err(Fault::NotASocket)) => "is not a socket".to_owned(),
-            Some(Err(fault)) => return Some(self.unreachable(endpoint, fault)),
-            Some(Ok(answers)) => return self.check_answers(endpoint, answers),
+            Some(Err(SocketError::Missing)) => "does not exist on the node".to_owned(),
+            Some(Err(SocketError::NotASocket)) => "is not a socket".to_owned(),
+            Some(Err(fault)) => return Some(self.explain_unreachable(endpoint, fault)),
+            Some(Ok(answers)) => return self.check_responses(endpoint, answers),
         };
         let mut others = self.facts.plugins.iter().filter(|plugin| plugin.name() == Some(name));
         let fix = match others.next() {
@@ -139,7 +146,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Checks what the kubelet does with the answers of a driver.
-    fn check_answers(&self, path: &Path, answers: &Answers) -> Option<Finding> {
+    fn check_responses(&self, path: &Path, answers: &DriverResponses) -> Option<Finding> {
         let name = self.name;
         match &answers.name {
             Ok(other) if other != name => {
@@ -153,8 +160,8 @@ impl<'a> Driver<'a> {
                 ));
             }
             // The kubelet does not ask for it.
-            Ok(_) | Err(Fault::Unimplemented) => {}
-            Err(fault) => return Some(self.unreachable(path, fault)),
+            Ok(_) | Err(SocketError::Unimplemented) => {}
+            Err(fault) => return Some(self.explain_unreachable(path, fault)),
         }
         if !answers.accepts_old_kubelets && self.facts.has_old_kubelet() == Some(true) {
             return Some(self.finding(
@@ -167,8 +174,8 @@ impl<'a> Driver<'a> {
         let accepted = cluster.and_then(|cluster| cluster.accepted.as_ref());
         let refusal = match &answers.node {
             // It may be slow, but a kubelet waits longer.
-            Err(Fault::Silent(_)) if accepted.is_some_and(|it| it.contains(name)) => None,
-            Err(fault @ Fault::Silent(_)) => {
+            Err(SocketError::Timeout(_)) if accepted.is_some_and(|it| it.contains(name)) => None,
+            Err(fault @ SocketError::Timeout(_)) => {
                 return Some(self.finding(
                     Cause::KubeletRefuses,
                     format!("{name} responds slowly to NodeGetInfo: {fault}."),
@@ -182,7 +189,7 @@ impl<'a> Driver<'a> {
         if let Some(reason) = refusal {
             return Some(self.finding(
                 Cause::KubeletRefuses,
-                format!("The kubelet cannot register {name}: {}.", shorten(&reason)),
+                format!("The kubelet cannot register {name}: {}.", shorten_message(&reason)),
                 "Fix the driver's NodeGetInfo response. The driver's log may have details.".into(),
             ));
         }
@@ -206,11 +213,11 @@ impl<'a> Driver<'a> {
         self.check_readiness(answers)
     }
 
-    fn check_readiness(&self, answers: &Answers) -> Option<Finding> {
+    fn check_readiness(&self, answers: &DriverResponses) -> Option<Finding> {
         let reason = match &answers.is_ready {
-            Ok(true) | Err(Fault::Unimplemented) => return None,
+            Ok(true) | Err(SocketError::Unimplemented) => return None,
             Ok(false) => "it is still starting".to_owned(),
-            Err(fault) => shorten(&fault.to_string()),
+            Err(fault) => shorten_message(&fault.to_string()),
         };
         Some(self.finding(
             Cause::DriverNotReady,
@@ -224,27 +231,32 @@ impl<'a> Driver<'a> {
         let (name, root) = (self.name, &self.facts.kubelet.root);
         let elsewhere = self.registrations().find(|it| !it.is_in_place && it.answer.is_ok());
         if let Some(other) = elsewhere {
-            return self.other_root(&other.path);
+            return self.explain_other_root(&other.path);
         }
         if let Some(lost) = self.facts.lost.iter().find(|it| it.driver == name) {
             let what = match lost.reason {
-                Lost::Socket => format!("The registration socket of {name} was deleted"),
-                Lost::Directory => format!("The plugins_registry that {name} uses was deleted"),
+                LostReason::SocketDeleted => {
+                    format!("The registration socket of {name} was deleted")
+                }
+                LostReason::RegistryDeleted => {
+                    format!("The plugins_registry that {name} uses was deleted")
+                }
             };
             let finding = self.finding(
                 Cause::RegistrationSocketLost,
                 format!("{what}, and its registrar does not notice."),
                 "Restart the driver's pod on this node.".into(),
             );
-            return finding.because(format!("process {} listens on the old socket", lost.pid));
+            return finding
+                .with_first_evidence(format!("process {} listens on the old socket", lost.pid));
         }
         if let Some(socket) = self.registrations().find(|it| it.is_in_place) {
-            return self.dead_registration(socket);
+            return self.explain_dead_registration(socket);
         }
-        if let Some(plugin) = self.plugin() {
-            return self.not_registered(plugin);
+        if let Some(plugin) = self.find_driver_socket() {
+            return self.explain_unregistered_driver(plugin);
         }
-        if let Some(other) = self.similar() {
+        if let Some(other) = self.similar_driver_name() {
             return self.finding(
                 Cause::OtherName,
                 format!("This node has no driver {name}, but it has {other}."),
@@ -256,10 +268,10 @@ impl<'a> Driver<'a> {
         let finding = self.finding(
             Cause::NotOnThisNode,
             format!("{name} does not run on this node."),
-            MISSING_POD.to_owned(),
+            MISSING_POD_FIX.to_owned(),
         );
         match self.facts.folders.iter().find(|(folder, _)| folder == name) {
-            Some((_, age)) => finding.because(format!(
+            Some((_, age)) => finding.with_first_evidence(format!(
                 "the driver ran here before: {} changed {} ago",
                 root.join("plugins").join(name).display(),
                 format_duration(*age)
@@ -269,19 +281,19 @@ impl<'a> Driver<'a> {
     }
 
     /// The driver's own socket, if it can be recognised.
-    fn plugin(&self) -> Option<&'a Plugin> {
+    fn find_driver_socket(&self) -> Option<&'a DriverSocket> {
         let plugins = &self.facts.plugins;
         // Others may have a socket in the driver's folder too.
-        let is_unnamed = |plugin: &&Plugin| match &plugin.answer {
-            Ok(answers) => answers.name.as_ref().is_err_and(|it| *it != Fault::Unimplemented),
+        let is_unnamed = |plugin: &&DriverSocket| match &plugin.answer {
+            Ok(answers) => answers.name.as_ref().is_err_and(|it| *it != SocketError::Unimplemented),
             Err(_) => true,
         };
-        let is_silent = |it: &&Plugin| it.is_in_folder(self.name) && is_unnamed(it);
+        let is_silent = |it: &&DriverSocket| it.is_in_directory(self.name) && is_unnamed(it);
         let named = plugins.iter().find(|plugin| plugin.name() == Some(self.name));
         named.or_else(|| plugins.iter().find(is_silent))
     }
 
-    fn other_root(&self, socket: &Path) -> Finding {
+    fn explain_other_root(&self, socket: &Path) -> Finding {
         let (name, root) = (self.name, self.facts.kubelet.root.display());
         let registry = socket.ancestors().find(|path| path.ends_with("plugins_registry"));
         let other = registry.and_then(Path::parent).unwrap_or(socket).display();
@@ -293,14 +305,14 @@ impl<'a> Driver<'a> {
                  in --kubelet-registration-path."
             ),
         );
-        finding.because(format!("{} responds", socket.display()))
+        finding.with_first_evidence(format!("{} responds", socket.display()))
     }
 
-    fn dead_registration(&self, socket: &Registration) -> Finding {
+    fn explain_dead_registration(&self, socket: &RegistrationSocket) -> Finding {
         let name = self.name;
         let fault = socket.answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let (problem, fix) = match &socket.answer {
-            Err(Fault::Dead) => (
+            Err(SocketError::NoListener) => (
                 format!(
                     "The registration socket of {name} was left behind: no process listens on it."
                 ),
@@ -308,25 +320,30 @@ impl<'a> Driver<'a> {
                  minutes.",
             ),
             _ => (
-                format!("The registration socket of {name} does not work: {}.", shorten(&fault)),
+                format!(
+                    "The registration socket of {name} does not work: {}.",
+                    shorten_message(&fault)
+                ),
                 "Restart the driver's pod on this node, and look at the log of its registrar.",
             ),
         };
         let age = if socket.is_from_last_boot { ", since before the machine started" } else { "" };
         self.finding(Cause::RegistrationSocketDead, problem, fix.to_owned())
-            .because(format!("{}: {fault}{age}", socket.path.display()))
+            .with_first_evidence(format!("{}: {fault}{age}", socket.path.display()))
     }
 
     /// For a driver whose socket is there, but no registration socket.
-    fn not_registered(&self, plugin: &Plugin) -> Finding {
+    fn explain_unregistered_driver(&self, plugin: &DriverSocket) -> Finding {
         let (name, path) = (self.name, &*plugin.path);
         let answers = match &plugin.answer {
-            Err(fault) => return self.unreachable(path, fault),
-            Ok(Answers { name: Err(fault), .. }) => return self.unreachable(path, fault),
+            Err(fault) => return self.explain_unreachable(path, fault),
+            Ok(DriverResponses { name: Err(fault), .. }) => {
+                return self.explain_unreachable(path, fault);
+            }
             Ok(answers) => answers,
         };
         let offered_as = self.facts.registrations.iter().find(|it| it.endpoint() == Some(path));
-        if let Some(other) = offered_as.and_then(Registration::driver) {
+        if let Some(other) = offered_as.and_then(RegistrationSocket::driver_name) {
             return self.finding(
                 Cause::OtherName,
                 format!("{name} is registered under another name, {other}."),
@@ -345,7 +362,7 @@ impl<'a> Driver<'a> {
             );
         }
         // A registrar may wait for each of these.
-        self.check_answers(path, answers).unwrap_or_else(|| {
+        self.check_responses(path, answers).unwrap_or_else(|| {
             self.finding(
                 Cause::NoRegistrar,
                 format!("{name} runs, but no registrar offers it to the kubelet."),
@@ -358,8 +375,8 @@ impl<'a> Driver<'a> {
         })
     }
 
-    fn unreachable(&self, path: &Path, fault: &Fault) -> Finding {
-        let fault = shorten(&fault.to_string());
+    fn explain_unreachable(&self, path: &Path, fault: &SocketError) -> Finding {
+        let fault = shorten_message(&fault.to_string());
         self.finding(
             Cause::DriverUnreachable,
             format!("{} does not respond on {}: {fault}.", self.name, path.display()),
@@ -368,12 +385,14 @@ impl<'a> Driver<'a> {
     }
 
     /// A driver on this node that may be meant.
-    fn similar(&self) -> Option<&'a str> {
+    fn similar_driver_name(&self) -> Option<&'a str> {
         let distance = |name: &str| {
             strsim::normalized_damerau_levenshtein(&name.to_lowercase(), &self.name.to_lowercase())
         };
-        let others = self.facts.registrations.iter().filter_map(|it| Some(&*it.offer()?.name));
-        let similar = others.map(|name| (distance(name), name)).filter(|(it, _)| *it >= SIMILAR);
+        let others =
+            self.facts.registrations.iter().filter_map(|it| Some(&*it.csi_plugin_info()?.name));
+        let similar =
+            others.map(|name| (distance(name), name)).filter(|(it, _)| *it >= MIN_NAME_SIMILARITY);
         similar.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
     }
 }

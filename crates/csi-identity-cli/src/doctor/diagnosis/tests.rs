@@ -10,15 +10,15 @@ use csi_identity::proto::pluginregistration::v1::PluginInfo;
 use csi_testkit::kubelet::Version;
 
 use super::super::observations::{
-    Answers, Cluster, Fault, Kubelet, Limit, Lost, LostRegistrar, MissingPod, Plugin, Registration,
-    User,
+    ClusterState, DriverReference, DriverResponses, DriverSocket, InotifyLimit, KubeletState,
+    LostReason, LostRegistrar, MissingPod, RegistrationSocket, SocketError,
 };
 use super::*;
 
 const NAME: &str = "disk.acme.io";
 
 /// A node with one driver, which is well.
-fn healthy() -> Facts {
+fn healthy_node() -> NodeObservations {
     let root = Path::new("/var/lib/kubelet");
     let endpoint = root.join("plugins/disk.acme.io/csi.sock");
     let offer = PluginInfo {
@@ -28,8 +28,8 @@ fn healthy() -> Facts {
         supported_versions: vec!["1.0.0".into()],
     };
     let node = NodeGetInfoResponse { node_id: "node-1".into(), ..Default::default() };
-    Facts {
-        kubelet: Kubelet {
+    NodeObservations {
+        kubelet: KubeletState {
             pid: 7,
             root: root.into(),
             evidence: "watches plugins_registry there".into(),
@@ -37,16 +37,16 @@ fn healthy() -> Facts {
             is_shared: true,
             ..Default::default()
         },
-        registrations: vec![Registration {
+        registrations: vec![RegistrationSocket {
             path: root.join("plugins_registry/disk.acme.io-reg.sock"),
             is_in_place: true,
             is_from_last_boot: false,
             answer: Ok(offer),
             refuses_kubelets: None,
         }],
-        plugins: vec![Plugin {
+        plugins: vec![DriverSocket {
             path: endpoint,
-            answer: Ok(Answers {
+            answer: Ok(DriverResponses {
                 name: Ok(NAME.into()),
                 name_took: Duration::from_millis(1),
                 is_ready: Ok(true),
@@ -58,17 +58,17 @@ fn healthy() -> Facts {
     }
 }
 
-fn offer(facts: &mut Facts) -> &mut PluginInfo {
+fn plugin_info_mut(facts: &mut NodeObservations) -> &mut PluginInfo {
     facts.registrations[0].answer.as_mut().unwrap()
 }
 
-fn answers(facts: &mut Facts) -> &mut Answers {
+fn responses_mut(facts: &mut NodeObservations) -> &mut DriverResponses {
     facts.plugins[0].answer.as_mut().unwrap()
 }
 
 #[test]
-fn each_cause_is_named() {
-    type Change = fn(&mut Facts);
+fn each_defect_of_a_node_gives_one_finding_with_the_right_cause() {
+    type Change = fn(&mut NodeObservations);
     let cases: &[(Change, Cause, &str)] = &[
         (
             |it| it.kubelet.is_watching = Some(false),
@@ -78,13 +78,13 @@ fn each_cause_is_named() {
         (
             |it| {
                 it.kubelet.is_watching = Some(false);
-                it.kubelet.used_up = Some(Limit::Instances);
+                it.kubelet.used_up = Some(InotifyLimit::Instances);
             },
             Cause::KubeletDoesNotWatch,
             "because all inotify instances are in use",
         ),
         (
-            |it| it.kubelet.used_up = Some(Limit::Watches),
+            |it| it.kubelet.used_up = Some(InotifyLimit::Watches),
             Cause::LimitReached,
             "All inotify watches are in use",
         ),
@@ -106,20 +106,20 @@ fn each_cause_is_named() {
             "disk.acme.io does not run on this node",
         ),
         (
-            |it| it.plugins[0].answer = Err(Fault::Dead),
+            |it| it.plugins[0].answer = Err(SocketError::NoListener),
             Cause::DriverUnreachable,
             "disk.acme.io does not respond on /var/lib/kubelet/plugins/disk.acme.io/csi.sock: no \
              process",
         ),
         (
-            |it| answers(it).name = Err(Fault::Silent(Duration::from_secs(2))),
+            |it| responses_mut(it).name = Err(SocketError::Timeout(Duration::from_secs(2))),
             Cause::DriverUnreachable,
             "no answer within 2s",
         ),
         (
             |it| {
                 it.registrations.clear();
-                it.plugins[0].answer = Err(Fault::Dead);
+                it.plugins[0].answer = Err(SocketError::NoListener);
             },
             Cause::DriverUnreachable,
             "no process listens",
@@ -127,18 +127,18 @@ fn each_cause_is_named() {
         (
             |it| {
                 it.registrations.clear();
-                answers(it).name_took = Duration::from_millis(1100);
+                responses_mut(it).name_took = Duration::from_millis(1100);
             },
             Cause::DriverUnreachable,
             "takes 1.1 s for GetPluginInfo",
         ),
         (|it| it.registrations.clear(), Cause::NoRegistrar, "no registrar offers it"),
-        (|it| answers(it).is_ready = Ok(false), Cause::DriverNotReady, "still starting"),
+        (|it| responses_mut(it).is_ready = Ok(false), Cause::DriverNotReady, "still starting"),
         (
             |it| {
                 it.registrations.clear();
                 let reason = "FAILED_PRECONDITION: NOT_READY: pool".into();
-                answers(it).is_ready = Err(Fault::Failed(reason));
+                responses_mut(it).is_ready = Err(SocketError::Failed(reason));
             },
             Cause::DriverNotReady,
             "NOT_READY: pool",
@@ -146,47 +146,47 @@ fn each_cause_is_named() {
         (
             |it| {
                 it.registrations.clear();
-                let reason = Lost::Directory;
+                let reason = LostReason::RegistryDeleted;
                 it.lost = vec![LostRegistrar { driver: NAME.into(), pid: 9, reason }];
             },
             Cause::RegistrationSocketLost,
             "The plugins_registry that disk.acme.io uses was deleted",
         ),
         (
-            |it| it.registrations[0].answer = Err(Fault::Dead),
+            |it| it.registrations[0].answer = Err(SocketError::NoListener),
             Cause::RegistrationSocketDead,
             "was left behind",
         ),
         (
-            |it| it.registrations[0].answer = Err(Fault::Silent(Duration::from_secs(1))),
+            |it| it.registrations[0].answer = Err(SocketError::Timeout(Duration::from_secs(1))),
             Cause::RegistrationSocketDead,
             "does not work: no answer within 1s",
         ),
         (
-            |it| answers(it).name = Ok("disk.acme.com".into()),
+            |it| responses_mut(it).name = Ok("disk.acme.com".into()),
             Cause::OtherName,
             "registered as disk.acme.io calls itself disk.acme.com",
         ),
         (
-            |it| offer(it).name = "acme".into(),
+            |it| plugin_info_mut(it).name = "acme".into(),
             Cause::OtherName,
             "is registered under another name, acme",
         ),
         (
             |it| {
-                offer(it).name = "disk.acme.com".into();
+                plugin_info_mut(it).name = "disk.acme.com".into();
                 it.plugins.clear();
             },
             Cause::OtherName,
             "This node has no driver disk.acme.io, but it has disk.acme.com",
         ),
         (
-            |it| it.plugins[0].answer = Err(Fault::Missing),
+            |it| it.plugins[0].answer = Err(SocketError::Missing),
             Cause::WrongEndpoint,
             "which does not exist on the node",
         ),
         (
-            |it| offer(it).endpoint.insert_str(0, "unix://"),
+            |it| plugin_info_mut(it).endpoint.insert_str(0, "unix://"),
             Cause::WrongEndpoint,
             "which is not an absolute path",
         ),
@@ -196,27 +196,27 @@ fn each_cause_is_named() {
             "rejects the :authority",
         ),
         (
-            |it| answers(it).node = Ok(NodeGetInfoResponse::default()),
+            |it| responses_mut(it).node = Ok(NodeGetInfoResponse::default()),
             Cause::KubeletRefuses,
             "cannot register disk.acme.io: invalid node ID \"\": expected 1 to 256 bytes.",
         ),
         (
-            |it| answers(it).node = Err(Fault::Failed("INTERNAL: no metadata".into())),
+            |it| responses_mut(it).node = Err(SocketError::Failed("INTERNAL: no metadata".into())),
             Cause::KubeletRefuses,
             "NodeGetInfo: INTERNAL: no metadata",
         ),
         (
-            |it| answers(it).node = Err(Fault::Silent(Duration::from_secs(2))),
+            |it| responses_mut(it).node = Err(SocketError::Timeout(Duration::from_secs(2))),
             Cause::KubeletRefuses,
             "disk.acme.io responds slowly to NodeGetInfo: no answer within 2s.",
         ),
         (
-            |it| offer(it).name.clear(),
+            |it| plugin_info_mut(it).name.clear(),
             Cause::KubeletRefuses,
             "invalid driver name \"\": expected 1 to 63 characters",
         ),
         (
-            |it| offer(it).supported_versions = vec!["0.3.0".into()],
+            |it| plugin_info_mut(it).supported_versions = vec!["0.3.0".into()],
             Cause::KubeletRefuses,
             "offers the CSI versions [\"0.3.0\"]",
         ),
@@ -234,7 +234,7 @@ fn each_cause_is_named() {
         ),
     ];
     for (change, cause, text) in cases {
-        let mut facts = healthy();
+        let mut facts = healthy_node();
         change(&mut facts);
         let findings = diagnose(&facts, Some(NAME));
         let first = findings.first().unwrap_or_else(|| panic!("{text}: nothing found"));
@@ -244,13 +244,13 @@ fn each_cause_is_named() {
 }
 
 #[test]
-fn what_is_no_mistake() {
-    let changes: &[fn(&mut Facts)] = &[
+fn harmless_differences_from_a_healthy_node_give_no_findings() {
+    let changes: &[fn(&mut NodeObservations)] = &[
         |_| {},
         // Kubelets do not call Identity.
-        |it| answers(it).name = Err(Fault::Unimplemented),
-        |it| answers(it).is_ready = Err(Fault::Unimplemented),
-        |it| answers(it).accepts_old_kubelets = false,
+        |it| responses_mut(it).name = Err(SocketError::Unimplemented),
+        |it| responses_mut(it).is_ready = Err(SocketError::Unimplemented),
+        |it| responses_mut(it).accepts_old_kubelets = false,
         |it| it.kubelet.is_watching = None,
         |it| it.kubelet.is_shared = false,
         |it| it.unchecked.push("something".into()),
@@ -264,45 +264,45 @@ fn what_is_no_mistake() {
             let mut other = it.plugins[0].clone();
             other.path = "/var/lib/kubelet/plugins/other/csi.sock".into();
             other.answer.as_mut().unwrap().name = Ok("other.acme.io".into());
-            other.answer.as_mut().unwrap().node = Err(Fault::Unimplemented);
+            other.answer.as_mut().unwrap().node = Err(SocketError::Unimplemented);
             it.plugins.push(other);
         },
         |it| {
             let mut other = it.registrations[0].clone();
             other.is_in_place = false;
-            other.answer = Err(Fault::Dead);
+            other.answer = Err(SocketError::NoListener);
             other.path = "/old/plugins_registry/other.acme.io-reg.sock".into();
             it.registrations.push(other);
         },
     ];
     for (number, change) in changes.iter().enumerate() {
-        let mut facts = healthy();
+        let mut facts = healthy_node();
         change(&mut facts);
         assert_eq!(diagnose(&facts, None), [], "{number}");
     }
 }
 
 /// A node whose kubelet has accepted the driver.
-fn in_cluster() -> Facts {
-    let cluster = Cluster {
+fn healthy_node_in_cluster() -> NodeObservations {
+    let cluster = ClusterState {
         node: "node-1".into(),
         version: Some(Version::LATEST),
         accepted: Some([NAME.to_owned()].into()),
-        users: vec![User { object: "StorageClass fast".into(), driver: NAME.into() }],
+        users: vec![DriverReference { object: "StorageClass fast".into(), driver: NAME.into() }],
         ..Default::default()
     };
-    Facts { cluster: Some(cluster), ..healthy() }
+    NodeObservations { cluster: Some(cluster), ..healthy_node() }
 }
 
 #[test]
-fn what_only_the_cluster_knows() {
-    type Change = fn(&mut Facts, &mut Cluster);
+fn defects_that_only_the_api_server_shows_give_findings() {
+    type Change = fn(&mut NodeObservations, &mut ClusterState);
     let pod = |waits_for: Option<&str>| MissingPod {
         daemon_set: "kube-system/other".into(),
         template: "plugins/other.acme.io".into(),
         waits_for: waits_for.map(str::to_owned),
     };
-    assert_eq!(diagnose(&in_cluster(), None), []);
+    assert_eq!(diagnose(&healthy_node_in_cluster(), None), []);
     let cases: &[(Change, &str)] = &[
         (|_, it| it.accepted = Some([].into()), "The kubelet has not accepted disk.acme.io"),
         (|_, it| it.is_csinode_old = true, "belongs to a Node that was deleted"),
@@ -319,7 +319,7 @@ fn what_only_the_cluster_knows() {
         ),
     ];
     for (change, text) in cases {
-        let mut facts = in_cluster();
+        let mut facts = healthy_node_in_cluster();
         let mut cluster = facts.cluster.take().unwrap();
         change(&mut facts, &mut cluster);
         facts.cluster = Some(cluster);
@@ -327,7 +327,7 @@ fn what_only_the_cluster_knows() {
         assert!(findings[0].problem.contains(text), "{findings:#?}");
         assert_eq!(findings.len(), 1, "{findings:#?}");
     }
-    let mut facts = in_cluster();
+    let mut facts = healthy_node_in_cluster();
     for (waits_for, expected) in [(None, 0), (Some("ImagePullBackOff"), 1)] {
         facts.cluster.as_mut().unwrap().missing_pods = vec![pod(waits_for)];
         assert_eq!(diagnose(&facts, None).len(), expected);
@@ -338,13 +338,13 @@ fn what_only_the_cluster_knows() {
 
 #[test]
 fn missing_mount_propagation_is_reported_only_with_an_absent_driver() {
-    let causes = |facts: &Facts| {
+    let causes = |facts: &NodeObservations| {
         Vec::from_iter(diagnose(facts, Some(NAME)).iter().map(|finding| finding.cause))
     };
-    let mut facts = healthy();
+    let mut facts = healthy_node();
     facts.kubelet.is_shared = false;
     // A driver that runs has its mounts, so they do not explain its other problems.
-    answers(&mut facts).is_ready = Ok(false);
+    responses_mut(&mut facts).is_ready = Ok(false);
     assert_eq!(causes(&facts), [Cause::DriverNotReady]);
 
     facts.registrations.clear();
@@ -359,8 +359,8 @@ fn missing_mount_propagation_is_reported_only_with_an_absent_driver() {
 }
 
 #[test]
-fn a_driver_that_pods_use_is_missed() {
-    let mut facts = healthy();
+fn an_absent_driver_is_reported_if_pods_on_the_node_use_its_volumes() {
+    let mut facts = healthy_node();
     facts.used.insert("efs.csi.aws.com".into());
     let findings = diagnose(&facts, None);
     assert_eq!(findings[0].problem, "efs.csi.aws.com does not run on this node.");
@@ -368,7 +368,7 @@ fn a_driver_that_pods_use_is_missed() {
 }
 
 #[test]
-fn a_reserved_label_is_a_finding_only_if_the_node_lacks_it_and_the_driver() {
+fn a_reserved_label_is_reported_only_if_the_node_lacks_it_and_registration_failed() {
     let label = ("topology.kubernetes.io/protocol.iscsi".to_owned(), "csi.huawei.com".to_owned());
     let fix =
         "Run `kubectl label node node-1 topology.kubernetes.io/protocol.iscsi=csi.huawei.com`";
@@ -380,11 +380,11 @@ fn a_reserved_label_is_a_finding_only_if_the_node_lacks_it_and_the_driver() {
         (empty(), labelled(), false),
         (empty(), empty(), true),
     ] {
-        let mut facts = healthy();
-        let node = answers(&mut facts).node.as_mut().unwrap();
+        let mut facts = healthy_node();
+        let node = responses_mut(&mut facts).node.as_mut().unwrap();
         node.accessible_topology.get_or_insert_default().segments.extend([label.clone()]);
         let node = "node-1".into();
-        facts.cluster = Some(Cluster { node, accepted, labels, ..Cluster::default() });
+        facts.cluster = Some(ClusterState { node, accepted, labels, ..ClusterState::default() });
         let findings = diagnose(&facts, Some(NAME));
         let is_blamed = findings.iter().any(|finding| finding.fix.starts_with(fix));
         assert_eq!(is_blamed, expected, "{findings:#?}");

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{IMAGE, PROVISIONER, REGISTRAR, chart, run, switch, yaml};
+use super::{IMAGE, PROVISIONER, REGISTRAR, chart, parse_yaml, switch, try_switch};
 
 #[test]
-fn the_patches_have_only_the_changes_and_the_added_objects_follow() {
+fn kustomize_output_has_patches_with_only_the_changes_and_then_the_added_objects() {
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
     let input = chart(&[
         "acme/disk:1".to_owned(),
@@ -13,10 +13,10 @@ fn the_patches_have_only_the_changes_and_the_added_objects_follow() {
         format!("{REGISTRAR} | {hook}"),
         "acme/logger:1".to_owned(),
     ]);
-    let output = run(&input, "--nodes --format=kustomize").unwrap();
+    let output = try_switch(&input, "--nodes --format=kustomize").unwrap();
     let component = &output.objects[0];
     let [tests, changes] =
-        [0, 1].map(|index| yaml(component["patches"][index]["patch"].as_str().unwrap()));
+        [0, 1].map(|index| parse_yaml(component["patches"][index]["patch"].as_str().unwrap()));
     assert_eq!(component["patches"][1]["target"], json!({"kind": "Deployment", "name": "acme"}));
     assert_eq!(
         tests[0],
@@ -45,17 +45,17 @@ fn the_patches_have_only_the_changes_and_the_added_objects_follow() {
 }
 
 #[test]
-fn the_patches_test_the_name_and_the_command_that_they_rely_on() {
+fn kustomize_patches_test_the_original_image_name_and_command_of_the_container() {
     let input = chart(&["csi-attacher:v4.0.0 | command: [/csi-attacher, --v=5]"]);
-    let component = &run(&input, "--format=kustomize").unwrap().objects[0];
-    let tests = yaml(component["patches"][0]["patch"].as_str().unwrap());
+    let component = &try_switch(&input, "--format=kustomize").unwrap().objects[0];
+    let tests = parse_yaml(component["patches"][0]["patch"].as_str().unwrap());
     let values: Vec<_> = tests.as_array().unwrap().iter().map(|test| &test["value"]).collect();
     assert_eq!(json!(values), json!(["csi-attacher:v4.0.0", "c0", ["/csi-attacher", "--v=5"]]));
 }
 
 #[test]
-fn an_input_that_is_already_patched_is_an_error_because_its_patches_would_be_empty() {
+fn kustomize_output_for_already_switched_manifests_is_an_error() {
     let switched = switch(&chart(&[PROVISIONER]), "").text;
-    let error = run(&switched, "--format=kustomize").err().unwrap();
+    let error = try_switch(&switched, "--format=kustomize").err().unwrap();
     assert!(error.contains("c0 is already switched"), "{error}");
 }

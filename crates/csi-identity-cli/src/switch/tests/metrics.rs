@@ -2,13 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::{ATTACHER, LIVENESS, PROVISIONER, chart, switch, words};
+use super::{ATTACHER, LIVENESS, PROVISIONER, chart, command_line, switch};
 use crate::Command;
 
 /// Returns the declared port of a container, after checking that our image listens there.
 fn metrics_port(container: &Value) -> u64 {
     let port = container["ports"][0]["containerPort"].as_u64().unwrap();
-    let cli = crate::sidecars::parse(words(container).into_iter().map(Into::into)).unwrap();
+    let cli =
+        crate::sidecars::parse_as_sidecar(command_line(container).into_iter().map(Into::into))
+            .unwrap();
     let Command::Agent(agent) = cli.command else { unreachable!() };
     let addresses = [agent.options.http_endpoint, agent.options.metrics_endpoint];
     assert!(addresses.contains(&Some(format!(":{port}"))), "{container}");
@@ -16,14 +18,14 @@ fn metrics_port(container: &Value) -> u64 {
 }
 
 #[test]
-fn without_the_flag_the_summary_names_the_controllers_that_have_no_port() {
+fn without_metrics_port_the_summary_names_the_controllers_that_export_no_metrics() {
     let output =
         switch(&chart(&[PROVISIONER, &format!("{ATTACHER} --http-endpoint=:8080"), LIVENESS]), "");
-    output.says("no metrics port in c0, so");
+    output.assert_summary_contains("no metrics port in c0, so");
 }
 
 #[test]
-fn each_controller_gets_a_port_that_its_pod_does_not_use() {
+fn each_controller_gets_a_metrics_port_that_is_free_in_its_pod() {
     let input = chart(&[
         format!("{PROVISIONER} --http-endpoint=:9807"),
         format!("{ATTACHER} --metrics-address=:9810"),
@@ -38,7 +40,7 @@ fn each_controller_gets_a_port_that_its_pod_does_not_use() {
 }
 
 #[test]
-fn pods_in_the_host_network_get_ports_that_no_other_such_pod_uses() {
+fn pods_in_the_host_network_get_metrics_ports_that_do_not_collide() {
     let first = chart(&[PROVISIONER]) + "   hostNetwork: true\n";
     let second =
         first[first.find("kind: Deployment").unwrap()..].replace("{name: acme}", "{name: other}");
@@ -49,5 +51,5 @@ fn pods_in_the_host_network_get_ports_that_no_other_such_pod_uses() {
     let ports = deployments
         .map(|object| metrics_port(&object["spec"]["template"]["spec"]["containers"][0]));
     assert_eq!(Vec::from_iter(ports), [9851, 9852]);
-    output.says("needs a spare node");
+    output.assert_summary_contains("needs a spare node");
 }
