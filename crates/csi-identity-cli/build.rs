@@ -1,4 +1,4 @@
-//! Composes what `--version` prints.
+//! Sets the variable `VERSION` to the text that `csi-identity --version` prints.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,6 +18,7 @@ fn main() {
     println!("cargo::rustc-env=VERSION={version}, CSI 1.14");
 }
 
+/// Runs git and returns its trimmed output, or `None` if git is missing or fails.
 fn git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").args(args).output().ok().filter(|it| it.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())

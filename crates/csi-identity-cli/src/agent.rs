@@ -1,4 +1,8 @@
-//! `csi-identity agent`
+//! `csi-identity agent`: registers a driver, reports its health, and runs its controllers.
+//!
+//! The agent runs concurrently with a loop that applies edits of the configuration file. An edit
+//! replaces the checks and updates the settings of the controllers. If no controller thread runs
+//! yet, the edit can start one. When the agent stops, the controllers are stopped too.
 
 mod config;
 
@@ -51,6 +55,7 @@ pub(crate) struct AgentCommand {
 }
 
 impl AgentCommand {
+    /// Runs the agent and its controllers until a signal or an error stops the agent.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { endpoint, config, options, controllers: flags, .. } = self;
         flags.resolve_mode()?;
@@ -92,7 +97,8 @@ impl AgentCommand {
     }
 }
 
-/// Lets a boolean flag stand alone, or take a value as charts write it: `--leader-election=True`.
+/// Makes a boolean flag accept Go's syntax, which Helm charts use: the flag may stand alone, or
+/// have a value as in `--leader-election=True`. Other flags are returned unchanged.
 fn accept_go_booleans(flag: Arg) -> Arg {
     if flag.get_value_parser().type_id() != TypeId::of::<bool>() {
         return flag;

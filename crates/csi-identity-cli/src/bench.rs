@@ -1,4 +1,4 @@
-//! `csi-identity bench`
+//! `csi-identity bench`: measures the throughput and latency of a driver's Identity RPCs.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -68,6 +68,7 @@ enum RpcSelection {
     All,
 }
 
+/// An RPC of the Identity service. The report shows the `Debug` output as the name of the RPC.
 #[derive(Clone, Copy, Debug)]
 enum IdentityRpc {
     GetPluginInfo,
@@ -91,6 +92,7 @@ impl RpcSelection {
 }
 
 impl IdentityRpc {
+    /// Calls this RPC once, and discards the response.
     async fn call(self, plugin: &Client) -> Result<(), CallError> {
         match self {
             Self::GetPluginInfo => plugin.plugin_info().await.map(drop),
@@ -101,6 +103,8 @@ impl IdentityRpc {
 }
 
 impl BenchCommand {
+    /// Keeps the configured number of calls in flight until the time is over, and prints the
+    /// report. Calls that start during the warm-up are not counted.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let connect = || Client::new(self.endpoint.clone(), self.timeout);
         let plugins: Vec<_> = (0..self.connections).map(|_| connect()).collect();
@@ -158,11 +162,12 @@ impl BenchCommand {
     }
 }
 
-/// What became of calls, in constant memory.
+/// The outcomes and latencies of any number of calls, stored in constant memory.
 struct CallStats {
-    /// By gRPC code, `timed_out` or `connection_failed`.
+    /// The number of calls with each outcome, which is a gRPC code, `timed_out` or
+    /// `connection_failed`.
     outcomes: BTreeMap<String, u64>,
-    /// In nanoseconds, with three digits.
+    /// The latencies of the calls in nanoseconds, with three significant digits.
     latencies: Histogram<u64>,
     first_error: Option<String>,
 }
@@ -174,6 +179,7 @@ impl CallStats {
         Ok(Self { outcomes: BTreeMap::new(), latencies, first_error: None })
     }
 
+    /// Counts the outcome and the latency of one call.
     fn record(&mut self, answer: &Result<(), CallError>, latency: Duration) {
         let outcome = match answer {
             Ok(()) => "OK".to_owned(),
@@ -222,6 +228,8 @@ impl CallStats {
     }
 }
 
+/// The result of a benchmark, as `bench` prints it. The field names are the keys of the JSON
+/// output.
 #[derive(Serialize)]
 struct BenchReport {
     endpoint: String,
@@ -233,6 +241,7 @@ struct BenchReport {
     first_error: Option<String>,
 }
 
+/// The call counts and latency percentiles of one RPC, or of all RPCs together.
 #[derive(Serialize)]
 struct CallSummary {
     calls: u64,
@@ -247,6 +256,7 @@ struct CallSummary {
 }
 
 impl BenchReport {
+    /// Writes the report as a table with one row for each RPC, followed by the failures.
     fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,

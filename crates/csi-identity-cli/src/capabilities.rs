@@ -1,4 +1,4 @@
-//! `csi-identity capabilities`
+//! `csi-identity capabilities`: prints a driver's GetPluginCapabilities response.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -23,7 +23,7 @@ impl CapabilitiesCommand {
     }
 }
 
-/// The kind of a capability, its number, and its name if there is one in this version of CSI.
+/// Returns the kind, number and name of a capability, or `None` if the capability is empty.
 fn describe(capability: &PluginCapability) -> Option<(&'static str, i32, Option<&'static str>)> {
     Some(match capability.r#type.as_ref()? {
         Type::Service(it) => {
@@ -37,6 +37,7 @@ fn describe(capability: &PluginCapability) -> Option<(&'static str, i32, Option<
     })
 }
 
+/// Formats the capabilities as text, with one line for each capability.
 fn to_text(answer: &GetPluginCapabilitiesResponse) -> String {
     if answer.capabilities.is_empty() {
         return "none\n".to_owned();
@@ -49,7 +50,7 @@ fn to_text(answer: &GetPluginCapabilitiesResponse) -> String {
     answer.capabilities.iter().map(line).collect()
 }
 
-/// The message as protobuf maps it to JSON, with its own field names.
+/// Converts the response to JSON by the rules of protobuf, with the field names of the .proto file.
 fn to_json(answer: &GetPluginCapabilitiesResponse) -> Value {
     let capability = |capability| match describe(capability) {
         Some((kind, _, Some(name))) => json!({ kind: { "type": name } }),

@@ -1,4 +1,4 @@
-//! `csi-identity completions` and `csi-identity man`
+//! `csi-identity completions` and `csi-identity man`: print shell completions and manual pages.
 
 use std::io::Write;
 use std::process::ExitCode;

@@ -1,4 +1,7 @@
-//! The configuration file of `serve` and `agent`, and `csi-identity config`.
+//! Defines the settings in the configuration file, and the command `csi-identity config`.
+//!
+//! `serve` and `agent` both read this file. The names and doc comments of the types that derive
+//! `JsonSchema` appear in the output of `csi-identity config schema`.
 
 mod checks;
 mod deserializers;
@@ -226,7 +229,7 @@ pub(crate) struct Socket {
     pub(crate) allow_uids: Option<Vec<u32>>,
 }
 
-/// Permissions of a file, written in octal.
+/// The permission bits of a file, which users write in octal, such as `0660`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct FileMode(pub(crate) u32);
 
@@ -242,20 +245,23 @@ impl FromStr for FileMode {
 }
 
 impl Settings {
-    /// The names of the checks with `on_failure: error`.
+    /// Returns the names of the checks that have `on_failure: error`.
     pub(crate) fn checks_that_ask_for_a_restart(&self) -> impl Iterator<Item = &str> {
         self.checks.iter().filter(|check| check.asks_for_restart).map(|check| check.name.as_str())
     }
 
+    /// Returns the paths of the CA files of all checks, so that the caller can read or change them.
     pub(crate) fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         self.checks.iter_mut().flat_map(|named| named.check.ca_files())
     }
 
+    /// Returns whether both settings are equal apart from their lists of checks.
     pub(crate) fn differs_only_in_checks(&self, other: &Self) -> bool {
         Self { checks: other.checks.clone(), ..self.clone() } == *other
     }
 
-    /// Builds the driver that these settings describe.
+    /// Builds the driver that these settings describe. Fails if the name or the version is missing,
+    /// or if a value is invalid.
     pub(crate) fn into_plugin(self) -> anyhow::Result<Plugin> {
         let info = self.plugin_info;
         let name = info.name.context("the driver has no name: add --name or plugin_info.name")?;
@@ -297,6 +303,7 @@ impl Settings {
 }
 
 impl Capability {
+    /// Adds this capability to the capabilities that the driver reports.
     fn declare(&self, plugin: Plugin) -> Plugin {
         match self {
             Self::ControllerService => plugin.served_elsewhere(Service::Controller),

@@ -1,4 +1,5 @@
-//! The controllers of `csi-identity agent`.
+//! Defines the controller flags of `csi-identity agent`, validates them, and starts the
+//! controllers.
 
 use std::path::PathBuf;
 
@@ -32,11 +33,14 @@ pub(crate) struct ControllerFlags {
 }
 
 impl ControllerFlags {
+    /// Returns whether these flags request no work: no controller, no published identity and no
+    /// startup taint.
     pub(crate) fn is_idle(&self) -> bool {
         self.options.controllers.is_empty() && self.settings.identity.is_idle()
     }
 
-    /// Takes from the file what applies to this container. One file serves all containers.
+    /// Adds those settings of the configuration file that apply to this container. All containers
+    /// of a driver share one file, so the other settings are only logged.
     pub(crate) fn merge_config_file(mut self, file: &config::Settings, registers: bool) -> Self {
         if !self.options.controllers.is_empty() {
             self.settings.gate_on_readiness |= file.gate_on_readiness;
@@ -53,6 +57,7 @@ impl ControllerFlags {
         self
     }
 
+    /// Starts the selected controllers for the driver at `endpoint`.
     pub(crate) async fn start(
         self,
         endpoint: Endpoint,
@@ -72,8 +77,11 @@ impl ControllerFlags {
         Ok(csi_controllers::start_with(monitor, &plugin, options, settings).await?)
     }
 
-    /// For the whole cluster or for this node. clap cannot check the relations of these flags, because
-    /// it would count `--leader-election=false` as set.
+    /// Validates the flags, and decides whether the controllers manage the volumes of the whole
+    /// cluster or of this node.
+    ///
+    /// clap cannot check the relations between these flags, because clap would count
+    /// `--leader-election=false` as set.
     pub(crate) fn resolve_mode(&self) -> anyhow::Result<(Options, Settings)> {
         let mut options = self.options.clone();
         let mut settings = self.settings.clone();
@@ -99,7 +107,8 @@ impl ControllerFlags {
     }
 }
 
-/// The error hides everything before the last @, which may be a password.
+/// Parses the URL of `--master`. The error hides everything before the last `@`, which may be a
+/// password.
 fn parse_master(master: &str) -> anyhow::Result<Uri> {
     // The parser drops everything after #, and would keep the start of such a password as the port.
     master.parse().ok().filter(|_| !master.contains('#')).with_context(|| {

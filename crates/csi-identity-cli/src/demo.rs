@@ -1,4 +1,4 @@
-//! `csi-identity demo`
+//! `csi-identity demo`: runs a driver and a simulated kubelet, and prints what happens.
 
 use std::fs::remove_file;
 use std::io::Write;
@@ -19,7 +19,7 @@ use crate::output::{OutputFormat, format_for_terminal};
 
 const DRIVER_NAME: &str = "disk.acme.io";
 
-/// How long a step may take. All of them together take about 2 seconds.
+/// The timeout for each wait in the demo. The whole demo normally takes about 2 seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Show a CSI driver and a kubelet at work
@@ -52,6 +52,8 @@ impl DemoCommand {
     }
 }
 
+/// Runs the scenario of the demo, from the start of the kubelet to the deregistration of the
+/// driver.
 async fn run_steps(node: &Node, screen: &mut DemoPrinter<'_>) -> anyhow::Result<()> {
     screen.print_step("A simulated kubelet starts. It watches a directory for driver sockets.")?;
     screen.print_events_until("started").await?;
@@ -97,18 +99,20 @@ async fn run_steps(node: &Node, screen: &mut DemoPrinter<'_>) -> anyhow::Result<
     Ok(())
 }
 
-/// Prints what happens, and what is seen of it.
+/// Prints the steps of the demo, the results of Probe, and the events of the simulated kubelet.
 struct DemoPrinter<'a> {
     out: &'a mut dyn Write,
     format: OutputFormat,
     events: watch::Receiver<Vec<Event>>,
     /// How many events have been handled.
     seen: usize,
-    /// The calls of a registration are the same each time, so they are shown once.
+    /// Whether GetInfo and NodeGetInfo calls are still printed. These calls are the same for each
+    /// registration, so they are printed only for the first.
     shows_calls: bool,
 }
 
 impl DemoPrinter<'_> {
+    /// Prints the sentence that introduces the next step of the demo.
     fn print_step(&mut self, text: &str) -> anyhow::Result<()> {
         let blank_line = if self.seen == 0 { "" } else { "\n" };
         match self.format {
@@ -120,7 +124,8 @@ impl DemoPrinter<'_> {
         Ok(self.out.flush()?)
     }
 
-    /// Calls Probe, as sidecars do, until it says what is expected.
+    /// Calls Probe repeatedly, as the sidecars do, until the driver's state starts with `expected`.
+    /// Then prints that state.
     async fn probe_until(&mut self, plugin: &Client, expected: &str) -> anyhow::Result<()> {
         let answer = async {
             loop {
@@ -151,7 +156,8 @@ impl DemoPrinter<'_> {
         Ok(self.out.flush()?)
     }
 
-    /// Shows what the kubelet does until an event with this name.
+    /// Prints the kubelet's events, up to and including the next event that has the name
+    /// `last_event`.
     async fn print_events_until(&mut self, last: &str) -> anyhow::Result<()> {
         let is_verbose = tracing::enabled!(tracing::Level::DEBUG);
         loop {

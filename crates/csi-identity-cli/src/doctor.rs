@@ -1,4 +1,14 @@
-//! `csi-identity doctor`
+//! `csi-identity doctor`: finds out why the kubelet on this node does not find a driver.
+//!
+//! The command collects all data first, and only then draws conclusions. It changes nothing on the
+//! node or in the cluster.
+//!
+//! 1. [`node`] finds the kubelet, the registrars and the sockets through /proc.
+//! 2. [`sockets`] calls the sockets, while [`cluster`] lists objects from the API server. Their
+//!    results form the [`NodeObservations`].
+//! 3. [`diagnosis`] turns the observations into findings. This step does no I/O, so unit tests can
+//!    cover each cause.
+//! 4. [`report`] prints the findings.
 
 mod cluster;
 mod diagnosis;
@@ -19,7 +29,7 @@ use csi_identity::PluginName;
 use self::observations::NodeObservations;
 use crate::output::OutputFormat;
 
-/// Where `kubectl debug node/...` mounts the filesystem of the node.
+/// The directory where `kubectl debug node/...` mounts the filesystem of the node.
 const DEBUG_ROOT: &str = "/host";
 
 /// Find out why a kubelet does not find a driver
@@ -41,6 +51,7 @@ pub(crate) struct DoctorCommand {
 }
 
 impl DoctorCommand {
+    /// Inspects the node and prints the findings. The exit code is 1 if there is a finding.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let driver = self.driver.as_ref().map(PluginName::as_str);
         let has_host = || Path::new(DEBUG_ROOT).join("proc/1").exists();
@@ -52,6 +63,8 @@ impl DoctorCommand {
     }
 }
 
+/// Collects all data for the diagnosis of the node whose filesystem is at `root`. An unreachable
+/// API server is no error; the report lists the cluster as not checked.
 async fn observe_node(root: &Path) -> anyhow::Result<NodeObservations> {
     let node = node::inspect_node(root)?;
     let (mut facts, cluster) =

@@ -1,4 +1,4 @@
-//! Takes the place of `doctor.rs` on systems other than Linux.
+//! Replaces `doctor.rs` on systems other than Linux, where the command only returns an error.
 
 use std::ffi::OsString;
 use std::io::Write;

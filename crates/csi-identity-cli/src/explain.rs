@@ -1,4 +1,4 @@
-//! `csi-identity explain`
+//! `csi-identity explain`: predicts how callers react to a driver, or describes a rule of `verify`.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -75,6 +75,7 @@ impl ExplainCommand {
     }
 }
 
+/// Prints a rule of `verify` with its severity, reason, fix and source.
 fn explain_rule(rule: &Rule, format: OutputFormat, out: &mut dyn Write) -> std::io::Result<()> {
     let Rule { id, title, severity, source, reason, fix, .. } = rule;
     if format == OutputFormat::Json {

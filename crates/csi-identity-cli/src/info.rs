@@ -1,4 +1,4 @@
-//! `csi-identity info`
+//! `csi-identity info`: prints a driver's GetPluginInfo response.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -34,6 +34,7 @@ impl InfoCommand {
     }
 }
 
+/// Formats the name, the version and the manifest as text, with control characters escaped.
 fn to_text(info: &GetPluginInfoResponse) -> String {
     let mut text = format!(
         "name:           {}\nvendor_version: {}\n",
@@ -50,6 +51,7 @@ fn to_text(info: &GetPluginInfoResponse) -> String {
     text
 }
 
+/// Logs a warning if the driver's name or version is invalid or questionable.
 fn log_warnings(info: &GetPluginInfoResponse) {
     let name = info.name.parse::<PluginName>();
     match name.and_then(|name| PluginInfo::new(name, &info.vendor_version)) {

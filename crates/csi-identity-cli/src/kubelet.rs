@@ -1,4 +1,4 @@
-//! `csi-identity kubelet`
+//! `csi-identity kubelet`: runs a simulated kubelet, and prints its events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -72,6 +72,8 @@ pub(crate) struct KubeletCommand {
 }
 
 impl KubeletCommand {
+    /// Runs the kubelet until a signal arrives. With `--once`, a registration, a refusal or the
+    /// timeout ends the run too.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -135,8 +137,11 @@ impl KubeletCommand {
     }
 }
 
-/// Whether all expected drivers are registered now, or one of them was refused. Without
-/// expectations the first driver decides.
+/// Decides whether an event ends the wait of `--once`, and removes a registered driver from
+/// `awaited_drivers`.
+///
+/// Returns `Some(true)` once all awaited drivers are registered, and `Some(false)` if an awaited
+/// driver was refused. If no driver is awaited by name, the first driver decides.
 fn registration_outcome(event: &Event, missing: &mut BTreeSet<String>) -> Option<bool> {
     let plugin = event.driver.as_deref().unwrap_or_default();
     let is_expected = missing.is_empty() || missing.contains(plugin);
@@ -151,11 +156,12 @@ fn registration_outcome(event: &Event, missing: &mut BTreeSet<String>) -> Option
     }
 }
 
+/// Formats the Node and the CSINode as two YAML documents.
 fn to_yaml(node: &NodeObjects) -> anyhow::Result<String> {
     Ok(serde_saphyr::to_string_multiple(&node.to_json())?)
 }
 
-/// Readers never see half a file.
+/// Replaces a file by renaming a temporary file, so that readers never see a half-written file.
 fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
     let mut draft = path.as_os_str().to_owned();
     draft.push(".tmp");
@@ -164,6 +170,7 @@ fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// Parses `KEY=VALUE`, and checks that both parts are valid in a Kubernetes label.
 fn parse_label(label: &str) -> Result<(String, String), String> {
     let (key, value) = parse_key_value(label)?;
     check_label_syntax(&key, &value).map_err(|error| error.to_string())?;

@@ -1,4 +1,8 @@
-//! `csi-identity`: replace the sidecars of a CSI driver, serve its Identity service, and test it.
+//! The entry point of `csi-identity`, which parses the command line and runs one command.
+//!
+//! The binary replaces the sidecars of a CSI driver, serves the driver's Identity service, and
+//! tests drivers. Each command has its own module. If the binary is started under the name of an
+//! upstream sidecar, [`sidecars`] translates the command line into the `agent` command.
 
 mod agent;
 mod bench;
@@ -61,6 +65,7 @@ struct Cli {
     sidecar: csi_manifests::sidecars::Translation,
 }
 
+/// The list of exit codes at the end of `csi-identity --help`.
 const EXIT_CODES: &str = "\
 Exit codes:
   0    success
@@ -112,6 +117,8 @@ fn main() -> ExitCode {
     })
 }
 
+/// Parses the command line, and completes the agent's settings that depend on other flags. Exits
+/// the process if the arguments are invalid, or request the help or the version.
 fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
     let matches = Cli::command().get_matches_from(args);
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -126,7 +133,7 @@ fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cl
     cli
 }
 
-/// Runs a command. Results go to `out`, everything else to stderr. Errors exit with 2.
+/// Runs a command and returns its exit code. Results are written to `out`, and logs to stderr.
 async fn run_command(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
     if matches!(command, Command::Demo(_) | Command::Verify(_)) {
         // A minimal image may lack /tmp. If it cannot be made, the command says so.
@@ -153,7 +160,8 @@ async fn run_command(command: Command, out: &mut dyn Write) -> anyhow::Result<Ex
     }
 }
 
-/// How a driver or agent ended, as an exit code.
+/// Converts the result of running a driver or an agent into an exit code: 1 if the kubelet refused
+/// the driver, and 130 if a signal aborted the shutdown. Other errors are returned.
 fn into_exit_code(ended: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
     use csi_identity::Error::{Aborted, Refused};
     match ended {

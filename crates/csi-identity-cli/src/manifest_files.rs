@@ -1,4 +1,4 @@
-//! Reads the files with manifests, for `switch` and `verify --manifests`.
+//! Reads Kubernetes manifests from files, directories or stdin, for `switch` and `verify`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -8,11 +8,12 @@ use csi_identity::read_limited;
 
 use crate::config::text_file::decode;
 
-/// The size limit of each file. The objects of a whole cluster can be large.
+/// The maximum size of each manifest file in MiB. An export of a whole cluster can be large.
 const MAX_FILE_MIB: u32 = 64;
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
-/// Passes the path and text of each file to `add`. A path can also be a directory, or `-` for the standard input.
+/// Reads each manifest file, and passes its path and text to `add`. An entry of `paths` may also be
+/// a directory, or `-` for standard input, for which `add` gets no path.
 pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
     mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
@@ -37,7 +38,9 @@ pub(crate) fn read_manifest_files(
     Ok(())
 }
 
-/// Does not open /dev/stdin, which fails if the standard input is a socket.
+/// Reads all bytes from standard input, and fails if the input is empty or too large.
+///
+/// This function takes a reader, because opening /dev/stdin fails if standard input is a socket.
 fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
     let limit = u64::from(MAX_FILE_MIB) << 20;
     let mut bytes = Vec::new();
@@ -51,8 +54,10 @@ fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the file itself, or the files in a directory. Like `kubectl apply -f`, it does not enter
-/// subdirectories, which often hold other versions of the same objects.
+/// Returns the manifest files in a directory, or the path itself if it is not a directory.
+///
+/// Like `kubectl apply -f`, the function skips subdirectories, which often hold other versions of
+/// the same objects.
 fn list_manifest_files(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

@@ -1,4 +1,4 @@
-//! What all commands share: the log, and results on stdout.
+//! Sets up the log, and writes the results of all commands to stdout as text or JSON.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
@@ -13,7 +13,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Format of results and of the log.
+/// The format in which a command prints its result or its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
     #[default]
@@ -21,7 +21,7 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
-/// Logs to stderr.
+/// Sets up the log on stderr. `verbose` is the number of `--verbose` flags.
 pub(crate) fn init_logging(verbose: u8, quiet: bool, format: OutputFormat) {
     let (ours, others) = match verbose {
         0 if quiet => (Level::ERROR, Level::ERROR),
@@ -47,12 +47,14 @@ pub(crate) fn init_logging(verbose: u8, quiet: bool, format: OutputFormat) {
     tracing_subscriber::registry().with(layer.with_filter(filter)).init();
 }
 
-/// Standard output for results. Once its reader is gone, as with `| head`, the rest is dropped, so
-/// that the exit code still tells the result.
+/// Returns the writer for a command's results. If the reader closes the pipe, as `| head` does,
+/// further output is discarded, so that the exit code still reports the command's result.
 pub(crate) fn stdout() -> impl Write {
     DiscardOnBrokenPipe(Some(io::stdout().lock()))
 }
 
+/// A writer that discards all output after the first broken pipe error. The inner writer is `None`
+/// from then on.
 struct DiscardOnBrokenPipe<W>(Option<W>);
 
 impl<W: Write> Write for DiscardOnBrokenPipe<W> {
@@ -72,12 +74,13 @@ impl<W: Write> Write for DiscardOnBrokenPipe<W> {
     }
 }
 
-/// Whether a stream shows colours, unless the user does not want them (see <https://no-color.org>).
+/// Returns whether to colour a stream: the stream must be a terminal, and the user must not have
+/// set `NO_COLOR` (see <https://no-color.org>).
 fn has_colors(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// Words that tell how something went, and the ANSI code of their colour.
+/// The words that describe an outcome, such as `passed`, each with the ANSI code of its colour.
 const OUTCOME_COLORS: [(&str, u8); 13] = [
     ("MUST", 31),
     ("BREAKS", 31),
@@ -94,8 +97,8 @@ const OUTCOME_COLORS: [(&str, u8); 13] = [
     ("restarts", 31),
 ];
 
-/// Fits text to the terminal, if stdout is one: long lines are wrapped, and the first word that
-/// tells how something went gets its colour. Indented lines are details and have none.
+/// Wraps long lines and colours the first outcome word of each line, if stdout is a terminal.
+/// Indented lines are details, and are not coloured.
 pub(crate) fn format_for_terminal(text: &str) -> Cow<'_, str> {
     let stdout = io::stdout();
     let Ok(size) = tcgetwinsize(&stdout) else { return text.into() };
@@ -113,7 +116,8 @@ pub(crate) fn format_for_terminal(text: &str) -> Cow<'_, str> {
     text.split_inclusive('\n').map(fit).collect()
 }
 
-/// Breaks a line between words, and indents the rest as far as the last column of the line.
+/// Wraps a line between words to fit `width`. If the line is a table row, with columns separated by
+/// two spaces, the continuation is indented to the start of the last column.
 fn wrap_line(line: &str, width: usize) -> String {
     let last_column = line.rfind("  ").map_or(0, |gap| gap + 2);
     let indent = if last_column * 2 < width { last_column } else { 0 };
@@ -131,7 +135,7 @@ fn wrap_line(line: &str, width: usize) -> String {
     wrapped
 }
 
-/// Writes a result as indented JSON.
+/// Writes a value as indented JSON, with all control characters escaped.
 pub(crate) fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
     let mut json = serde_json::to_string_pretty(value)?;
     // JSON allows these as they are, but terminals obey some of them.

@@ -1,4 +1,4 @@
-//! `csi-identity probe`
+//! `csi-identity probe`: calls a driver's Probe, and prints whether the driver is ready.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -54,7 +54,8 @@ impl ProbeCommand {
     }
 }
 
-/// Asks again while the driver does not answer or is starting, but not if it answers with an error.
+/// Calls Probe until the driver is ready or returns a gRPC error. After the timeout, returns the
+/// driver's last response, or the last connection error if the driver never responded.
 async fn wait_until_ready(query: &QueryFlags) -> Result<(Option<bool>, Option<String>), CallError> {
     let client = query.client();
     let mut last = Err(CallError::Timeout(query.timeout));

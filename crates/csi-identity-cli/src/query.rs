@@ -1,4 +1,4 @@
-//! What the commands that ask a driver one question have in common.
+//! Defines the flags and the output that `info`, `capabilities` and `probe` have in common.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -28,8 +28,9 @@ impl QueryFlags {
         Client::new(self.endpoint.clone(), self.timeout)
     }
 
-    /// Prints what the driver answered, which may be an error. Only a driver that did not answer
-    /// is an error here.
+    /// Prints the result of a call in the selected format, and returns the exit code. A gRPC error
+    /// from the driver is printed and gives exit code 1. If the driver did not respond, an error is
+    /// returned instead.
     pub(crate) fn print<T>(
         &self,
         out: &mut dyn Write,
@@ -49,6 +50,8 @@ impl QueryFlags {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Prints the code and message of a gRPC error, and warns if the user has called a registration
+    /// socket by mistake.
     fn print_status(
         &self,
         out: &mut dyn Write,
@@ -69,7 +72,7 @@ impl QueryFlags {
     }
 }
 
-/// Says which driver did not answer.
+/// Converts the error of a call that got no response into an error that names the driver's socket.
 pub(crate) fn no_response_error(endpoint: &Endpoint, error: CallError) -> anyhow::Error {
     match error {
         // Names the socket itself.

@@ -1,4 +1,12 @@
-//! `csi-identity serve`
+//! `csi-identity serve`: serves the Identity service of a driver that flags and a file describe.
+//!
+//! The configuration file is watched while the driver runs:
+//!
+//! - If only the checks change, they are replaced in the running driver.
+//! - If other settings change, the driver is stopped and a new driver is started.
+//! - If the new settings are invalid, the running driver continues.
+//! - If the new driver cannot bind its socket, the driver is started again with the previous
+//!   settings.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,6 +23,7 @@ use crate::config::{
     Capability, ConfigFile, ConfigWatcher, FileMode, VolumeExpansion, WhileStarting,
 };
 
+/// The driver name that is used if the configuration file is a single RPC response without a name.
 const PLACEHOLDER_NAME: &str = "unnamed.example.org";
 
 /// Serve the Identity service of a driver
@@ -89,6 +98,7 @@ pub(crate) struct ServeCommand {
 }
 
 impl ServeCommand {
+    /// Serves the driver until a signal or an error stops it.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let file = self.config.as_deref().map(ConfigFile::read).transpose()?;
         let driver = self.clone().build_driver(file.as_ref())?;
@@ -101,7 +111,8 @@ impl ServeCommand {
         )
     }
 
-    /// Serves the driver, and starts it again if the file changes in more than its checks.
+    /// Serves the driver until `shutdown` completes, and restarts the driver whenever a setting
+    /// other than the checks changes in the configuration file.
     async fn serve_with_reload(
         &self,
         mut driver: (Plugin, Options),
@@ -141,7 +152,8 @@ impl ServeCommand {
         }
     }
 
-    /// Applies changed checks, until another change needs a new driver.
+    /// Waits for a valid edit of the configuration file that needs a restart, and returns the new
+    /// driver. Edits that change only the checks are applied to `checks` in the meantime.
     async fn wait_for_new_driver(
         &self,
         reload: &mut ConfigWatcher,
@@ -162,7 +174,7 @@ impl ServeCommand {
         }
     }
 
-    /// Builds the driver that the file and the flags describe.
+    /// Builds the driver from the configuration file and the flags. Flags override the file.
     fn build_driver(self, file: Option<&ConfigFile>) -> anyhow::Result<(Plugin, Options)> {
         let mut settings = file.map(|file| file.settings.clone()).unwrap_or_default();
         if settings.publish_identity || settings.startup_taint.is_some() {
@@ -234,13 +246,14 @@ impl ServeCommand {
     }
 }
 
-/// Lets a flag override a setting of the file.
+/// Replaces a setting from the configuration file with the value of a flag, if the flag was given.
 fn override_with_flag<T>(setting: &mut Option<T>, flag: Option<T>) {
     if flag.is_some() {
         *setting = flag;
     }
 }
 
+/// Splits a flag value of the form `KEY=VALUE` at its first `=`.
 pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))

@@ -1,5 +1,7 @@
-//! Runs `csi-identity agent` under the name of an upstream sidecar, with that sidecar's flags. So a
-//! chart only has to change the image.
+//! Runs `csi-identity agent` when the binary is started under the name of an upstream sidecar.
+//!
+//! The sidecar's flags are translated into flags of the agent, so a Helm chart only has to change
+//! the image.
 
 use std::cell::RefCell;
 use std::error::Error as _;
@@ -13,7 +15,10 @@ use csi_manifests::sidecars::{Flag, Job, Translation};
 
 use crate::{Cli, Command};
 
-/// What to run if the binary has the name of a sidecar. It exits if the arguments are wrong.
+/// Parses the command line of an upstream sidecar into the equivalent `agent` command. Returns
+/// `None` if the binary was not started under the name of a sidecar.
+///
+/// Exits the process if the arguments are invalid, or request the help or the version.
 pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
     let mut args = args.into_iter();
     let job = match Path::new(&args.next()?).file_name()?.to_str()? {
@@ -47,7 +52,8 @@ pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Opti
     Some(Cli { sidecar, ..cli })
 }
 
-/// Returns a function that tries one argument on the parser of `agent`.
+/// Returns a function that checks whether the `agent` command accepts one argument, such as
+/// `--timeout=5s`.
 pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> {
     let parser = RefCell::new(Cli::command().args_override_self(true));
     move |argument| {
@@ -57,7 +63,8 @@ pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> 
     }
 }
 
-/// Logs what was left out of the command line.
+/// Logs the flags of a sidecar's command line that have no effect, and the warnings about its
+/// arguments.
 pub(crate) fn log_ignored_flags(sidecar: Translation) {
     if !sidecar.ignored.is_empty() {
         tracing::info!("flags without an effect: --{}", sidecar.ignored.join(" --"));
@@ -65,7 +72,7 @@ pub(crate) fn log_ignored_flags(sidecar: Translation) {
     sidecar.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
 }
 
-/// Describes each flag with the help of its equivalent.
+/// Builds the clap command that prints the help, the version and the usage errors of one sidecar.
 fn help_command(job: Job) -> clap::Command {
     let cli = Cli::command();
     let flags = Flag::of(job).filter_map(|flag| {
@@ -97,10 +104,12 @@ mod tests {
     use crate::agent::AgentCommand;
     use crate::output::OutputFormat;
 
+    /// Parses a command line, with words separated by spaces, as the command line of a sidecar.
     fn parse_line(command: &str) -> Option<Cli> {
         parse_as_sidecar(command.split(' ').map(OsString::from))
     }
 
+    /// Parses the command line of a sidecar, and returns the equivalent `agent` command.
     fn parse_agent_command(command: &str) -> AgentCommand {
         match parse_line(command).map(|cli| cli.command) {
             Some(Command::Agent(agent)) => *agent,

@@ -1,4 +1,7 @@
-//! `csi-identity status`
+//! `csi-identity status`: shows the state of the CSI drivers in a cluster.
+//!
+//! The crate csi-controllers reads the state from the API server. [`summary`] turns the state of
+//! each driver into sentences, and [`text`] prints these sentences.
 
 mod summary;
 mod text;
@@ -44,13 +47,16 @@ pub(crate) struct StatusCommand {
     output: OutputFormat,
 }
 
+/// The document that `status --output json` prints.
 #[derive(Serialize)]
 struct JsonReport<'a> {
     drivers: &'a [DriverSummary<'a>],
+    /// A message for each thing that could not be read from the cluster, with the reason.
     unchecked: &'a [String],
 }
 
 impl StatusCommand {
+    /// Reads the cluster and prints the status. The exit code is 1 if any driver has a problem.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let report =
             self.read_report().await.map_err(|it| anyhow!(printable(&format!("{it:#}"))))?;
@@ -69,6 +75,7 @@ impl StatusCommand {
         Ok(ExitCode::from(u8::from(drivers.iter().any(|it| !it.problems.is_empty()))))
     }
 
+    /// Logs in to the API server, and reads the state of the named driver or of all drivers.
     async fn read_report(&self) -> anyhow::Result<Report> {
         let config =
             csi_controllers::find_cluster(self.kubeconfig.as_deref(), self.context.as_deref())
@@ -78,7 +85,8 @@ impl StatusCommand {
         status::read(client, self.driver.as_ref(), self.timeout).await.context(server)
     }
 
-    /// The flags that lead kubectl to the same cluster.
+    /// Returns the flags `--kubeconfig` and `--context` that make kubectl use the same cluster as
+    /// this command. Each flag starts with a space.
     fn kubectl_flags(&self) -> String {
         let flag = |name: &str, value: &str| match value
             .chars()

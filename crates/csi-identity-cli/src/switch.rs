@@ -1,4 +1,6 @@
-//! `csi-identity switch`
+//! `csi-identity switch`: replaces the upstream sidecars in a driver's manifests.
+//!
+//! This module reads the flags and the files. The crate csi-manifests rewrites the manifests.
 
 #[cfg(test)]
 mod tests;
@@ -76,6 +78,7 @@ enum SwitchFormat {
 }
 
 impl SwitchCommand {
+    /// Writes the switched manifests to `out`, and the summary to stderr.
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         ensure!(
             self.files != [Path::new("-")] || !io::stdin().is_terminal(),
@@ -93,7 +96,7 @@ impl SwitchCommand {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Returns the lines of the summary.
+    /// Replaces the sidecars in `documents`, and returns the lines of the summary for the user.
     fn apply(self, documents: &mut Documents) -> anyhow::Result<Vec<String>> {
         let mut notes = Vec::new();
         let mut options = Options::default();
@@ -115,7 +118,8 @@ impl SwitchCommand {
     }
 }
 
-/// Reads the configuration file, and the certificates that it names in its own directory.
+/// Reads the configuration file and the CA files next to it, as the content of a ConfigMap. A CA
+/// file with an absolute path is not read, and gets an entry in `warnings`.
 fn read_config_with_ca_files(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
     let ConfigFile { mut settings, bytes, .. } = ConfigFile::read(path)?;
     let mut config = Config::default();
@@ -143,6 +147,7 @@ fn read_config_with_ca_files(path: &Path, notes: &mut Vec<String>) -> anyhow::Re
     Ok(config)
 }
 
+/// Validates the value of `--image`, which must look like a container image reference.
 fn parse_image(text: &str) -> Result<String, &'static str> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-/:@[]".contains(letter);
     let has_all_parts = !text.split(['/', '@']).any(|part| part.is_empty() || part.ends_with(':'));
@@ -152,6 +157,8 @@ fn parse_image(text: &str) -> Result<String, &'static str> {
         .ok_or("expected an image such as REGISTRY/csi-identity:VERSION")
 }
 
+/// Validates the value of `--namespace`, which must have 1 to 63 lower-case letters, digits or
+/// dashes.
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
     let is_allowed = |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-');
     let is_valid = (1..64).contains(&text.len()) && text.chars().all(is_allowed);

@@ -1,4 +1,14 @@
-//! `csi-identity verify`
+//! `csi-identity verify`: checks a driver or its manifests against the rules of CSI and Kubernetes.
+//!
+//! A run has two phases. The *basic rules* come first: they call the driver without creating
+//! volumes, and check the manifests. With `--volumes`, the rules that create volumes follow. The
+//! results of the first phase are reported even if the second phase fails.
+//!
+//! A signal during the first phase stops the run. The first signal during the second phase writes a
+//! preliminary report to the output files and starts to delete the test volumes. A second signal
+//! stops waiting for that deletion.
+//!
+//! Secrets from the user's files are hidden in the errors and findings that the run reports.
 
 pub(crate) mod manifests;
 mod reports;
@@ -98,7 +108,7 @@ pub(crate) struct VerifyCommand {
     manifests: manifests::ManifestFlags,
 }
 
-/// See [`Profile`].
+/// The values of `--profile`, which correspond to the variants of [`Profile`].
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum ProfileArg {
     /// The CSI specification
@@ -109,23 +119,29 @@ enum ProfileArg {
     Nomad,
 }
 
-/// What the user's files say, and where the driver's output goes.
+/// The inputs of a run, which are prepared from the flags and the user's files before any rule
+/// runs.
 struct VerifyInputs {
+    /// The objects from `--manifests`, or `None` without that flag.
     manifests: Option<Manifests>,
+    /// The options of the rules that create volumes, or `None` without `--volumes`.
     volumes: Option<with_volumes::Options>,
+    /// The settings for starting the driver with `--command`, including the file for the driver's
+    /// log.
     launch: Launch,
 }
 
-/// The results of the rules that need no volumes.
+/// The results of the rules that create no volumes, including the rules about manifests.
 struct BasicResults {
     report: Report,
     notes: Notes,
 }
 
-/// The signals by which people and CI systems stop a job.
+/// Listeners for SIGINT, SIGTERM and SIGHUP, with which users and CI systems stop a run.
 struct StopSignals([Signal; 3]);
 
 impl VerifyCommand {
+    /// Runs the selected rules, writes the reports, and returns the exit code for the verdict.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         if self.list {
             return self.list_rules(out).map(|()| ExitCode::SUCCESS);
@@ -176,6 +192,7 @@ impl VerifyCommand {
         }
     }
 
+    /// Prints the selected rules for `--list`, as text or Markdown.
     fn list_rules(&self, out: &mut dyn Write) -> anyhow::Result<()> {
         let is_readable = |output: &ReportOutput| {
             matches!(output.format, ReportFormat::Text | ReportFormat::Markdown)
@@ -187,10 +204,13 @@ impl VerifyCommand {
         ReportWriter::open(&self.formats, out)?.write(render)
     }
 
+    /// Returns whether the user has given a driver to call, with `--endpoint` or `--command`.
     fn has_driver(&self) -> bool {
         self.endpoint.is_some() || self.command.is_some()
     }
 
+    /// Reads the user's files, validates the combination of flags, and creates the driver's log
+    /// file.
     fn read_inputs(&self) -> anyhow::Result<VerifyInputs> {
         let manifests = self.manifests.read()?;
         let mut volumes = self.volumes.options()?;
@@ -226,7 +246,8 @@ impl VerifyCommand {
         Ok(VerifyInputs { manifests, volumes, launch })
     }
 
-    /// The rules without volumes go to `plain`, so that a later error does not lose their results.
+    /// Runs all selected rules and returns their results. The results of the basic rules are also
+    /// stored in `basic`, so that a later error does not lose them.
     async fn run_rules(
         &self,
         inputs: &VerifyInputs,
@@ -289,7 +310,8 @@ impl VerifyCommand {
         Ok(with_plain(run.report()))
     }
 
-    /// Returns `None` if the user wants only rules with volumes.
+    /// Waits for the driver or starts it, and records the driver's responses for the basic rules.
+    /// Returns `None` if the user has selected only rules that create volumes.
     async fn observe(
         &self,
         endpoint: &Endpoint,
@@ -322,7 +344,8 @@ impl VerifyCommand {
         observe_with(endpoint, &options, &inputs.launch).await.map(Some)
     }
 
-    /// Applies the rules that need no volumes.
+    /// Evaluates the rules that create no volumes against the driver's responses and the manifests,
+    /// and stores the results in `basic`.
     fn evaluate_basic_rules(
         &self,
         seen: Option<&Observation>,
@@ -362,6 +385,7 @@ impl VerifyCommand {
 }
 
 impl VerifyInputs {
+    /// Replaces each secret from the user's class and secret files with `***`.
     fn hide_secrets(&self, text: &str) -> String {
         self.volumes
             .iter()
@@ -378,6 +402,7 @@ impl StopSignals {
         ]))
     }
 
+    /// Waits until the next stop signal arrives.
     async fn next(&mut self) {
         let [interrupt, terminate, hangup] = &mut self.0;
         tokio::select! {
@@ -399,10 +424,13 @@ impl From<ProfileArg> for Profile {
 }
 
 impl BasicResults {
+    /// Returns a copy of these results, as the results of the whole run.
     fn results(&self) -> VerifyResults {
         VerifyResults::Basic(self.report.clone(), self.notes.clone())
     }
 
+    /// Returns a copy of these results, marked as the results of a run that ended early for this
+    /// cause.
     fn incomplete(&self, why: Incomplete) -> VerifyResults {
         let mut results = self.results();
         results.notes_mut().incomplete = Some(why);

@@ -1,4 +1,4 @@
-//! `csi-identity wait-registered`
+//! `csi-identity wait-registered`: polls an agent until the kubelet has registered its driver.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -39,6 +39,8 @@ pub(crate) struct WaitRegisteredCommand {
 }
 
 impl WaitRegisteredCommand {
+    /// Polls the agent until the driver is registered or the timeout has passed, and logs each
+    /// change of the state.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut last = Err(anyhow!("the agent did not answer"));
         let mut logged = String::new();
@@ -71,6 +73,7 @@ impl WaitRegisteredCommand {
         Ok(ExitCode::from(1))
     }
 
+    /// Gets the current state of the registration from the agent's state file or HTTP endpoint.
     async fn query_agent(&self) -> anyhow::Result<RegistrationReport> {
         match (&self.http_endpoint, &self.state_file) {
             (_, Some(file)) => {
@@ -91,13 +94,15 @@ impl WaitRegisteredCommand {
     }
 }
 
-/// What the agent says about the driver.
+/// The agent's report on whether the kubelet has registered the driver.
 struct RegistrationReport {
     registered: bool,
+    /// The agent's description of the state, such as `waiting_for_kubelet` with the reason.
     text: String,
 }
 
-/// The smallest HTTP client that an agent answers.
+/// Requests `/registrationz` from the agent with a minimal HTTP/1.0 client. An address without a
+/// host, such as `:9808`, means localhost.
 async fn query_over_http(address: &str) -> anyhow::Result<RegistrationReport> {
     let localhost = format!("localhost{address}");
     let address = if address.starts_with(':') { &localhost } else { address };

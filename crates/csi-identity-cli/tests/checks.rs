@@ -1,4 +1,5 @@
-//! The agent's checks, for a plugin whose Probe always says ready.
+//! Tests the readiness checks of the configuration file in the agent, and the reloading of the
+//! file.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,9 +13,11 @@ use std::time::Duration;
 use crate::cli_process::{CliProcess, free_port, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
+/// The YAML settings that make a check run often and fail after one failure.
 const FAST_TIMING: &str = "interval: 50ms, failure_threshold: 1";
 
-/// Replaces the file as the kubelet updates a ConfigMap, and returns its path.
+/// Replaces the node's configuration file by swapping a symlink, as the kubelet does for a
+/// ConfigMap. Returns the path of the file.
 fn write_config(node: &TestNode, text: &str) -> String {
     let version = tempfile::tempdir_in(node.path("")).unwrap().keep();
     fs::write(version.join("config.yaml"), text).unwrap();
@@ -28,10 +31,13 @@ fn start_agent_with_config(node: &TestNode, config: &str) -> CliProcess {
     node.start_agent(&format!("--config {}", write_config(node, config)))
 }
 
+/// Starts the binary under the name of a sidecar, with `$CSI_IDENTITY_CONFIG` set to the path
+/// `config`.
 fn start_sidecar(name: &str, flags: &str, config: &str) -> CliProcess {
     CliProcess::start_with(flags, |command| command.arg0(name).env("CSI_IDENTITY_CONFIG", config))
 }
 
+/// Waits until a GET request for `path` returns this status code and a body that contains `text`.
 #[track_caller]
 fn wait_for_response(program: &CliProcess, path: &str, code: u16, text: &str) {
     wait_for(|| {

@@ -1,4 +1,4 @@
-//! Runs the program, waits for things with a limit, and sends HTTP requests.
+//! Test helpers that run the binary, send HTTP requests to it, and wait with a timeout.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,25 +12,29 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
-/// How long anything may take. Nothing comes near it unless it hangs.
+/// The timeout for every wait in the tests. A wait comes close to this timeout only if something
+/// hangs.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running program. It is killed when dropped.
+/// A running `csi-identity` process, whose output goes to temporary files. The process is killed
+/// when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct CliProcess {
     child: Child,
-    /// Stands in for `PORT` in the arguments.
+    /// A free TCP port, which replaces the word `PORT` in the arguments.
     port: u16,
     stdout: NamedTempFile,
     stderr: NamedTempFile,
 }
 
 impl CliProcess {
-    /// Starts the program with arguments that are separated by spaces.
+    /// Starts the binary with arguments that are separated by spaces. The word `PORT` is replaced
+    /// by a free TCP port.
     pub(crate) fn start(args: &str) -> Self {
         Self::start_with(args, |command| command)
     }
 
+    /// Starts the binary like [`Self::start`], but first lets `prepare` change the command.
     pub(crate) fn start_with(
         args: &str,
         prepare: impl FnOnce(&mut Command) -> &mut Command,
@@ -48,10 +52,12 @@ impl CliProcess {
         Self { child, port, stdout, stderr }
     }
 
+    /// Returns what the process has written to stdout so far.
     pub(crate) fn stdout(&self) -> String {
         std::fs::read_to_string(self.stdout.path()).unwrap()
     }
 
+    /// Returns what the process has written to stderr so far.
     pub(crate) fn stderr(&self) -> String {
         std::fs::read_to_string(self.stderr.path()).unwrap()
     }
@@ -72,7 +78,7 @@ impl CliProcess {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Waits until the program exits.
+    /// Waits until the process exits, and asserts that the process did not panic.
     #[track_caller]
     pub(crate) fn wait(mut self) -> CliOutput {
         let status = poll_until_some(|| self.child.try_wait().unwrap());
@@ -82,13 +88,14 @@ impl CliProcess {
         output
     }
 
+    /// Sends SIGTERM to the process, and waits until the process exits.
     #[track_caller]
     pub(crate) fn stop(self) -> CliOutput {
         self.signal(Signal::TERM);
         self.wait()
     }
 
-    /// Status code and body of the answer to a GET request. Waits until the port is open.
+    /// Waits until the process listens on its port, sends a GET request, and returns the response.
     #[track_caller]
     pub(crate) fn http_get(&self, path: &str) -> (u16, String) {
         let mut stream = poll_until_some(|| TcpStream::connect(("127.0.0.1", self.port)).ok());
@@ -112,18 +119,20 @@ impl Drop for CliProcess {
     }
 }
 
-/// How a program ended.
+/// The exit code and the output of a `csi-identity` process that has exited.
 #[derive(Debug)]
 pub(crate) struct CliOutput {
-    /// The exit code, or the signal that ended it as a negative number.
+    /// The exit code, or the negated number of the signal that killed the process.
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
 impl CliOutput {
-    /// Compares the exit code, and looks for texts on stdout, or for code 2 on stderr. Runs of
-    /// spaces count as one.
+    /// Asserts that the process exited with `code`, and that its output contains each text.
+    ///
+    /// The texts are searched in stderr for code 2, and otherwise in stdout. Any run of whitespace
+    /// in the output is treated as one space.
     #[track_caller]
     pub(crate) fn assert_exit(&self, code: i32, texts: &[&str]) {
         assert_eq!(self.code, code, "{self:#?}");
@@ -134,32 +143,34 @@ impl CliOutput {
         }
     }
 
+    /// Parses stdout as JSON, and panics if that fails.
     #[track_caller]
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:#?}"))
     }
 }
 
-/// The program to test. A relative path starts at the workspace, though Cargo runs tests in the
-/// folder of their package.
+/// Returns the path of the binary under test. A relative `$CSI_IDENTITY_BIN` is resolved against
+/// the workspace root, although Cargo runs tests in the directory of their package.
 pub(crate) fn binary_path() -> PathBuf {
     let path = std::env::var_os("CSI_IDENTITY_BIN");
     let path = path.unwrap_or_else(|| env!("CARGO_BIN_EXE_csi-identity").into());
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
+/// Runs the binary with arguments that are separated by spaces, and waits until the process exits.
 #[track_caller]
 pub(crate) fn run_cli(args: &str) -> CliOutput {
     CliProcess::start(args).wait()
 }
 
-/// Waits until a condition holds.
+/// Polls until the condition is true. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn wait_for(mut condition: impl FnMut() -> bool) {
     poll_until_some(|| condition().then_some(()));
 }
 
-/// Calls a function until it returns something.
+/// Calls `attempt` until it returns `Some`, and returns that value. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn poll_until_some<T>(mut function: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
@@ -172,7 +183,8 @@ pub(crate) fn poll_until_some<T>(mut function: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// A free port below the range from which the system serves other programs.
+/// Returns a free TCP port. The port is below the ephemeral range, so the kernel does not give it
+/// to another process in the meantime.
 pub(crate) fn free_port() -> u16 {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     poll_until_some(|| {

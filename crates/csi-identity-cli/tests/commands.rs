@@ -1,4 +1,4 @@
-//! Each command with a plugin that works, one that does not, and wrong arguments.
+//! Tests each command with a healthy driver, a failing driver, and invalid arguments.
 
 use std::fs;
 

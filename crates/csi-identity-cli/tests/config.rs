@@ -1,4 +1,4 @@
-//! The configuration file, and the messages for mistakes in it.
+//! Tests the parsing of the configuration file, and the error messages for invalid files.
 
 use std::fs;
 
@@ -7,8 +7,11 @@ use serde_json::json;
 use crate::cli_process::{CliOutput, CliProcess, run_cli, wait_for};
 use crate::test_node::TestNode;
 
+/// A first line for configuration files, which gives the driver a name and a version.
 const PLUGIN_INFO: &str = "plugin_info: {name: disk.acme.io, vendor_version: \"1.2.3\"}\n";
 
+/// Runs `csi-identity config check` on a file with this text. In the output, the file's path is
+/// replaced by `FILE`.
 fn check_config(config: &str) -> CliOutput {
     let node = TestNode::new();
     let file = node.path("csi.yaml");

@@ -1,4 +1,4 @@
-//! The commands in README and docs work when they are pasted into a shell.
+//! Tests that the READMEs and docs are current, and that their commands work in a shell.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use crate::cli_process::{self, binary_path, free_port};
 
-/// How a link begins that has to work outside the repository too.
+/// The prefix of absolute links to files of this repository. Pages that are also published
+/// elsewhere use these links.
 const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
 
 fn repository_root() -> PathBuf {
@@ -24,7 +25,7 @@ fn directory_entries(folder: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The Markdown files in a folder.
+/// Returns the Markdown files in a directory of the repository.
 fn markdown_pages(folder: &str) -> Vec<PathBuf> {
     let is_page = |path: &PathBuf| path.extension().is_some_and(|it| it == "md");
     directory_entries(folder).into_iter().filter(is_page).collect()
@@ -34,12 +35,13 @@ fn readmes_of_crates() -> Vec<PathBuf> {
     directory_entries("crates").iter().map(|folder| folder.join("README.md")).collect()
 }
 
+/// Returns the targets of all links in a Markdown page.
 fn link_targets(page: &Path) -> Vec<String> {
     let text = fs::read_to_string(page).unwrap();
     text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0.to_owned())).collect()
 }
 
-/// The blocks of a page: language and text.
+/// Returns the fenced code blocks of a Markdown page.
 fn code_blocks(page: &Path) -> Vec<(String, String)> {
     let page = fs::read_to_string(page).unwrap();
     // Every second part is a block.
@@ -47,7 +49,8 @@ fn code_blocks(page: &Path) -> Vec<(String, String)> {
     blocks.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()
 }
 
-/// Runs commands in a folder, with another one for the node and a free port. Returns their output.
+/// Runs commands from the docs with bash in `directory`, asserts that they succeed, and returns
+/// their stdout. `/tmp/node` is replaced by a temporary directory, and port 9808 by a free port.
 fn run_in_shell(commands: &str, folder: &Path) -> String {
     let node = tempfile::tempdir().unwrap();
     let path = node.path().display().to_string();
@@ -80,6 +83,8 @@ fn shell_examples_with_curl_print_what_the_docs_show() {
     run_examples(|commands| commands.contains("curl"));
 }
 
+/// Runs the selected shell examples of the READMEs and docs, and compares their output with the
+/// output that the page shows.
 fn run_examples(is_selected: impl Fn(&str) -> bool) {
     let readmes = ["README.md", "README.zh-CN.md", "crates/csi-identity-cli/README.md"];
     // Pages in two languages share most examples.
@@ -199,7 +204,7 @@ fn the_rules_page_equals_the_output_of_verify_list() {
     );
 }
 
-/// Collects the keys that a JSON Schema allows, at any depth.
+/// Adds all property names of a JSON Schema, at any depth, to `keys`.
 fn collect_schema_keys(schema: &Value, keys: &mut Vec<String>) {
     match schema {
         Value::Object(object) => {
@@ -261,7 +266,7 @@ fn both_readmes_link_to_each_docs_page() {
     }
 }
 
-/// What GitHub makes of a heading.
+/// Returns the link anchor that GitHub generates for a Markdown heading.
 fn heading_anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
     text.replace(|letter: char| !letter.is_alphanumeric() && !"-_".contains(letter), "")

@@ -1,4 +1,4 @@
-//! `doctor` on a node in a temporary folder, where this test is the kubelet.
+//! Tests `doctor` on a fake node in a temporary directory. The test process acts as the kubelet.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -18,15 +18,17 @@ use crate::cli_process::{CliOutput, CliProcess, binary_path, run_cli, wait_for};
 const KUBELET_ROOT: &str = "/var/lib/kubelet";
 const DRIVER_NAME: &str = "disk.acme.io";
 
-/// A file system, and in its /proc only processes that belong to the test.
+/// A temporary directory that `doctor` treats as the filesystem of a node. Its /proc lists only the
+/// processes of the test.
 #[derive(Debug)]
 struct FakeHost {
     folder: TempDir,
+    /// The inotify watch on `plugins_registry`, which makes the test process look like a kubelet.
     _watch: OwnedFd,
 }
 
 impl FakeHost {
-    /// A kubelet with this root directory watches for drivers.
+    /// Creates a node whose kubelet has this root directory and watches its `plugins_registry`.
     fn new(root: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let registry = format!("{}{root}/plugins_registry", folder.path().display());
@@ -38,11 +40,14 @@ impl FakeHost {
         machine
     }
 
+    /// Converts an absolute path on the fake node into the real path inside the temporary
+    /// directory.
     fn path(&self, path: &str) -> String {
         format!("{}{path}", self.folder.path().display())
     }
 
-    /// Lets `doctor` see a process. For that process, the folder is the root of the file system.
+    /// Adds a real process to the fake /proc under the given name. The process appears to have the
+    /// temporary directory as its root.
     fn add_process(&self, pid: u32, name: &str) {
         let folder = self.path(&format!("/proc/{pid}"));
         fs::create_dir_all(format!("{folder}/net")).unwrap();
@@ -53,12 +58,13 @@ impl FakeHost {
         symlink(self.folder.path(), format!("{folder}/root")).unwrap();
     }
 
-    /// Starts a driver that registers itself below a root directory.
+    /// Starts a driver that creates its sockets below the kubelet root directory `root`.
     fn start_driver(&self, root: &str) -> CliProcess {
         self.start_driver_with_endpoint(root, &format!("{root}/plugins/{DRIVER_NAME}/csi.sock"))
     }
 
-    /// Starts a driver that sends the kubelet to another path.
+    /// Starts a driver that creates its sockets below `root`, but tells the kubelet that its socket
+    /// is at `endpoint`.
     fn start_driver_with_endpoint(&self, root: &str, endpoint: &str) -> CliProcess {
         let (registry, folder) =
             (format!("{root}/plugins_registry"), format!("{root}/plugins/{DRIVER_NAME}"));
@@ -77,7 +83,8 @@ impl FakeHost {
         driver
     }
 
-    /// Lists the sockets that processes of this machine listen on.
+    /// Writes the Unix sockets inside the temporary directory to `/proc/PID/net/unix` of each fake
+    /// process.
     fn update_socket_lists(&self) {
         let sockets = fs::read_to_string("/proc/net/unix").unwrap();
         let folder = self.path("");
@@ -88,6 +95,7 @@ impl FakeHost {
         }
     }
 
+    /// Runs `doctor` on the fake node, and asserts that the command takes less than 5 seconds.
     fn run_doctor(&self, args: &str) -> CliOutput {
         self.update_socket_lists();
         let (folder, began) = (self.path(""), Instant::now());
@@ -100,7 +108,7 @@ impl FakeHost {
         output
     }
 
-    /// Compares the first line.
+    /// Runs `doctor`, and asserts that it exits with 1 and prints `problem` as its first line.
     #[track_caller]
     fn assert_first_problem(&self, args: &str, cause: &str) {
         let output = self.run_doctor(args);
@@ -231,7 +239,8 @@ fn doctor_reports_that_all_inotify_instances_are_in_use() {
     assert!(report.starts_with("All inotify instances are in use"), "{report}");
 }
 
-/// An API server with a CSINode that has this driver, and nothing else.
+/// Starts a fake API server that has only a Node and a CSINode that lists `driver`. Also writes the
+/// kubeconfig for that server.
 fn start_api_server(machine: &FakeHost, driver: &'static str) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! What the agent answers over HTTP.
+//! Tests the agent's HTTP endpoints for health, registration and metrics.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::cli_process::{CliProcess, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
+/// Asserts the HTTP status codes that the agent returns for `/healthz`, `/livez` and `/readyz`.
 fn assert_health_statuses(agent: &CliProcess, healthz: u16, livez: u16, readyz: u16) {
     let codes = ["/healthz", "/livez", "/readyz"].map(|path| agent.http_get(path).0);
     assert_eq!(codes, [healthz, livez, readyz]);

@@ -1,4 +1,4 @@
-//! How the program finds the cluster: files, variables and login plugins.
+//! Tests how the CLI finds the cluster through kubeconfig files, variables and login plugins.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -26,9 +26,11 @@ fn start_forbidding_server() -> (String, Receiver<String>) {
     (url, heads)
 }
 
+/// A temporary home directory with a kubeconfig in `.kube/config`.
 struct HomeDirectory(TempDir);
 
 impl HomeDirectory {
+    /// Creates a home directory whose kubeconfig has this server URL and these user credentials.
     fn new(server: &str, user: Value) -> Self {
         let home = Self(tempfile::tempdir().unwrap());
         let kubeconfig = json!({
@@ -46,6 +48,8 @@ impl HomeDirectory {
         fs::write(self.0.path().join(name), text).unwrap();
     }
 
+    /// Starts the binary in this home directory, with only `HOME` and the given environment
+    /// variables.
     fn start(&self, args: &str, variables: &[(&str, &str)]) -> CliProcess {
         let home = self.0.path();
         CliProcess::start_with(args, |it| {
@@ -58,6 +62,7 @@ impl HomeDirectory {
     }
 }
 
+/// Returns the credentials of a kubeconfig user whose exec plugin runs this shell script.
 fn login_plugin(script: &str) -> Value {
     json!({"exec": {"command": "/bin/sh", "args": ["-c", script]}})
 }

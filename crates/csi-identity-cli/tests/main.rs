@@ -1,7 +1,7 @@
-//! Runs the program as its users do and looks only at what they see: exit codes, output, sockets,
-//! HTTP answers, and what a kubelet learns.
+//! Runs the `csi-identity` binary as its users do, and checks only what users can observe: exit
+//! codes, output, sockets, HTTP responses, and what a kubelet receives.
 //!
-//! `CSI_IDENTITY_BIN=PATH` tests another build of the program.
+//! Set `CSI_IDENTITY_BIN=PATH` to test another build of the binary.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 

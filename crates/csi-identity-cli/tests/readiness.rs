@@ -1,4 +1,4 @@
-//! Readiness as the configuration file describes it.
+//! Tests that the Probe of `serve` reflects each kind of check in the configuration file.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,7 +9,8 @@ use std::thread;
 use crate::cli_process::{free_port, run_cli, wait_for};
 use crate::test_node::TestNode;
 
-/// Starts a plugin with one check, and switches what is checked on, off and on again.
+/// Starts a driver with one check, and asserts that Probe reflects the state of the backend while
+/// `set_backend_up` brings the backend up, down and up again.
 fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut switch: impl FnMut(bool)) {
     let timing = "interval: 100ms, timeout: 100ms, failure_threshold: 1";
     let _plugin =

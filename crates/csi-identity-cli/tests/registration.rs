@@ -1,4 +1,4 @@
-//! Plugin, agent and kubelet come, go and disagree.
+//! Tests the registration while the driver, the agent and the kubelet start, stop and fail.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The program called by the name of a sidecar, with its flags.
+//! Tests the binary when it is started under a sidecar's name, with that sidecar's flags.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -11,12 +11,16 @@ use crate::test_node::{TestNode, wait_for_registration_state};
 const REGISTRAR: &str = "csi-node-driver-registrar";
 const LIVENESSPROBE: &str = "livenessprobe";
 
+/// Starts the binary under the name of an upstream sidecar.
 fn start_sidecar(name: &str, args: &str) -> CliProcess {
     CliProcess::start_with(args, |command| command.arg0(format!("/{name}")))
 }
 
-/// Driver, flags of the registrar and flags of livenessprobe in public Helm charts. `PLUGIN` is the
-/// folder of the plugin below `/var/lib/kubelet/plugins`, and `PORT` the port of the chart.
+/// Settings from public Helm charts: the driver name, the registrar's flags, and the flags of
+/// livenessprobe.
+///
+/// `PLUGIN` stands for the driver's directory below `/var/lib/kubelet/plugins`, and `PORT` stands
+/// for the port in the chart.
 const CHARTS: [(&str, &str, &str); 6] = [
     (
         "csi-nfsplugin",
@@ -60,6 +64,8 @@ fn registrar_and_livenessprobe_work_with_the_flags_of_public_helm_charts() {
     });
 }
 
+/// Starts the registrar and livenessprobe with the flags of a chart, and asserts that the driver
+/// gets registered and is reported as healthy.
 fn assert_chart_flags_work(driver: &str, registrar: &str, livenessprobe: &str) {
     let node = TestNode::new();
     let folder = node.path(&format!("plugins/{driver}"));

@@ -1,4 +1,4 @@
-//! How `serve` and `agent` stop.
+//! Tests how `serve`, `agent`, `verify` and `kubelet` stop after a signal.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -8,10 +8,12 @@ use rustix::process::Signal;
 use crate::cli_process::{CliProcess, binary_path, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
-/// A gRPC call that is in flight until this is dropped.
+/// An unfinished gRPC call to the driver, which stays in flight until this value is dropped.
 struct InFlightCall(UnixStream);
 
 impl InFlightCall {
+    /// Starts a Probe call with raw HTTP/2 frames, and waits until the driver has received the
+    /// call.
     fn start(socket: &str) -> Self {
         // A POST request over http, with the other headers as literals (RFC 7541, 6.2.2).
         let mut headers = vec![0x83, 0x86];
@@ -40,11 +42,12 @@ impl InFlightCall {
         call
     }
 
-    /// Waits for the frame with which a server announces that it stops.
+    /// Waits for the HTTP/2 GOAWAY frame, with which the driver announces its shutdown.
     fn wait_for_goaway(&mut self) {
         self.read_until(b"\x07\0\0\0\0\0\x7f\xff\xff\xff");
     }
 
+    /// Reads from the connection until these bytes have arrived.
     fn read_until(&mut self, bytes: &[u8]) {
         let mut received = Vec::new();
         wait_for(|| {

@@ -1,4 +1,4 @@
-//! The plugin's socket: who may use it, and what happens to a file that is already there.
+//! Tests the permissions of the driver's socket, and what `serve` does if the path already exists.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -8,6 +8,7 @@ use std::path::Path;
 use crate::cli_process::{CliProcess, run_cli, wait_for};
 use crate::test_node::TestNode;
 
+/// Starts `csi-identity serve` on this socket, without waiting for the socket to exist.
 fn start_serve(socket: &str) -> CliProcess {
     CliProcess::start(&format!("serve -e {socket} --name disk.acme.io --vendor-version 1.2.3"))
 }

@@ -1,4 +1,4 @@
-//! `status` against an API server with fixed answers.
+//! Tests `status` against a fake API server that serves fixed objects.
 
 mod driver_pods;
 mod outages;
@@ -17,13 +17,17 @@ use serde_json::{Value, json};
 use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli};
 
 const DRIVER: &str = "disk.acme.io";
-/// The clock of the server, which is far from that of the test.
+/// The `Date` header of the fake API server. This time differs greatly from the real time, so the
+/// tests fail if `status` uses the local clock.
 const DATE_HEADER: &str = "Thu, 02 Jan 2020 12:00:00 GMT";
+/// The current time according to the fake API server, as a Kubernetes timestamp.
 const NOW: &str = "2020-01-02T12:00:00Z";
+/// A timestamp two hours before [`NOW`], which is long enough for any wait to count as stuck.
 const EARLIER: &str = "2020-01-02T10:00:00Z";
 const PVCS: &str = "persistentvolumeclaims";
 const PVS: &str = "persistentvolumes";
 const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents";
+/// The CSINode annotation that an agent publishes for a ready and registered driver.
 const READY_IDENTITY: &str = "\
 version: 1.2.3
 capabilities: CONTROLLER_SERVICE
@@ -31,9 +35,11 @@ readiness: ready since 2020-01-02T10:00:00Z
 registration: registered since 2020-01-02T10:00:00Z
 ";
 
+/// The objects that the fake API server serves, and the requests that the server refuses.
 #[derive(Clone, Default)]
 struct FakeCluster {
-    /// By plural. Nodes and pods also have the `cells` of their row in a table.
+    /// The objects, by the plural name of their resource. Nodes and pods also have the field
+    /// `cells`, which is their row in a Table response.
     objects: BTreeMap<&'static str, Vec<Value>>,
     /// Ends of paths.
     forbidden: Vec<&'static str>,
@@ -42,12 +48,14 @@ struct FakeCluster {
 }
 
 impl FakeCluster {
+    /// Creates a cluster in which the driver is ready on each of these nodes.
     fn with_nodes(names: &[&str]) -> Self {
         let mut cluster = Self::default();
         names.iter().for_each(|name| cluster.add_node(name));
         cluster
     }
 
+    /// Adds a Node, its CSINode, and a running driver pod that has published a ready identity.
     fn add_node(&mut self, name: &str) {
         let pod = format!("{name}-x7k2p");
         let identity = format!("{READY_IDENTITY}pod: storage/{pod}\n");
@@ -70,6 +78,8 @@ impl FakeCluster {
         self.add("pods", pod);
     }
 
+    /// Adds a pending PVC of the driver in the namespace `shop`, and returns the PVC. Each event is
+    /// given as `[type, reason, message]`.
     fn add_pvc(&mut self, name: &str, events: &[[&str; 3]]) -> &mut Value {
         for [kind, reason, message] in events {
             self.add_event(name, [kind, reason, message], NOW);
@@ -87,7 +97,7 @@ impl FakeCluster {
         self.last_mut(PVCS)
     }
 
-    /// A bound claim with its volume, which is returned.
+    /// Adds a bound PVC and its PV `pv-<name>`, and returns the PV.
     fn add_bound_pvc(&mut self, name: &str) -> &mut Value {
         let claim = self.add_pvc(name, &[]);
         claim["spec"]["volumeName"] = json!(format!("pv-{name}"));
@@ -103,7 +113,7 @@ impl FakeCluster {
         self.last_mut(PVS)
     }
 
-    /// The pod `web`, which has not started.
+    /// Adds the pending pod `shop/web`, which uses the named PVC, and returns the pod.
     fn add_pod(&mut self, claim: &str, node: Option<&str>) -> &mut Value {
         let metadata =
             json!({"namespace": "shop", "name": "web", "uid": "web", "creationTimestamp": EARLIER});
@@ -117,6 +127,7 @@ impl FakeCluster {
         self.last_mut("pods")
     }
 
+    /// Adds an event for the object with this UID, and returns the event.
     fn add_event(
         &mut self,
         uid: &str,
@@ -136,6 +147,7 @@ impl FakeCluster {
         self.last_mut("events")
     }
 
+    /// Adds an attached VolumeAttachment for this PV and node, and returns the VolumeAttachment.
     fn add_attachment(&mut self, volume: &str, node: &str) -> &mut Value {
         let source = json!({"persistentVolumeName": volume});
         let spec = json!({"attacher": DRIVER, "nodeName": node, "source": source});
@@ -143,12 +155,15 @@ impl FakeCluster {
         self.last_mut("volumeattachments")
     }
 
+    /// Adds a StorageClass with the binding mode `WaitForFirstConsumer`.
     fn add_storage_class(&mut self, name: &str, provisioner: &str) {
         let mut class = json!({"metadata": {"name": name}, "provisioner": provisioner});
         class["volumeBindingMode"] = json!("WaitForFirstConsumer");
         self.add("storageclasses", class);
     }
 
+    /// Adds a Lease in the namespace `storage`, which the replica `ctl-0` last renewed at the time
+    /// `renewed`.
     fn add_lease(&mut self, name: &str, renewed: &str) {
         let spec = json!({"holderIdentity": "ctl-0_f3a9", "leaseDurationSeconds": 15, "renewTime": renewed});
         self.add(
@@ -161,24 +176,28 @@ impl FakeCluster {
         self.objects.entry(plural).or_default().push(object);
     }
 
+    /// Returns the most recently added object of the resource with this plural name.
     fn last_mut(&mut self, plural: &str) -> &mut Value {
         self.objects.get_mut(plural).unwrap().last_mut().unwrap()
     }
 
-    /// Replaces a line in the annotation of the last node.
+    /// Appends a line to the driver's annotation on the last CSINode. The line overrides an earlier
+    /// line with the same key.
     fn publish_identity_line(&mut self, line: &str) {
         let key = format!("csi-identity.github.io/{DRIVER}");
         let text = &mut self.last_mut("csinodes")["metadata"]["annotations"][key];
         *text = json!(format!("{}{line}\n", text.as_str().unwrap()));
     }
 
-    /// The status of a container in the last pod, which has had a restart.
+    /// Returns the status of a container in the last pod. Also marks the pod as restarted, so that
+    /// `status` reads the whole pod.
     fn container_status_mut(&mut self, index: usize) -> &mut Value {
         self.last_mut("pods")["cells"][3] = json!("1 (5m ago)");
         &mut self.last_mut("pods")["status"]["containerStatuses"][index]
     }
 
-    /// Runs the command with two files in `KUBECONFIG` and a login plugin.
+    /// Starts the fake API server, and runs `csi-identity status` against the server. The
+    /// kubeconfig is split over two files, and uses a login plugin.
     fn run_status(&self, args: &str) -> CliOutput {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = |port| json!({"server": format!("http://127.0.0.1:{port}"), "insecure-skip-tls-verify": true});
@@ -210,7 +229,8 @@ impl FakeCluster {
         .wait()
     }
 
-    /// Answers one request, with pages of two objects unless the list is long.
+    /// Responds to one list request. A page has only two objects unless the list is long, so that
+    /// the tests cover pagination.
     fn serve_request(&self, mut stream: &TcpStream) {
         let lines = BufReader::new(stream).lines().map_while(Result::ok);
         let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
@@ -252,6 +272,7 @@ impl FakeCluster {
     }
 }
 
+/// Asserts the exit code, and that stdout contains `part` with exactly the same whitespace.
 #[track_caller]
 fn assert_stdout_contains(output: &CliOutput, code: i32, part: &str) {
     output.assert_exit(code, &[]);
@@ -389,6 +410,8 @@ fn a_leader_whose_driver_is_not_ready_is_a_problem() {
 
 #[test]
 fn a_released_lease_is_a_problem_after_a_minute_or_if_an_unready_holder_has_no_successor() {
+    /// Releases the last Lease at `time`, and sets each of these `csi-identity/` annotations on the
+    /// Lease.
     fn release_lease(cluster: &mut FakeCluster, time: &str, annotations: &[&str]) {
         let lease = cluster.last_mut("leases");
         lease["spec"] = json!({"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": time});
@@ -448,11 +471,17 @@ Good to know:
     assert_stdout_contains(&cluster.run_status(DRIVER), 1, expected);
 }
 
-/// A change to a healthy cluster with the volume `data`, the exit code, and a part of the details.
+/// A test case for [`check_cases`]: a function that changes the cluster, the expected exit code,
+/// and a text that the output must contain.
 type StatusCase = (fn(&mut FakeCluster), i32, &'static str);
 
+/// The line of the output that says that no PVC, volume or snapshot is waiting.
 const NOTHING_WAITS: &str = "Waiting:       -\n";
 
+/// Runs `status` for the driver once for each case, and asserts the exit code and the output.
+///
+/// Each case starts with a healthy cluster that has the node `a` and the bound PVC `data`. That
+/// cluster is changed first by `prepare`, and then by the case.
 #[track_caller]
 fn check_cases(prepare: fn(&mut FakeCluster), cases: &[StatusCase]) {
     for (index, (change, code, text)) in cases.iter().enumerate() {
@@ -466,6 +495,8 @@ fn check_cases(prepare: fn(&mut FakeCluster), cases: &[StatusCase]) {
     }
 }
 
+/// Returns the `managedFields` of an object whose `fields` were written at `time`, and whose status
+/// was written just now.
 fn managed_fields(time: &str, fields: Value) -> Value {
     json!([{"time": time, "fieldsV1": fields}, {"time": NOW, "fieldsV1": {"f:status": {}}}])
 }
@@ -473,6 +504,7 @@ fn managed_fields(time: &str, fields: Value) -> Value {
 #[test]
 fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
     const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+    /// Annotates the last PVC with its selected node, as the scheduler would have done at `time`.
     fn select_node(cluster: &mut FakeCluster, node: &str, time: &str) {
         let metadata = &mut cluster.last_mut(PVCS)["metadata"];
         metadata["annotations"][SELECTED_NODE] = json!(node);
@@ -534,6 +566,7 @@ fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
 
 #[test]
 fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
+    /// Raises the size of the last PVC as of `time`, and sets the PVC's conditions.
     fn request_expansion(cluster: &mut FakeCluster, time: &str, conditions: Value) {
         let claim = cluster.last_mut(PVCS);
         claim["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
@@ -600,6 +633,7 @@ fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
 
 #[test]
 fn a_pod_that_cannot_mount_its_volume_is_reported() {
+    /// Adds a FailedMount event about this volume to the pod `web`, and returns the event.
     fn add_mount_failure<'a>(
         cluster: &'a mut FakeCluster,
         volume: &str,
@@ -611,6 +645,8 @@ fn a_pod_that_cannot_mount_its_volume_is_reported() {
     }
     const MOUNT_PROBLEM: &str = "- volume shop/data of pod shop/web on a waits for mounting since \
         2020-01-02T10:00:00Z: MountVolume.SetUp failed: rpc error: bad disk\n";
+    /// Makes the last pod look as it does after a reboot of its node: the pod has no sandbox, its
+    /// container is in `state`, and its mount fails.
     fn reboot_node(cluster: &mut FakeCluster, state: &str) {
         let sandbox = json!({"type": "PodReadyToStartContainers", "status": "False", "lastTransitionTime": EARLIER});
         let containers = json!([{"state": {state: {}}}]);

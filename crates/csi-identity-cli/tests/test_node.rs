@@ -1,4 +1,4 @@
-//! A Kubernetes node in a temporary folder, with a plugin, its agent and a simulated kubelet.
+//! A test helper that runs a driver, its agent and a simulated kubelet in a temporary directory.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -8,6 +8,8 @@ use tempfile::TempDir;
 
 use crate::cli_process::{CliProcess, poll_until_some, wait_for};
 
+/// A temporary kubelet root directory, in which tests start the driver `disk.acme.io`, its agent
+/// and a simulated kubelet.
 #[derive(Debug)]
 pub(crate) struct TestNode {
     folder: TempDir,
@@ -21,11 +23,12 @@ impl TestNode {
         node
     }
 
+    /// Returns the absolute path of a file in the node's root directory.
     pub(crate) fn path(&self, name: &str) -> String {
         self.folder.path().join(name).into_os_string().into_string().unwrap()
     }
 
-    /// The plugin's socket.
+    /// Returns the path of the driver's CSI socket.
     pub(crate) fn socket(&self) -> String {
         self.path("plugins/disk.acme.io/csi.sock")
     }
@@ -34,16 +37,19 @@ impl TestNode {
         self.path("plugins_registry/disk.acme.io-reg.sock")
     }
 
-    /// Names of the files in a folder of the node.
+    /// Returns the names of the files in a subdirectory of the node's root directory.
     pub(crate) fn file_names(&self, folder: &str) -> Vec<String> {
         let entries = fs::read_dir(self.path(folder)).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }
 
+    /// Starts a ready driver with the node ID `node-1`.
     pub(crate) fn start_driver(&self) -> CliProcess {
         self.start_driver_with("--node-id node-1")
     }
 
+    /// Starts `csi-identity serve` with these additional flags, and waits until the driver's socket
+    /// accepts connections.
     pub(crate) fn start_driver_with(&self, flags: &str) -> CliProcess {
         let socket = self.socket();
         let plugin = CliProcess::start(&format!(
@@ -53,25 +59,25 @@ impl TestNode {
         plugin
     }
 
-    /// A plugin with more settings, in YAML.
+    /// Starts a driver that has this YAML text as its configuration file.
     pub(crate) fn start_driver_with_config(&self, config: &str) -> CliProcess {
         let file = self.path("csi.yaml");
         fs::write(&file, config).unwrap();
         self.start_driver_with(&format!("--node-id node-1 --config {file}"))
     }
 
-    /// A plugin that answers Probe with `ready=false`.
+    /// Starts a driver whose Probe returns `ready=false`.
     pub(crate) fn start_unready_driver(&self) -> CliProcess {
         self.start_driver_with_config("probe: {ready: false}")
     }
 
-    /// A plugin that answers Probe with an error.
+    /// Starts a driver whose Probe returns a gRPC error.
     pub(crate) fn start_failing_driver(&self) -> CliProcess {
         let config = "checks: [{name: pool, path: /no/pool}]\nwhile_starting: error";
         self.start_driver_with_config(config)
     }
 
-    /// An agent that registers the plugin and reports its health.
+    /// Starts an agent that registers the driver and serves its health over HTTP.
     pub(crate) fn start_agent(&self, flags: &str) -> CliProcess {
         let registration = self.registration_flags();
         let socket = self.socket();
@@ -80,18 +86,21 @@ impl TestNode {
         ))
     }
 
+    /// Returns the flags that make a registrar register the driver with this node's kubelet.
     pub(crate) fn registration_flags(&self) -> String {
         let (socket, registry) = (self.socket(), self.path("plugins_registry"));
         format!("--kubelet-registration-path={socket} --plugin-registration-path={registry}")
     }
 
-    /// A kubelet that starts when the agent waits for it. Later it looks for sockets only once a
-    /// second.
+    /// Waits until the agent has created its registration socket, and then starts a kubelet.
+    ///
+    /// This order saves time, because a running kubelet scans for new sockets only once a second.
     pub(crate) fn start_kubelet_for(&self, agent: &CliProcess, flags: &str) -> KubeletProcess {
         wait_for_registration_state(agent, "waiting_for_kubelet");
         self.start_kubelet(flags)
     }
 
+    /// Starts a simulated kubelet with these additional flags, and waits until the kubelet runs.
     pub(crate) fn start_kubelet(&self, flags: &str) -> KubeletProcess {
         let folder = self.path("");
         let flags = format!("--root-dir {folder} --node-name node-1 -o json {flags}");
@@ -101,16 +110,19 @@ impl TestNode {
     }
 }
 
+/// A running `csi-identity kubelet`, which prints its events as JSON lines.
 #[derive(Debug)]
 pub(crate) struct KubeletProcess(pub(crate) CliProcess);
 
 impl KubeletProcess {
-    /// Waits until an event has happened this many times, and returns the last one.
+    /// Waits until the kubelet has printed the named event `times` times, and returns that
+    /// occurrence.
     #[track_caller]
     pub(crate) fn wait_for_event(&self, name: &str, times: usize) -> Value {
         poll_until_some(|| self.events(name).into_iter().nth(times - 1))
     }
 
+    /// Returns all events with this name that the kubelet has printed so far.
     pub(crate) fn events(&self, name: &str) -> Vec<Value> {
         let output = self.0.stdout();
         let lines = output.split_inclusive('\n').filter(|line| line.ends_with('\n'));
@@ -119,7 +131,7 @@ impl KubeletProcess {
     }
 }
 
-/// Waits until an agent reports this state of the registration.
+/// Waits until the agent's `/registrationz` reports this state, such as `registered`.
 #[track_caller]
 pub(crate) fn wait_for_registration_state(agent: &CliProcess, state: &str) {
     wait_for(|| agent.http_get("/registrationz").1.starts_with(state));

@@ -1,5 +1,6 @@
-//! The files that repeat a version of `Cargo.toml` agree with it.
-//! `scripts/release/run set-version` changes them all.
+//! Tests that each file that repeats a version from `Cargo.toml` has the current version.
+//!
+//! `scripts/release/run set-version` changes all these files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -63,6 +64,7 @@ fn the_dockerfile_uses_the_rust_version_of_cargo_toml() {
     );
 }
 
+/// Adds all Markdown and YAML files in a directory and its subdirectories to `found`.
 fn find_docs_and_manifests(folder: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();

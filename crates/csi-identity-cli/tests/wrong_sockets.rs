@@ -1,4 +1,4 @@
-//! Sockets on which no CSI plugin answers.
+//! Tests the error messages of the commands when a socket does not lead to a CSI driver.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,16 +12,19 @@ use std::thread;
 use crate::cli_process::{CliProcess, binary_path, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
+/// The commands that call a driver's socket, and exit with 2 if no driver responds.
 const CLIENT_COMMANDS: [&str; 5] = ["info", "capabilities", "probe", "explain", "bench"];
 
-/// Every command that asks a plugin says what is wrong with this socket.
+/// Asserts that every client command fails on this socket with exit code 2, and with an error that
+/// contains each text.
 fn assert_clients_exit_with_2(socket: &str, timeout: &str, texts: &[&str]) {
     for command in CLIENT_COMMANDS {
         run_cli(&format!("{command} -e {socket} --timeout {timeout}")).assert_exit(2, texts);
     }
 }
 
-/// Serves a socket with a function for each connection.
+/// Listens on a Unix socket in a background thread, and passes each connection to
+/// `handle_connection`.
 fn serve_connections(socket: &str, answer: impl Fn(UnixStream) + Send + 'static) {
     let listener = UnixListener::bind(socket).unwrap();
     thread::spawn(move || listener.incoming().for_each(|stream| answer(stream.unwrap())));

@@ -1,7 +1,8 @@
-//! The agent's part of the configuration file.
+//! Finds the agent's configuration file, and applies the file's checks to the agent.
 //!
-//! A chart may allow no other change than the images. So the file has a default path, can turn on
-//! what otherwise needs a flag, and one file fits all containers of a driver.
+//! Some Helm charts let users change only the images, and not the flags. So the file has a default
+//! path, can turn on features that otherwise need a flag, and is the same for all containers of a
+//! driver.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -14,24 +15,28 @@ const CONFIG_PATH_VARIABLE: &str = "CSI_IDENTITY_CONFIG";
 const DEFAULT_DIRECTORY: &str = "/etc/csi-identity";
 const DEFAULT_FILE_NAME: &str = "config.yaml";
 
-/// The other keys describe the driver of `serve`.
+/// The top-level keys of the configuration file that the agent uses. Only `serve` reads the other
+/// keys.
 const AGENT_KEYS: [&str; 4] = ["checks", "gate_on_readiness", "publish_identity", "startup_taint"];
 
-/// The file as it was when the agent started.
+/// The path of the agent's configuration file, and the file's content when the agent started.
 pub(super) struct AgentConfig {
     path: PathBuf,
-    /// None if the default file does not exist yet.
+    /// The result of reading the file, or `None` if the default file does not exist yet.
     file: Option<anyhow::Result<ConfigFile>>,
 }
 
 impl AgentConfig {
-    /// Reads the file that the flag names. It has to be valid.
+    /// Reads the file that `--config` names. Fails if the file is missing or invalid.
     pub(super) fn read_required(path: PathBuf) -> anyhow::Result<Self> {
         Ok(Self { file: Some(Ok(ConfigFile::read(&path)?)), path })
     }
 
-    /// Reads the file of the variable, or at the default path. An invalid file is only reported:
-    /// a container that exits after a bad edit would get the driver restarted or unregistered.
+    /// Reads the file that `$CSI_IDENTITY_CONFIG` names, or else the file at the default path.
+    /// Returns `None` if the variable is not set and the default directory does not exist.
+    ///
+    /// An invalid file is only reported, and does not stop the agent. A container that exits after
+    /// a bad edit would get the driver restarted or unregistered.
     pub(super) fn discover() -> Option<Self> {
         if let Some(path) = env::var_os(CONFIG_PATH_VARIABLE).filter(|path| !path.is_empty()) {
             return Some(Self { file: Some(ConfigFile::read(path.as_ref())), path: path.into() });
@@ -47,11 +52,13 @@ impl AgentConfig {
         Some(Self { path, file })
     }
 
+    /// Returns the configuration file, if the file exists and is valid.
     pub(super) fn valid_file(&self) -> Option<&ConfigFile> {
         self.file.as_ref()?.as_ref().ok()
     }
 
-    /// Gives the agent the checks, and starts to follow the file.
+    /// Gives the file's checks to the agent, and starts to watch the file for changes. An invalid
+    /// file is reported as a fault.
     pub(super) fn apply_and_watch(
         self,
         agent: &csi_identity::Agent,
@@ -72,7 +79,8 @@ impl AgentConfig {
     }
 }
 
-/// Replaces the checks, and names what an agent cannot obey.
+/// Replaces the agent's checks with the checks in the file, and warns about each setting that has
+/// no effect in an agent.
 pub(super) fn apply_checks(file: &ConfigFile, checks: &Checks) {
     for key in file.keys.iter().filter(|key| !AGENT_KEYS.contains(&key.as_str())) {
         tracing::warn!("{key} has no effect: only `serve` reads it");

@@ -1,4 +1,6 @@
-//! What the driver depends on, in the configuration file.
+//! Parses the readiness checks in the configuration file into the `Check` type of the library.
+//!
+//! The doc comments on the types that derive `JsonSchema` appear in the JSON Schema.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -27,8 +29,10 @@ pub(super) struct NamedCheck {
     pub(super) asks_for_restart: bool,
 }
 
-/// Declares a struct that has the keys of all kinds of check. With serde's `flatten`, unknown keys
-/// would be accepted and errors would lose their line.
+/// Declares a struct with the given fields, plus one optional field for each kind of check.
+///
+/// This macro replaces serde's `flatten`, which would accept unknown keys and drop the line numbers
+/// from errors.
 macro_rules! with_check_keys {
     ($(#[$attribute:meta])* struct $name:ident { $($fields:tt)* }) => {
         $(#[$attribute])*
@@ -63,7 +67,8 @@ macro_rules! with_check_keys {
         }
 
         impl $name {
-            /// A check for each of these keys that is set.
+            /// Returns a check for each of the keys `tcp`, `http`, `exec`, `path`, `mount` and
+            /// `grpc` that is set.
             fn configured_checks(&self) -> Vec<Check> {
                 let kinds = [&self.tcp, &self.http, &self.exec, &self.path, &self.mount, &self.grpc];
                 kinds.into_iter().flatten().cloned().collect()
@@ -184,6 +189,7 @@ impl TryFrom<CheckSettings> for NamedCheck {
     }
 }
 
+/// Combines the entries of `any_of` into one check, which passes if at least one entry passes.
 fn combine_alternatives(alternatives: &[Alternative]) -> anyhow::Result<Check> {
     let mut checks = Vec::new();
     for alternative in alternatives {
@@ -195,9 +201,12 @@ fn combine_alternatives(alternatives: &[Alternative]) -> anyhow::Result<Check> {
     checks.into_iter().reduce(Check::or).context("expected at least one entry in any_of")
 }
 
-/// What a check looks at, which has a short form and one with more keys.
+/// The settings that say what a check tests. The file may give them in a short form, which is one
+/// string, or as a mapping.
 trait CheckTarget: Sized {
+    /// Creates the settings from their short form, such as a URL or a path.
     fn from_text(text: String) -> Self;
+    /// Validates the settings, expands their environment variables, and builds the check.
     fn into_check(self) -> anyhow::Result<Check>;
 }
 
@@ -294,7 +303,8 @@ impl CheckTarget for Grpc {
     }
 }
 
-/// Rejects the hosts and ports to which no connection can ever be made.
+/// Rejects an address or URL to which no connection can ever succeed, because the host is malformed
+/// or the port is 0.
 fn validate_host_and_port(address: &str) -> anyhow::Result<()> {
     let uri: Uri = address.parse()?;
     let host = uri.host().unwrap_or_default();
@@ -313,11 +323,13 @@ fn validate_host_and_port(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Expands the environment variables in a path, and rejects an empty path.
 fn expand_path(text: &str) -> anyhow::Result<PathBuf> {
     ensure!(!text.is_empty(), "expected a path, got an empty text");
     Ok(expand_bracketed_variables(text)?.into())
 }
 
+/// Deserializes the value of the key `path` into a check that the file exists.
 fn deserialize_path_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
     text.map(|text| expand_path(&text).map(Check::path).map_err(D::Error::custom)).transpose()
@@ -332,7 +344,8 @@ enum Short<T> {
     Full(T),
 }
 
-/// Reads a check in its short or its full form, so that an error has the right line.
+/// Deserializes a check from a string or a mapping. The check is validated during deserialization,
+/// so that an error has the right line number.
 fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de>>(
     from: D,
 ) -> Result<Option<Check>, D::Error> {
@@ -363,7 +376,8 @@ fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de
     kind.into_check().map(Some).map_err(D::Error::custom)
 }
 
-/// Reads a command. There is no shell, so what only a shell understands needs a list.
+/// Deserializes the command of an `exec` check from a list or a string. A string with shell syntax
+/// is rejected, because no shell runs the command.
 fn deserialize_exec_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
     struct CommandVisitor;
     impl<'de> Visitor<'de> for CommandVisitor {

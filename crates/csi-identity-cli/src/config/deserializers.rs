@@ -1,4 +1,4 @@
-//! Values as people type them: quoted numbers, variables, keys that were left blank.
+//! Deserializes configuration values leniently: quoted numbers, environment variables, blank keys.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
 
-/// Reads a value that the library parses from text.
+/// Deserializes an optional string, and parses the string with `FromStr`.
 pub(super) fn deserialize_from_str<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -19,6 +19,7 @@ where
     text.map(|text| text.parse().map_err(D::Error::custom)).transpose()
 }
 
+/// Deserializes an optional duration, such as `1m30s`.
 pub(super) fn deserialize_duration<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<Duration>, D::Error> {
@@ -26,13 +27,14 @@ pub(super) fn deserialize_duration<'de, D: Deserializer<'de>>(
     text.map(|text| csi_identity::parse_duration(&text).map_err(D::Error::custom)).transpose()
 }
 
-/// Reads a number or a boolean, also one in quotes.
+/// Deserializes a number or a boolean, which may be written in quotes.
 pub(super) fn deserialize_scalar<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     from: D,
 ) -> Result<T, D::Error> {
     parse_scalar(Option::<String>::deserialize(from)?.as_deref())
 }
 
+/// Parses text as a YAML number or boolean. Absent text is parsed as `null`.
 fn parse_scalar<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, E> {
     let text = text.unwrap_or("null");
     let type_name = std::any::type_name::<T>();
@@ -41,7 +43,8 @@ fn parse_scalar<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, 
         .map_err(|_| E::custom(format!("expected {expected}, got {text:?}")))
 }
 
-/// Reads text in which `$NAME`, `${NAME}` and `$(NAME)` stand for environment variables.
+/// Deserializes an optional string, and replaces `$NAME`, `${NAME}` and `$(NAME)` with the values
+/// of environment variables.
 pub(super) fn deserialize_with_variables<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<String>, D::Error> {
@@ -50,7 +53,8 @@ pub(super) fn deserialize_with_variables<'de, D: Deserializer<'de>>(
         .transpose()
 }
 
-/// Replaces the variables in an address, URL or path. `$NAME` stays, because Redfish URLs have it.
+/// Replaces `${NAME}` and `$(NAME)` in an address, URL or path with the values of environment
+/// variables. A plain `$NAME` is kept, because Redfish URLs contain parts such as `$metadata`.
 pub(super) fn expand_bracketed_variables(text: &str) -> anyhow::Result<String> {
     let mut parts = text.split('$');
     let mut expanded = parts.next().unwrap_or_default().to_owned();
@@ -66,7 +70,8 @@ pub(super) fn expand_bracketed_variables(text: &str) -> anyhow::Result<String> {
     Ok(expanded)
 }
 
-/// A node without a name would have no Node service.
+/// Deserializes the node ID and expands its variables. A blank ID is an error, because the driver
+/// would then silently have no Node service.
 pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<String>, D::Error> {
@@ -78,13 +83,16 @@ pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
     }
 }
 
-/// Reads a list, which is blank if all its entries are commented out.
+/// Deserializes a list, and treats a blank value as an empty list. The value is blank when all
+/// entries are commented out.
 pub(super) fn deserialize_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
+/// Deserializes the key of the startup taint. The key must be a valid label key outside of
+/// `node.kubernetes.io/`.
 pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<String>, D::Error> {
@@ -98,6 +106,7 @@ pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
     Ok(Some(key))
 }
 
+/// Deserializes the topology segments, and expands the environment variables in their values.
 pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<BTreeMap<String, String>, D::Error> {
@@ -108,7 +117,8 @@ pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
     Ok(segments)
 }
 
-/// Without a list, every user may connect, which is not what a blank one looks like.
+/// Deserializes the IDs of the users that may connect. A blank value is an error, because it looks
+/// like "nobody" but would allow every user.
 pub(super) fn deserialize_uids<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<Vec<u32>>, D::Error> {
@@ -118,6 +128,8 @@ pub(super) fn deserialize_uids<'de, D: Deserializer<'de>>(
     uids.iter().map(|uid| parse_scalar(Some(uid))).collect::<Result<_, _>>().map(Some)
 }
 
+/// Replaces `$NAME`, `${NAME}` and `$(NAME)` with the value that `lookup` returns for the name. A
+/// `$` without a name is kept. Fails if a variable is not set, or a closing bracket is missing.
 fn replace_variables(
     text: &str,
     variable: impl Fn(&str) -> Option<String>,
@@ -156,6 +168,7 @@ mod tests {
 
     use super::*;
 
+    /// Replaces the variables in a text, in an environment that has only `NODE=node-1`.
     fn replace_with_node_variable(text: &str) -> Result<String, String> {
         replace_variables(text, |name| (name == "NODE").then(|| "node-1".to_owned()))
     }

@@ -1,4 +1,4 @@
-//! Reads a configuration file.
+//! Reads and parses a configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,17 +10,20 @@ use serde_saphyr::{UserMessageFormatter, render_options};
 
 use super::{Settings, text_file};
 
-/// The size limit of a ConfigMap.
+/// The maximum size of a configuration file in MiB, which equals the size limit of a ConfigMap.
 const MAX_FILE_MIB: u32 = 1;
 
-/// A valid configuration file.
+/// A configuration file that has been parsed successfully.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfigFile {
     pub(crate) settings: Settings,
-    /// The top-level keys as they were written. `settings` does not tell them from defaults.
+    /// The top-level keys that the file contains. `settings` cannot show whether a value was
+    /// written in the file or is the default.
     pub(crate) keys: BTreeSet<String>,
-    /// Whether the file is only the response to one Identity call.
+    /// Whether the file contains only the response of one Identity RPC, such as `{"ready": true}`,
+    /// instead of the usual settings.
     pub(crate) is_response: bool,
+    /// The unparsed content of the file.
     pub(crate) bytes: Vec<u8>,
 }
 
@@ -29,6 +32,8 @@ impl ConfigFile {
         Self::parse(path, read_bytes(path)?)
     }
 
+    /// Parses the content of a configuration file. `path` appears in errors, and is the base for
+    /// relative paths of CA files.
     pub(super) fn parse(path: &Path, bytes: Vec<u8>) -> anyhow::Result<Self> {
         let name = path.display().to_string();
         let text = text_file::decode(bytes.clone()).with_context(|| name.clone())?;
@@ -70,11 +75,13 @@ impl ConfigFile {
         Ok(Self { settings, keys, is_response, bytes })
     }
 
+    /// Returns the readiness checks in the file, each with its name.
     pub(crate) fn checks(&self) -> impl Iterator<Item = (String, Check)> {
         self.settings.checks.iter().map(|named| (named.name.clone(), named.check.clone()))
     }
 }
 
+/// Reads the content of a configuration file, and fails if the file exceeds [`MAX_FILE_MIB`].
 pub(super) fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
     read_limited(path, MAX_FILE_MIB).with_context(|| format!("cannot read {}", path.display()))
 }

@@ -1,4 +1,8 @@
-//! Reads a configuration file again whenever it changes.
+//! Watches a configuration file, and parses the file again whenever it changes.
+//!
+//! A thread reads the file every second. A new content is reported only after two reads in a row
+//! return that content, so that a half-written file is not applied. An invalid version is logged
+//! and shown in a metric, but never returned, so the previous settings stay in effect.
 
 use std::fmt::Write;
 use std::future::pending;
@@ -14,26 +18,31 @@ use tokio::sync::mpsc;
 
 use super::file::{ConfigFile, read_bytes};
 
-/// Kubernetes updates a ConfigMap by swapping a link above the file, so polling is the simple way.
+/// The time between two reads of the file. Polling is simpler than inotify, because Kubernetes
+/// updates a ConfigMap by swapping a symlink above the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The name under which `status` shows a file that cannot be used.
+/// The name of the fault that `csi-identity status` shows while the configuration file is invalid.
 const FAULT_NAME: &str = "configuration";
 
-/// What reading the file has returned.
+/// The content of the configuration file, or the error message if the file could not be read.
 type ReadResult = Result<Vec<u8>, String>;
 
-/// Follows one file.
+/// Watches one configuration file, and delivers each new valid version of the file.
 pub(crate) struct ConfigWatcher {
     path: PathBuf,
+    /// Receives the result of parsing each new version of the file from the polling thread.
     changes: mpsc::Receiver<anyhow::Result<ConfigFile>>,
-    /// Where to report an invalid file as a fault.
+    /// The handle through which an invalid file is reported as a fault of the driver, if that is
+    /// wanted.
     faults: Option<ReadinessHandle>,
+    /// Whether the latest version of the file could be applied. The metric shows this value.
     is_valid: Arc<AtomicBool>,
 }
 
 impl ConfigWatcher {
-    /// `first` is what the process has started with, unless that was invalid.
+    /// Starts a thread that watches the file at `path`. `initial` is the version that the process
+    /// already uses, or `None` if the file was missing or invalid at the start.
     pub(crate) fn start(path: PathBuf, first: Option<&ConfigFile>) -> io::Result<Self> {
         let (sender, changes) = mpsc::channel(1);
         // A pipe, as from `--config <(...)`, can be read only once.
@@ -48,6 +57,7 @@ impl ConfigWatcher {
         Ok(Self { path, changes, faults: None, is_valid: Arc::new(AtomicBool::new(true)) })
     }
 
+    /// Adds the gauge `csi_identity_config_valid` to the metrics.
     pub(crate) fn register_metric(&self, metrics: &Metrics) {
         let shown = Arc::clone(&self.is_valid);
         metrics.add_text(move |text| {
@@ -58,12 +68,14 @@ impl ConfigWatcher {
         });
     }
 
-    /// Also shows an invalid file in `csi-identity status`.
+    /// Makes the watcher report an invalid file as a fault of the driver, which `csi-identity
+    /// status` shows.
     pub(crate) fn report_faults_to(self, faults: ReadinessHandle) -> Self {
         Self { faults: Some(faults), ..self }
     }
 
-    /// Waits for the next valid version of the file, and reports invalid versions.
+    /// Waits for the next valid version of the file, and reports invalid versions in the meantime.
+    /// Never returns if the file is not watched.
     pub(crate) async fn next_valid_file(&mut self) -> ConfigFile {
         while let Some(result) = self.changes.recv().await {
             match result {
@@ -79,6 +91,8 @@ impl ConfigWatcher {
         pending().await
     }
 
+    /// Records whether the latest version of the file could be applied: updates the metric and the
+    /// fault, and logs an error.
     pub(crate) fn record_result(&self, result: anyhow::Result<()>) {
         self.is_valid.store(result.is_ok(), Ordering::Relaxed);
         let fault = result.err().map(|error| {
@@ -92,6 +106,8 @@ impl ConfigWatcher {
     }
 }
 
+/// Reads the file periodically and sends each new version to `changes`, until the receiver is
+/// dropped.
 fn poll_for_changes(
     path: &Path,
     mut known: ReadResult,
@@ -114,6 +130,8 @@ fn read_content(path: &Path) -> ReadResult {
     read_bytes(path).map_err(|error| format!("{error:#}"))
 }
 
+/// Parses a new version of the file. An empty file is an error, so that an accident does not remove
+/// all checks.
 fn parse_content(path: &Path, content: ReadResult) -> anyhow::Result<ConfigFile> {
     let file = ConfigFile::parse(path, content.map_err(|error| anyhow!(error))?)?;
     let name = path.display();

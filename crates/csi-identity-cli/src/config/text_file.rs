@@ -1,8 +1,8 @@
-//! Text files as editors save them.
+//! Handles what editors put into text files: encodings, comments in JSON, and no-break spaces.
 
 use anyhow::{Context, bail};
 
-/// Reads UTF-8 or UTF-16, with or without a byte-order mark.
+/// Decodes the content of a text file in UTF-8 or UTF-16, with or without a byte-order mark.
 pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<_> = bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
@@ -25,8 +25,10 @@ pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
     }
 }
 
-/// Blanks the lines that start with `//` in a JSON object, as guides print them. Other text stays,
-/// because such a line can be part of a YAML value.
+/// Replaces each line that starts with `//` by an empty line, if the text is a JSON object.
+///
+/// Guides print JSON with these comments. Other text is returned unchanged, because a line that
+/// starts with `//` can be part of a YAML value.
 pub(super) fn without_json_comments(text: String) -> String {
     let lines =
         text.lines().map(|line| if line.trim_start().starts_with("//") { "" } else { line });
@@ -34,7 +36,10 @@ pub(super) fn without_json_comments(text: String) -> String {
     if rest.trim_start().starts_with('{') { rest } else { text }
 }
 
-/// Finds a space that looks like one and is none for YAML, so that the error is reported elsewhere.
+/// Returns an error message with the position of the first non-ASCII space. Comments at the end of
+/// a line are skipped.
+///
+/// YAML does not treat a no-break space as whitespace, so the error of the parser points elsewhere.
 pub(super) fn find_non_ascii_space(text: &str) -> Option<String> {
     text.lines().enumerate().find_map(|(number, line)| {
         let line = line.split(" #").next()?;

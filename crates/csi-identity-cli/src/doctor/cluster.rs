@@ -1,4 +1,4 @@
-//! Asks the API server about the drivers of a node. It only reads.
+//! Lists the objects from the API server that concern the drivers of a node. Nothing is written.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,28 +17,30 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::observations::{ClusterState, DriverReference, MissingPod};
 
-/// For all answers. They are asked for at the same time.
+/// The timeout for the login and all list requests together. The requests run concurrently.
 const API_TIMEOUT: Duration = Duration::from_secs(4);
-/// For what was answered until then.
+/// The extra time after [`API_TIMEOUT`] in which the query thread can hand over its partial result.
 const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// How many objects of a kind to look at.
+/// The maximum number of objects of each kind that `doctor` lists.
 const MAX_OBJECTS: u32 = 500;
 
-/// Reasons for which a new container waits although all is well.
+/// The waiting reasons that a healthy container has while its pod starts.
 const NORMAL_WAITING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
+/// An API client that lists objects before a common deadline, and records each list that fails.
 struct ObjectLister {
     client: Client,
     deadline: Instant,
-    /// What it did not answer, and why.
+    /// A message for each list that failed or was incomplete, with the reason.
     unchecked: RefCell<Vec<String>>,
 }
 
-/// Asks with the kubeconfig of the user, or with the service account of the pod.
+/// Reads the data about this node from the API server, with the user's kubeconfig or the pod's
+/// service account.
 ///
-/// A kubeconfig can name an `auth-provider` that runs a program, and waiting for that stops a thread.
-/// So this has its own, which may go on until the process ends.
+/// A kubeconfig can name an `auth-provider` that runs a command, and waiting for that command
+/// blocks a thread. So the queries get their own thread, which may run until the process exits.
 pub(super) async fn read_cluster_state(node: String) -> Result<ClusterState, String> {
     let (sender, answer) = oneshot::channel();
     thread::spawn(move || {
@@ -55,6 +57,7 @@ pub(super) async fn read_cluster_state(node: String) -> Result<ClusterState, Str
     }
 }
 
+/// Logs in to the API server, lists all relevant objects, and extracts what the diagnosis needs.
 async fn query_api_server(node: &str) -> Result<ClusterState, String> {
     let deadline = Instant::now() + API_TIMEOUT;
     let config = csi_controllers::find_cluster(None, None).map_err(|error| error.to_string())?;
@@ -127,7 +130,11 @@ async fn query_api_server(node: &str) -> Result<ClusterState, String> {
 }
 
 impl ObjectLister {
-    /// The objects of a type. Code that reads them into that type would be a tenth of this program.
+    /// Lists the objects of type `T` that match a field selector. Returns `None` if the request
+    /// fails or times out.
+    ///
+    /// The objects stay untyped JSON, because the deserializers of these types would make up a
+    /// tenth of the binary.
     async fn list<T: Resource<DynamicType = ()>>(
         &self,
         fields: &str,
@@ -157,16 +164,21 @@ fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Returns the items of a JSON array, or no items if the value is not an array.
 fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+/// Returns the names of the drivers that a CSINode lists.
 fn driver_names(node: &DynamicObject) -> impl Iterator<Item = String> {
     array_items(&node.data["spec"]["drivers"])
         .map(|driver| str_or_empty(&driver["name"]).to_owned())
 }
 
-/// What keeps the pod of a driver from running, if it should run on this node.
+/// Returns why a driver's DaemonSet has no running pod among the pods of this node.
+///
+/// Returns `None` if the pod runs or starts normally, or if the DaemonSet does not mention
+/// `plugins_registry` and so belongs to no driver.
 fn missing_pod(daemon_set: &DynamicObject, pods: &[DynamicObject]) -> Option<MissingPod> {
     let template = daemon_set.data["spec"]["template"].to_string();
     if !template.contains("plugins_registry") {
@@ -188,6 +200,7 @@ fn missing_pod(daemon_set: &DynamicObject, pods: &[DynamicObject]) -> Option<Mis
     Some(MissingPod { daemon_set, template, waits_for: Some(waits_for) })
 }
 
+/// Formats a warning event as a sentence with the object, the reporting component and the message.
 fn describe_warning(event: &Value) -> String {
     let object = &event["involvedObject"];
     let [kind, namespace, name] =

@@ -1,4 +1,4 @@
-//! Says what is wrong on a node and how to repair it, from facts alone.
+//! Derives the problems of a node and their fixes from the collected observations, without any I/O.
 
 mod cluster;
 mod driver;
@@ -13,47 +13,68 @@ use serde::Serialize;
 use self::driver::DriverDiagnosis;
 use super::observations::{DriverSocket, InotifyLimit, NodeObservations, RegistrationSocket};
 
-/// Something that is wrong.
+/// A problem that `doctor` has found, with its fix and the evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     pub(super) cause: Cause,
+    /// The name of the affected driver, or `None` if the problem is not tied to one driver.
     pub(super) driver: Option<String>,
-    /// One sentence.
+    /// A sentence that tells the user what is wrong.
     pub(super) problem: String,
-    /// One sentence.
+    /// A sentence that tells the user how to fix the problem.
     pub(super) fix: String,
+    /// The observations that support the finding, the strongest first.
     pub(super) evidence: Vec<String>,
 }
 
-/// What kind of mistake it is. The first ones explain most about the others.
+/// The category of a problem that `doctor` has found.
+///
+/// Findings are sorted in the order of these variants, because an earlier cause often explains the
+/// later causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Cause {
+    /// The kubelet has no inotify watch on its `plugins_registry` directory.
     KubeletDoesNotWatch,
+    /// The driver registers in a directory outside the kubelet's root directory.
     OtherRootDirectory,
+    /// The driver's pod does not run on this node.
     NotOnThisNode,
+    /// The driver does not respond on its socket, or responds too slowly for registrars.
     DriverUnreachable,
+    /// The driver's Probe fails, or reports that the driver is not ready.
     DriverNotReady,
+    /// The driver runs, but has no registration socket.
     NoRegistrar,
+    /// The registrar still runs, but its socket file was deleted.
     RegistrationSocketLost,
+    /// The registration socket exists, but does not respond to GetInfo.
     RegistrationSocketDead,
+    /// The driver, its registrar and the objects that need the driver disagree about the driver's
+    /// name.
     OtherName,
+    /// The registrar gives the kubelet a path that does not lead to the driver's socket.
     WrongEndpoint,
+    /// The driver or its registrar rejects the `:authority` header that the kubelet sends.
     AuthorityRefused,
+    /// The kubelet can find the driver, but does not accept its registration.
     KubeletRefuses,
+    /// The node has reached an inotify limit, or the kubelet's disk is full.
     LimitReached,
+    /// The kubelet's root directory is not on a shared mount.
     NoMountPropagation,
 }
 
 impl Finding {
-    /// Puts what shows it best first.
+    /// Adds the strongest evidence for this finding at the start of the evidence list.
     fn with_first_evidence(mut self, evidence: String) -> Self {
         self.evidence.insert(0, evidence);
         self
     }
 }
 
-/// Everything that is wrong with one driver, or with all that can be seen.
+/// Returns all problems of the node, sorted by cause. Checks only the named driver, or else every
+/// driver that was observed.
 pub(super) fn diagnose(facts: &NodeObservations, driver: Option<&str>) -> Vec<Finding> {
     let names = driver.map_or_else(|| facts.driver_names(), |name| BTreeSet::from([name]));
     let mut findings: Vec<_> =
@@ -78,11 +99,13 @@ pub(super) fn diagnose(facts: &NodeObservations, driver: Option<&str>) -> Vec<Fi
     findings
 }
 
+/// The advice for a finding in which a driver's pod does not run on the node.
 const MISSING_POD_FIX: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
      or an image that cannot be pulled.";
 
 impl NodeObservations {
-    /// Drivers that run here, should run here, or have left a registration socket.
+    /// Returns the names of the drivers that run on this node, should run on this node, or have
+    /// left a registration socket behind.
     pub(super) fn driver_names(&self) -> BTreeSet<&str> {
         let is_live = |it: &&RegistrationSocket| it.is_in_place || it.answer.is_ok();
         let registered =
@@ -95,13 +118,15 @@ impl NodeObservations {
         registered.chain(lost).chain(plugins).chain(used).filter(|name| !name.is_empty()).collect()
     }
 
-    /// Whether the kubelet sends the path of a driver's socket as `:authority`, if that is known.
+    /// Returns whether the kubelet is so old that it sends the driver's socket path as the
+    /// `:authority` header, or `None` if the kubelet's version is unknown.
     fn has_old_kubelet(&self) -> Option<bool> {
         let version = self.cluster.as_ref()?.version?;
         Some(version.plugin_authority() != Authority::Localhost)
     }
 
-    /// Problems that would only show up with other kubelets.
+    /// Returns a note for each driver that cannot work with kubelets before 1.26. There are no
+    /// notes if the kubelet's version is known, because a real conflict is then a finding.
     pub(super) fn compatibility_notes(&self) -> Vec<String> {
         if self.has_old_kubelet().is_some() {
             return Vec::new();
@@ -115,6 +140,7 @@ impl NodeObservations {
         notes.collect()
     }
 
+    /// Returns a line of evidence that names the kubelet's PID and root directory.
     pub(super) fn kubelet_evidence(&self) -> String {
         let kubelet = &self.kubelet;
         let (pid, root) = (kubelet.pid, kubelet.root.display());
@@ -122,7 +148,8 @@ impl NodeObservations {
     }
 }
 
-/// Looks at what concerns all drivers, after their own problems were found.
+/// Returns the problems of the kubelet that affect all drivers: a missing inotify watch, a reached
+/// inotify limit, a full disk, and missing mount propagation.
 fn check_kubelet(facts: &NodeObservations, findings: &[Finding]) -> Vec<Finding> {
     let kubelet = &facts.kubelet;
     let registry = kubelet.root.join("plugins_registry");
@@ -182,7 +209,8 @@ fn check_kubelet(facts: &NodeObservations, findings: &[Finding]) -> Vec<Finding>
     found
 }
 
-/// Text from a driver can be long. The beginning and the end say most.
+/// Turns a message into one line without a final full stop. A long message loses its middle part,
+/// because the beginning and the end are the most informative.
 fn shorten_message(text: &str) -> String {
     const HALF: usize = 100;
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");

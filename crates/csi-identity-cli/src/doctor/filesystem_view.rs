@@ -1,4 +1,4 @@
-//! The filesystem as another process sees it.
+//! Resolves paths as another process resolves them, inside the mount namespace of that process.
 
 use std::fs;
 use std::io;
@@ -13,15 +13,18 @@ use rustix::io::Errno;
 
 use super::procfs::{self, FileId};
 
+/// The flags that open a file only as a reference, without reading it. This also works for sockets.
 const OPEN_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
+/// The filesystem as another process sees it: the root directory and the mount table of that
+/// process.
 #[derive(Debug)]
 pub(super) struct FilesystemView {
     root: OwnedFd,
     mounts: Mounts,
 }
 
-/// A file that was found, but not opened for reading.
+/// An `O_PATH` descriptor of a file, with the file's metadata. The file is not open for reading.
 #[derive(Debug)]
 pub(super) struct FileHandle {
     pub(super) id: FileId,
@@ -32,7 +35,8 @@ pub(super) struct FileHandle {
 }
 
 impl FileHandle {
-    /// A path that leads to the file from this process, and is short enough for a socket.
+    /// Returns the path `/proc/self/fd/N`, through which this process can reach the file while the
+    /// handle exists. The path is always short enough for a socket address.
     pub(super) fn proc_fd_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
@@ -44,7 +48,8 @@ impl FilesystemView {
         Ok(Self { root, mounts })
     }
 
-    /// Finds a file by its absolute path. Links lead to where they lead for the other process.
+    /// Opens a handle to the file at an absolute path. Symlinks are resolved inside the other
+    /// process's root directory.
     pub(super) fn find(&self, path: &Path) -> io::Result<FileHandle> {
         let file = match openat2(&self.root, path, OPEN_FLAGS, Mode::empty(), ResolveFlags::IN_ROOT)
         {
@@ -67,13 +72,14 @@ impl FilesystemView {
         })
     }
 
-    /// The path here of a directory in another view.
+    /// Translates the path of a directory from the view `other` into this view. `id` identifies the
+    /// directory, so that a path that leads to another file is rejected.
     pub(super) fn translate(&self, other: &Self, path: &Path, id: FileId) -> Option<PathBuf> {
         let mut paths = procfs::translate_path(path, &other.mounts, &self.mounts).into_iter();
         paths.find(|path| self.find(path).is_ok_and(|entry| entry.id == id))
     }
 
-    /// Whether two paths lead to one file.
+    /// Returns whether both paths exist and lead to the same file.
     pub(super) fn is_same_file(&self, a: &Path, b: &Path) -> bool {
         matches!((self.find(a), self.find(b)), (Ok(a), Ok(b)) if a.id == b.id)
     }
@@ -92,7 +98,8 @@ impl FilesystemView {
         sockets
     }
 
-    /// Returns an error if we may not read the directory. A missing directory is fine.
+    /// Returns an error if permission to list the directory is denied. A missing directory is no
+    /// error.
     pub(super) fn check_access(&self, directory: &Path) -> io::Result<()> {
         match self.find(directory).and_then(|entry| fs::read_dir(entry.proc_fd_path())) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
@@ -100,7 +107,8 @@ impl FilesystemView {
         }
     }
 
-    /// What is in a directory, without hidden files. Nothing if it cannot be read.
+    /// Lists a directory without its hidden files, sorted by path. The list is empty if the
+    /// directory cannot be read.
     pub(super) fn list(&self, directory: &Path) -> Vec<(PathBuf, fs::FileType)> {
         let entries = self.find(directory).and_then(|entry| fs::read_dir(entry.proc_fd_path()));
         let mut found = Vec::new();

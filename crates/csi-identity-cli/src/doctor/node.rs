@@ -1,4 +1,4 @@
-//! Finds what matters for drivers on a node: the kubelet and its root directory, sockets, registrars.
+//! Inspects a node through /proc to find the kubelet, its root directory, registrars and sockets.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -24,7 +24,8 @@ use super::process::{
 };
 use super::procfs;
 
-/// Root directories of kubelets that manifests name.
+/// The kubelet root directories that the manifests of drivers commonly use. The first entry is the
+/// default of Kubernetes.
 const KNOWN_KUBELET_ROOTS: [&str; 6] = [
     "/var/lib/kubelet",
     "/var/lib/k0s/kubelet",
@@ -34,13 +35,14 @@ const KNOWN_KUBELET_ROOTS: [&str; 6] = [
     "/cm/local/apps/kubernetes/var/kubelet",
 ];
 
-/// Where a kubelet looks for registration sockets.
+/// The subdirectory of the kubelet's root directory that the kubelet watches for registration
+/// sockets.
 const REGISTRY_DIRECTORY: &str = "plugins_registry";
 
-/// A node whose sockets have not been asked yet.
+/// The result of inspecting a node's processes and files, before any socket is called.
 #[derive(Debug)]
 pub(super) struct InspectedNode {
-    /// What the cluster probably calls it.
+    /// The probable name of the Node object.
     pub(super) name: String,
     pub(super) kubelet: KubeletState,
     pub(super) registrations: Vec<FoundRegistrationSocket>,
@@ -48,11 +50,13 @@ pub(super) struct InspectedNode {
     pub(super) plugins: Vec<PathBuf>,
     pub(super) folders: Vec<(String, Duration)>,
     pub(super) used: BTreeSet<String>,
+    /// A message for each check that `doctor` had to skip, with the reason.
     pub(super) unchecked: Vec<String>,
     registrars: Vec<Registrar>,
     view: FilesystemView,
 }
 
+/// A registration socket that was found on the node, but has not been called yet.
 #[derive(Debug)]
 pub(super) struct FoundRegistrationSocket {
     pub(super) path: PathBuf,
@@ -60,7 +64,7 @@ pub(super) struct FoundRegistrationSocket {
     pub(super) is_from_last_boot: bool,
 }
 
-/// A process that listens on a registration socket.
+/// A running registrar: the processes that listen on the registration socket of one driver.
 #[derive(Debug)]
 struct Registrar {
     driver: String,
@@ -68,15 +72,17 @@ struct Registrar {
     directory: RegistrarDirectory,
 }
 
-/// Where a registrar has its socket.
+/// The directory in which a registrar has created its socket.
 #[derive(Debug)]
 enum RegistrarDirectory {
-    /// The path for the kubelet.
+    /// The directory exists, and has this path in the kubelet's mount namespace.
     At(PathBuf),
+    /// The directory was deleted, although the registrar's container still has it mounted.
     Deleted,
 }
 
-/// Looks at the node whose filesystem is at `root`. Asks and changes nothing.
+/// Inspects the processes and files of the node whose filesystem is at `root`. This calls no
+/// socket and changes nothing.
 pub(super) fn inspect_node(root: &Path) -> anyhow::Result<InspectedNode> {
     let proc = root.join("proc");
     let processes =
@@ -120,7 +126,7 @@ pub(super) fn inspect_node(root: &Path) -> anyhow::Result<InspectedNode> {
 }
 
 impl InspectedNode {
-    /// The socket that the kubelet finds at a path.
+    /// Returns a handle to the socket file that the kubelet would find at this path.
     pub(super) fn open_socket(&self, path: &Path) -> Result<FileHandle, SocketError> {
         let entry = self.view.find(path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => SocketError::Missing,
@@ -129,7 +135,8 @@ impl InspectedNode {
         if entry.is_socket { Ok(entry) } else { Err(SocketError::NotASocket) }
     }
 
-    /// Registrars that are not among the processes behind the sockets that the kubelet finds.
+    /// Returns the running registrars that the kubelet cannot reach. `reachable_pids` are the
+    /// processes that responded on a socket in the kubelet's `plugins_registry`.
     pub(super) fn lost_registrars(&self, found: &[u32]) -> Vec<LostRegistrar> {
         let is_found = |it: &&Registrar| it.pids.iter().any(|pid| found.contains(pid));
         let lost = self.registrars.iter().filter(|registrar| !is_found(registrar));
@@ -162,7 +169,10 @@ fn registrar_directories(
     listeners.iter().map(directory).collect()
 }
 
-/// Finds out which root directory the kubelet has. What it watches is the best evidence.
+/// Determines the kubelet's root directory, and whether the kubelet watches `plugins_registry`.
+///
+/// The best evidence for the root directory is an inotify watch of the kubelet. The fallbacks are
+/// the flag `--root-dir`, the location of the kubelet's own socket, and the default path.
 fn inspect_kubelet(
     process: &Process,
     listeners: &[Listener<'_>],
@@ -216,8 +226,8 @@ fn inspect_kubelet(
     (kubelet, unchecked)
 }
 
-/// Registration sockets where the kubelet looks, where it might be expected to, and where registrars
-/// put them.
+/// Finds the registration sockets in the kubelet's `plugins_registry`, in the registries of all
+/// well-known root directories, and in the directories that running registrars use.
 fn find_registration_sockets(
     registry: &Path,
     directories: &[Option<RegistrarDirectory>],
@@ -246,7 +256,10 @@ fn find_registration_sockets(
     found
 }
 
-/// Registrars whose socket should be in the kubelet's registry, as far as their driver is known.
+/// Returns the running registrars that created their socket in the kubelet's `plugins_registry` or
+/// in a deleted directory. A socket whose file name has no driver name is skipped.
+///
+/// `directories` has one entry for each listener.
 fn find_registrars(
     listeners: &[Listener<'_>],
     registry: &Path,
@@ -268,7 +281,8 @@ fn find_registrars(
         .collect()
 }
 
-/// Drivers of the volumes that pods have, as the kubelet notes them for the time after a restart.
+/// Returns the drivers whose volumes are used by pods on this node. The names come from the
+/// `vol_data.json` files, which the kubelet writes to recover its state after a restart.
 fn drivers_in_use(root: &Path, view: &FilesystemView) -> BTreeSet<String> {
     let mut drivers = BTreeSet::new();
     for (pod, _) in view.list(&root.join("pods")) {
@@ -285,7 +299,8 @@ fn drivers_in_use(root: &Path, view: &FilesystemView) -> BTreeSet<String> {
     drivers
 }
 
-/// Whether no socket can be created any more.
+/// Returns whether the directory's filesystem has no free blocks or no free inodes, so that
+/// drivers cannot create their sockets.
 fn is_disk_full(directory: &FileHandle) -> bool {
     statvfs(directory.proc_fd_path()).is_ok_and(|disk| {
         // Some file systems do not count files.
@@ -293,7 +308,8 @@ fn is_disk_full(directory: &FileHandle) -> bool {
     })
 }
 
-/// Tries whether a process of this user can still watch a directory.
+/// Returns the inotify limit that the current user has reached, if any. The function finds out by
+/// creating an inotify instance and a watch on `directory`.
 fn exhausted_inotify_limit(directory: Option<FileHandle>) -> Option<InotifyLimit> {
     let inotify = match inotify::init(CreateFlags::CLOEXEC) {
         Ok(inotify) => inotify,
@@ -304,7 +320,8 @@ fn exhausted_inotify_limit(directory: Option<FileHandle>) -> Option<InotifyLimit
     (watch == Err(Errno::NOSPC)).then_some(InotifyLimit::Watches)
 }
 
-/// The name of the Node: from the manifest of a pod, or as a kubelet chooses it.
+/// Returns the name of the Node object: `$NODE_NAME`, or else the kubelet's `--hostname-override`,
+/// or else the host name in lower case.
 fn node_name(kubelet: &Process) -> String {
     let arguments = kubelet.read("cmdline");
     let name = std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty());
@@ -313,6 +330,7 @@ fn node_name(kubelet: &Process) -> String {
     name.unwrap_or_else(|| uname().nodename().to_string_lossy().to_lowercase())
 }
 
+/// Returns the time when the node booted, or the Unix epoch if `/proc/stat` cannot be read.
 fn boot_time(proc: &Path) -> SystemTime {
     let stat = fs::read_to_string(proc.join("stat")).unwrap_or_default();
     let seconds = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok());

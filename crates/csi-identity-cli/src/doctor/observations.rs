@@ -1,4 +1,4 @@
-//! What can be seen of the drivers on a node, as plain data.
+//! Defines the data that `doctor` collects about a node, which is the input of the diagnosis.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,10 @@ use csi_identity::proto::pluginregistration::v1::PluginInfo;
 use csi_identity::{CallError, PluginName};
 use csi_testkit::kubelet::Version;
 
-/// Everything that [`diagnose`](super::diagnosis::diagnose) knows. Paths are those of the kubelet.
+/// All data that `doctor` has collected about the kubelet, the drivers and the cluster.
+///
+/// This is the only input of [`diagnose`](super::diagnosis::diagnose). All paths are valid in the
+/// kubelet's mount namespace.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodeObservations {
     pub(super) kubelet: KubeletState,
@@ -21,16 +24,17 @@ pub(super) struct NodeObservations {
     pub(super) folders: Vec<(String, Duration)>,
     /// Drivers whose volumes pods on this node have.
     pub(super) used: BTreeSet<String>,
-    /// What could not be looked at, and why.
+    /// A message for each check that `doctor` had to skip, with the reason.
     pub(super) unchecked: Vec<String>,
-    /// What the API server says, if it was asked.
+    /// The data from the API server, or `None` if the API server could not be queried.
     pub(super) cluster: Option<ClusterState>,
 }
 
+/// The kubelet's process, and the state of its root directory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KubeletState {
     pub(super) pid: u32,
-    /// Its root directory, such as `/var/lib/kubelet`.
+    /// The kubelet's root directory, such as `/var/lib/kubelet`.
     pub(super) root: PathBuf,
     /// How the root directory was found.
     pub(super) evidence: String,
@@ -38,19 +42,20 @@ pub(super) struct KubeletState {
     pub(super) is_watching: Option<bool>,
     /// What the kernel refuses to a process of the same user, such as another inotify instance.
     pub(super) used_up: Option<InotifyLimit>,
+    /// Whether the filesystem of the root directory has no free blocks or no free inodes.
     pub(super) is_disk_full: bool,
     /// Whether mounts of containers reach the node.
     pub(super) is_shared: bool,
 }
 
-/// A limit of inotify.
+/// A per-user limit that the kernel sets for inotify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InotifyLimit {
     Instances,
     Watches,
 }
 
-/// A socket that tells a kubelet about a driver.
+/// A registrar's socket, through which the kubelet discovers a driver, with its GetInfo response.
 #[derive(Clone, Debug)]
 pub(super) struct RegistrationSocket {
     pub(super) path: PathBuf,
@@ -63,7 +68,7 @@ pub(super) struct RegistrationSocket {
     pub(super) refuses_kubelets: Option<String>,
 }
 
-/// A registrar that runs, but whose socket the kubelet cannot find any more.
+/// A registrar that still runs, but listens on a socket that the kubelet can no longer find.
 #[derive(Clone, Debug)]
 pub(super) struct LostRegistrar {
     pub(super) driver: String,
@@ -71,35 +76,37 @@ pub(super) struct LostRegistrar {
     pub(super) reason: LostReason,
 }
 
+/// The reason why the kubelet can no longer find the socket of a running registrar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LostReason {
-    /// The socket was deleted, or another process has replaced it.
+    /// The socket file was deleted, or another process has replaced the file.
     SocketDeleted,
-    /// `plugins_registry` was deleted, and perhaps created again.
+    /// The directory `plugins_registry` was deleted, and perhaps created again.
     RegistryDeleted,
 }
 
-/// The socket of a driver.
+/// A path where a driver's CSI socket is expected, with the results of calling that socket.
 #[derive(Clone, Debug)]
 pub(super) struct DriverSocket {
     pub(super) path: PathBuf,
     pub(super) answer: Result<DriverResponses, SocketError>,
 }
 
-/// What a driver answered.
+/// A driver's responses to GetPluginInfo, Probe and NodeGetInfo.
 #[derive(Clone, Debug)]
 pub(super) struct DriverResponses {
     /// From GetPluginInfo.
     pub(super) name: Result<String, SocketError>,
     pub(super) name_took: Duration,
-    /// Whether Probe says that it is ready.
+    /// Whether Probe reported that the driver is ready.
     pub(super) is_ready: Result<bool, SocketError>,
     pub(super) node: Result<NodeGetInfoResponse, SocketError>,
-    /// Whether it answers to kubelets before 1.26, which send its path as `:authority`.
+    /// Whether the driver accepts calls from kubelets before 1.26, which send the socket path as
+    /// the `:authority` header.
     pub(super) accepts_old_kubelets: bool,
 }
 
-/// What the API server knows about the drivers of a node.
+/// The data from the API server about this node and the CSI drivers of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterState {
     pub(super) node: String,
@@ -117,13 +124,14 @@ pub(super) struct ClusterState {
     pub(super) missing_pods: Vec<MissingPod>,
     /// Warnings about pods of this node and claims that wait.
     pub(super) events: Vec<String>,
+    /// A message for each kind of object that could not be listed completely, with the reason.
     pub(super) unchecked: Vec<String>,
 }
 
-/// An object that needs a driver.
+/// A StorageClass or PV, together with the name of the CSI driver that the object needs.
 #[derive(Clone, Debug)]
 pub(super) struct DriverReference {
-    /// Such as `StorageClass fast`.
+    /// The kind and name of the object, such as `StorageClass fast`.
     pub(super) object: String,
     pub(super) driver: String,
 }
@@ -131,25 +139,26 @@ pub(super) struct DriverReference {
 /// A driver's DaemonSet whose pod does not run on this node.
 #[derive(Clone, Debug)]
 pub(super) struct MissingPod {
-    /// Namespace and name.
+    /// The DaemonSet as `namespace/name`.
     pub(super) daemon_set: String,
-    /// Its pods, as JSON. The name of the driver is somewhere in it.
+    /// The DaemonSet's pod template as JSON text, which is searched for the name of a driver.
     pub(super) template: String,
     /// Why the pod is waiting, such as `ImagePullBackOff`. None if the pod does not exist.
     pub(super) waits_for: Option<String>,
 }
 
-/// Why a socket does not do its work.
+/// The reason why a gRPC call on a Unix socket failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SocketError {
     Missing,
     NotASocket,
-    /// No process listens.
+    /// The socket file exists, but no process listens on the socket.
     NoListener,
-    /// No answer within this time.
+    /// The server did not respond within this timeout.
     Timeout(Duration),
-    /// The server does not know the call.
+    /// The server returned the gRPC code `UNIMPLEMENTED`.
     Unimplemented,
+    /// The call failed for another reason, which this message describes.
     Failed(String),
 }
 
@@ -187,12 +196,13 @@ impl From<CallError> for SocketError {
 }
 
 impl RegistrationSocket {
-    /// What it answers, if it is for CSI.
+    /// Returns the GetInfo response, if the call succeeded and the plugin is a CSI driver.
     pub(super) fn csi_plugin_info(&self) -> Option<&PluginInfo> {
         self.answer.as_ref().ok().filter(|info| info.r#type == "CSIPlugin")
     }
 
-    /// Where it says that the driver is. Without an endpoint, it is the driver's socket itself.
+    /// Returns the path of the driver's socket, as the registrar reports it. An empty endpoint
+    /// means that the registration socket also serves the driver.
     pub(super) fn endpoint(&self) -> Option<&Path> {
         let endpoint = &self.csi_plugin_info()?.endpoint;
         Some(if endpoint.is_empty() { &self.path } else { Path::new(endpoint) })
@@ -213,13 +223,13 @@ impl DriverSocket {
         self.answer.as_ref().ok()?.name.as_deref().ok()
     }
 
-    /// Whether its directory has this name.
+    /// Returns whether the socket's parent directory has this name.
     pub(super) fn is_in_directory(&self, name: &str) -> bool {
         self.path.parent().is_some_and(|folder| folder.ends_with(name))
     }
 }
 
-/// The driver that a registration socket is named after.
+/// Extracts the driver name from the path of a registration socket, which ends in `NAME-reg.sock`.
 pub(super) fn driver_name_from_socket(socket: &Path) -> Option<&str> {
     let name = socket.file_name()?.to_str()?.strip_suffix("-reg.sock")?;
     name.parse::<PluginName>().is_ok().then_some(name)

@@ -1,4 +1,4 @@
-//! The processes of a node: its kubelet, and those that listen on sockets for it.
+//! Lists the processes of a node, and finds the kubelet and the registrars among them.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -11,28 +11,31 @@ use csi_identity::Mounts;
 use super::filesystem_view::FilesystemView;
 use super::procfs::{self, FileId};
 
-/// Programs with a kubelet in them.
+/// The process names of the kubelet, and of the binaries that embed a kubelet.
 const KUBELET_PROCESS_NAMES: [&str; 5] =
     ["kubelet", "kubelite", "k3s-server", "k3s-agent", "hyperkube"];
 
+/// A process of the node, which is inspected through its directory in /proc.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) pid: u32,
+    /// The name of the process, from `/proc/PID/comm`.
     name: String,
     /// Its directory in /proc.
     folder: PathBuf,
 }
 
-/// A socket that processes listen on. There are several after a fork, and none that can be seen
-/// without the right to.
+/// A listening Unix socket, with the processes that have the socket open.
 #[derive(Debug)]
 pub(super) struct Listener<'a> {
-    /// Where the socket was created, in the view of its process.
+    /// The path to which the socket was bound, in the mount namespace of its process.
     pub(super) path: PathBuf,
+    /// The processes that have the socket open. A fork gives several owners, and the list is empty
+    /// if `doctor` may not inspect the owners.
     pub(super) owners: Vec<&'a Process>,
 }
 
-/// All processes in a `/proc`.
+/// Lists the processes in a /proc directory, sorted by PID.
 pub(super) fn list_processes(proc: &Path) -> io::Result<Vec<Process>> {
     let mut processes = Vec::new();
     for entry in fs::read_dir(proc)? {
@@ -47,7 +50,8 @@ pub(super) fn list_processes(proc: &Path) -> io::Result<Vec<Process>> {
     Ok(processes)
 }
 
-/// Sockets of kubelets and registrars.
+/// Finds the listening sockets of kubelets and registrars, sorted by path, and the processes that
+/// own each socket.
 pub(super) fn find_listeners(processes: &[Process]) -> Vec<Listener<'_>> {
     let mut namespaces = HashSet::new();
     let mut found = HashMap::new();
@@ -78,13 +82,14 @@ pub(super) fn find_listeners(processes: &[Process]) -> Vec<Listener<'_>> {
     listeners
 }
 
-/// A kubelet has a socket in this directory of its root directory. Its file is renamed afterwards.
+/// Returns whether a socket is the kubelet's pod-resources socket. Only the directory is compared,
+/// because the kubelet renames the file after binding the socket.
 pub(super) fn is_kubelet_socket(socket: &Path) -> bool {
     socket.parent().is_some_and(|folder| folder.ends_with("pod-resources"))
 }
 
-/// Registrars have their sockets in the kubelet's `plugins_registry`, which most see as
-/// `/registration`.
+/// Returns whether a path looks like a registration socket. Registrars create these sockets in the
+/// kubelet's `plugins_registry`, which most containers mount at `/registration`.
 pub(super) fn is_registrar_socket(socket: &Path) -> bool {
     let is_in = |name| socket.parent().is_some_and(|folder| folder.ends_with(name));
     socket.as_os_str().as_encoded_bytes().ends_with(b"-reg.sock")
@@ -92,6 +97,8 @@ pub(super) fn is_registrar_socket(socket: &Path) -> bool {
         || is_in("plugins_registry")
 }
 
+/// Finds the kubelet by its process name or its pod-resources socket. Fails unless there is exactly
+/// one kubelet.
 pub(super) fn find_kubelet<'a>(
     processes: &'a [Process],
     listeners: &[Listener<'a>],
@@ -125,6 +132,7 @@ impl Process {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
+    /// Opens the filesystem as this process sees it in its mount namespace.
     pub(super) fn filesystem_view(&self) -> io::Result<FilesystemView> {
         let mounts = fs::read(self.folder.join("mountinfo"))?;
         FilesystemView::new(&self.folder.join("root"), Mounts::parse(&mounts))
@@ -135,7 +143,7 @@ impl Process {
         fs::metadata(&self.folder).map(|folder| folder.uid())
     }
 
-    /// The files and directories that it watches.
+    /// Returns the files and directories that the process watches with inotify.
     pub(super) fn inotify_watches(&self) -> io::Result<HashSet<FileId>> {
         let mut watches = HashSet::new();
         for entry in fs::read_dir(self.folder.join("fdinfo"))? {
@@ -151,7 +159,7 @@ impl Process {
         procfs::field_value(&self.read("status"), "PPid")?.parse().ok()
     }
 
-    /// Inodes of its sockets.
+    /// Returns the inode numbers of the sockets that the process has open.
     fn socket_inodes(&self) -> impl Iterator<Item = u64> {
         let entries = fs::read_dir(self.folder.join("fd")).into_iter().flatten().flatten();
         entries.filter_map(|entry| {

@@ -1,21 +1,21 @@
-//! Reads what the kernel writes in /proc. Lines that are not as expected are skipped.
+//! Parses the files in /proc that `doctor` needs. Malformed lines are skipped.
 
 use std::path::{Path, PathBuf};
 
 use csi_identity::Mounts;
 use rustix::fs::makedev;
 
-/// Flag of a Unix socket that accepts connections.
+/// The flag in `/proc/PID/net/unix` that marks a listening socket.
 const ACCEPTS_CONNECTIONS: u32 = 1 << 16;
 
-/// A file: the device of its filesystem, and its inode.
+/// The identity of a file, independent of its path: the device of its filesystem, and its inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FileId {
     pub(super) device: u64,
     pub(super) inode: u64,
 }
 
-/// Sockets in `/proc/PID/net/unix` that accept connections and have a path: inode and path.
+/// Parses the text of `/proc/PID/net/unix`, and returns the listening sockets that have a path.
 pub(super) fn parse_listening_sockets(text: &str) -> impl Iterator<Item = (u64, &Path)> {
     text.lines().filter_map(|line| {
         // Names that are not in the file system start with an '@'.
@@ -27,7 +27,8 @@ pub(super) fn parse_listening_sockets(text: &str) -> impl Iterator<Item = (u64, 
     })
 }
 
-/// What an inotify instance watches, from `/proc/PID/fdinfo/FD`.
+/// Parses the text of `/proc/PID/fdinfo/FD`, and returns the files that this inotify instance
+/// watches.
 pub(super) fn parse_inotify_watches(text: &str) -> impl Iterator<Item = FileId> {
     text.lines().filter_map(|line| {
         let fields = line.strip_prefix("inotify ")?;
@@ -38,12 +39,13 @@ pub(super) fn parse_inotify_watches(text: &str) -> impl Iterator<Item = FileId> 
     })
 }
 
-/// The value of a line such as `mnt_id: 25`.
+/// Returns the value of the line `NAME: VALUE` in a /proc file, such as `25` for `mnt_id: 25`.
 pub(super) fn field_value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
 }
 
-/// An argument of a kubelet, such as `root-dir`. k3s has them inside of `--kubelet-arg`.
+/// Returns the last value of a flag, such as `root-dir`, in the kubelet's `/proc/PID/cmdline`. The
+/// flag may also be inside the `--kubelet-arg` of k3s.
 pub(super) fn kubelet_flag<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> {
     let mut args = cmdline.split('\0').map(|arg| {
         let arg = arg.strip_prefix("--kubelet-arg=").unwrap_or(arg);
@@ -60,8 +62,8 @@ pub(super) fn kubelet_flag<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> 
     found.filter(|value| !value.is_empty())
 }
 
-/// Where a directory of one process can be found by another one, the shortest path first. Something
-/// else may be mounted over it.
+/// Translates a path from one mount namespace into another, and returns all candidates, the
+/// shortest first. The caller must verify a candidate, because another mount may hide it.
 pub(super) fn translate_path(path: &Path, from: &Mounts, to: &Mounts) -> Vec<PathBuf> {
     let Some(mount) = from.above(path) else { return Vec::new() };
     let inside = mount.root.join(path.strip_prefix(&mount.point).unwrap_or(path));

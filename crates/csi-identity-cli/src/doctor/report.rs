@@ -1,4 +1,4 @@
-//! Writes what was found: the cause, the fix, the evidence, and what is still open.
+//! Prints the report of `doctor`: each problem with its fix, the evidence, and the skipped checks.
 
 use std::io::{self, Write};
 
@@ -8,6 +8,7 @@ use super::diagnosis::Finding;
 use super::observations::NodeObservations;
 use crate::output::{OutputFormat, printable, write_json};
 
+/// Writes the findings of `doctor` as text or JSON. `driver` is the driver that the user named.
 pub(super) fn write_report(
     out: &mut dyn Write,
     format: OutputFormat,

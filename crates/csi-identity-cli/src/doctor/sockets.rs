@@ -1,4 +1,4 @@
-//! Asks the sockets of drivers what a kubelet asks, all of them at the same time.
+//! Calls the sockets of a node's registrars and drivers concurrently, as a kubelet would call them.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,13 +15,15 @@ use super::observations::{
     DriverResponses, DriverSocket, NodeObservations, RegistrationSocket, SocketError,
 };
 
-/// How long a registrar may take for GetInfo, as in a kubelet.
+/// The timeout for a registrar's GetInfo, which is the same as the kubelet's timeout.
 const GET_INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a driver may take. A kubelet waits two minutes for NodeGetInfo, people do not.
+/// The timeout for each call to a driver. The kubelet waits two minutes for NodeGetInfo, which is
+/// too long for an interactive command.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks registrars first, because they know where the drivers are.
+/// Calls all registration sockets and driver sockets of the node, and returns the observations.
+/// The registrars are called first, because their responses name the drivers' sockets.
 pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
     let registrations = node.registrations.iter().map(|socket| query_registrar(node, socket));
     let (registrations, pids): (Vec<_>, Vec<_>) = join_all(registrations).await.into_iter().unzip();
@@ -50,7 +52,8 @@ pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
     }
 }
 
-/// Also returns the process that listens.
+/// Calls GetInfo on a registration socket, and identifies the listening process. The call is made
+/// twice: with `localhost` as the `:authority` header, and with the value that kubelets send.
 async fn query_registrar(
     node: &InspectedNode,
     socket: &FoundRegistrationSocket,
@@ -80,6 +83,8 @@ async fn query_registrar(
     (registration, pid)
 }
 
+/// Calls GetPluginInfo, Probe and NodeGetInfo on a driver's socket. A second GetPluginInfo call
+/// tests the `:authority` header that kubelets before 1.26 send.
 async fn query_driver(node: &InspectedNode, path: PathBuf) -> DriverSocket {
     let entry = match node.open_socket(&path) {
         Ok(entry) => entry,
@@ -106,6 +111,7 @@ async fn query_driver(node: &InspectedNode, path: PathBuf) -> DriverSocket {
     DriverSocket { path, answer }
 }
 
+/// Creates a gRPC client for a socket, which sends the given `:authority` header.
 fn new_client(socket: &FileHandle, authority: Authority, limit: Duration) -> Client {
     // The limit of the call ends first, and is what people read.
     let options = ConnectOptions { timeout: limit * 2, authority };
@@ -113,7 +119,8 @@ fn new_client(socket: &FileHandle, authority: Authority, limit: Duration) -> Cli
     Client::with_channel(Channel::new(endpoint, &options), limit)
 }
 
-/// The process that listens on a socket. None if it is in another container or does not answer.
+/// Returns the PID of the process that listens on a socket. Returns `None` if the connection
+/// fails, or if the process is in a PID namespace that `doctor` cannot see.
 async fn listener_pid(socket: &FileHandle) -> Option<u32> {
     let stream =
         timeout(GET_INFO_TIMEOUT, UnixStream::connect(socket.proc_fd_path())).await.ok()?.ok()?;

@@ -1,4 +1,4 @@
-//! Sums up a driver: nodes and objects with the same cause become one sentence.
+//! Summarizes the state of a driver, with one sentence for all nodes or objects that share a cause.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,30 +8,36 @@ use csi_controllers::status::{
 };
 use serde::Serialize;
 
-/// Names that a sentence gives as examples.
+/// The maximum number of nodes or objects that one sentence names as examples.
 const MAX_NAMES: usize = 3;
-/// Reasons that get their own sentence, for each state or operation. They may differ on each node.
+/// The maximum number of sentences for one node state or operation. Without this limit, a reason
+/// that differs on each node would give one sentence for each node.
 const MAX_REASONS: usize = 3;
 
+/// The state of one driver, with sentences that describe its problems. The field names are the keys
+/// of the JSON output.
 #[derive(Serialize)]
 pub(super) struct DriverSummary<'a> {
-    /// None if no node is known to be ready, but some may be.
+    /// The number of nodes on which the driver is ready, or `None` if no node is known to be ready
+    /// but some nodes may be ready.
     pub(super) ready: Option<usize>,
-    /// The number of nodes with each version.
+    /// The number of nodes that run each version of the driver.
     versions: BTreeMap<&'a str, usize>,
-    /// These make the exit code 1.
+    /// Sentences about failures of the driver. Any entry makes the command exit with 1.
     pub(super) problems: Vec<String>,
-    /// What differs or waits without being a problem.
+    /// Sentences about harmless observations, such as mixed versions or a PVC that waits briefly.
     pub(super) notes: Vec<String>,
-    /// What does not work, although nothing may need it.
+    /// Sentences about features that do not work in this cluster, but that may be unused.
     pub(super) warnings: Vec<String>,
+    /// Sentences about the nodes on which the driver's readiness is unknown, with the reason.
     pub(super) unknown: Vec<String>,
     #[serde(flatten)]
     pub(super) driver: &'a Driver,
 }
 
 impl<'a> DriverSummary<'a> {
-    /// A driver that `is_named` by the user is expected to run somewhere.
+    /// Summarizes the state of a driver. `is_named` says that the user has named this driver on the
+    /// command line, in which case the driver is expected to run on some node.
     pub(super) fn new(driver: &'a Driver, is_named: bool) -> Self {
         let in_state = |state| driver.nodes.iter().filter(move |it| it.state == state);
         let ready = in_state(NodeState::Ready).count();
@@ -81,7 +87,7 @@ impl<'a> DriverSummary<'a> {
     }
 }
 
-/// Each kind of object that can wait. None if they cannot be read.
+/// Returns the driver's waiting PVCs, attachments, mounts, PVs and snapshots.
 pub(super) fn waiting_by_kind(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5] {
     [
         ("PVC", driver.claims.as_deref()),
@@ -92,12 +98,12 @@ pub(super) fn waiting_by_kind(driver: &Driver) -> [(&'static str, Option<&[Waiti
     ]
 }
 
-/// The nodes with each version, the most common one first.
+/// Groups the nodes by the version of the driver, with the most common version first.
 pub(super) fn nodes_by_version(driver: &Driver) -> Vec<(&str, Vec<&Node>)> {
     group_nodes_by_identity(driver, |identity| Some(identity.version.as_str()))
 }
 
-/// The same for the lists of capabilities.
+/// Groups the nodes by the driver's list of capabilities, with the most common list first.
 pub(super) fn nodes_by_capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)> {
     group_nodes_by_identity(driver, |identity| match identity.capabilities.as_deref()? {
         [] => Some("none".to_owned()),
@@ -105,7 +111,7 @@ pub(super) fn nodes_by_capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)
     })
 }
 
-/// Groups items by a key, the largest group first.
+/// Groups items by a key. The largest group comes first, and equal sizes are sorted by key.
 pub(super) fn group_by<T: Copy, K: Ord>(
     items: impl IntoIterator<Item = T>,
     key: impl Fn(T) -> K,
@@ -117,22 +123,25 @@ pub(super) fn group_by<T: Copy, K: Ord>(
     groups
 }
 
-/// The pod or host in the identity of a Lease's holder, without the random suffix.
+/// Returns the name of the pod or host in a Lease's `holderIdentity`, without the random suffix.
 pub(super) fn replica_name(holder: &str) -> &str {
     holder.split_once('_').map_or(holder, |(name, _)| name)
 }
 
+/// Formats a count with its noun in the singular or plural, such as `1 node` or `3 nodes`.
 pub(super) fn count_with_noun(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Such as `a, b, c and 7 more`.
+/// Lists the first few names and counts the rest, such as `a, b, c and 7 more`.
 pub(super) fn list_examples(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
     let more = names.len().saturating_sub(MAX_NAMES);
     let first = names.take(MAX_NAMES).map(|it| it.to_string()).collect::<Vec<_>>().join(", ");
     if more == 0 { first } else { format!("{first} and {more} more") }
 }
 
+/// Groups the nodes by a value from the identity that the driver publishes on each node. Nodes
+/// without that value are left out.
 fn group_nodes_by_identity<'a, K: Ord>(
     driver: &'a Driver,
     fact: impl Fn(&'a Identity) -> Option<K>,
@@ -141,7 +150,7 @@ fn group_nodes_by_identity<'a, K: Ord>(
     groups.into_iter().filter_map(|(fact, nodes)| Some((fact?, nodes))).collect()
 }
 
-/// Groups by the most common reasons, and puts all others into one last group.
+/// Groups items by the text of their reason, and merges the rare reasons into one last group.
 fn group_by_reason<'a, T>(
     items: impl IntoIterator<Item = &'a T>,
     reason: impl Fn(&'a T) -> &'a str,
@@ -150,7 +159,7 @@ fn group_by_reason<'a, T>(
     merge_rare_reasons(group_by(items, |item| given(item).to_owned()))
 }
 
-/// Keeps the first groups, and joins the others.
+/// Limits the number of groups to [`MAX_REASONS`], by merging the last groups into one group.
 fn merge_rare_reasons<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<T>)> {
     if groups.len() > MAX_REASONS {
         let rest = groups.split_off(MAX_REASONS - 1);
@@ -160,8 +169,10 @@ fn merge_rare_reasons<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<
     groups
 }
 
-/// Groups mounts whose errors differ only in paths, IDs and numbers. If that leaves too many groups, it groups
-/// them by the step and the gRPC code, which precede the driver's message.
+/// Groups the failing mounts whose errors differ only in paths, IDs and numbers.
+///
+/// If that leaves too many groups, the mounts are grouped by the kubelet's step and the gRPC code,
+/// which precede the driver's message.
 fn group_by_mount_error(mounts: Vec<&Waiting>) -> Vec<(String, Vec<&Waiting>)> {
     let is_variable = |letter: char| letter == '/' || letter.is_ascii_digit();
     let mut groups = group_by(mounts.clone(), |mount| {
@@ -181,14 +192,18 @@ fn group_by_mount_error(mounts: Vec<&Waiting>) -> Vec<(String, Vec<&Waiting>)> {
     merge_rare_reasons(groups.collect())
 }
 
+/// Lists the names of the first few nodes and counts the rest.
 fn list_node_names(nodes: &[&Node]) -> String {
     list_examples(nodes.iter().map(|it| &it.name))
 }
 
+/// Returns the storage faults that the driver has published on this node, if any.
 fn reported_faults(node: &Node) -> Option<&str> {
     node.identity.as_ref()?.faults.as_deref()
 }
 
+/// Returns sentences about the nodes on which the driver does not work. A node is only a note
+/// during a rolling update of its pod, and otherwise a problem.
 fn describe_node_states(driver: &Driver, updating: bool) -> Vec<String> {
     let mut sentences = Vec::new();
     for (state, words) in [
@@ -208,12 +223,15 @@ fn describe_node_states(driver: &Driver, updating: bool) -> Vec<String> {
     sentences
 }
 
+/// Returns a sentence for each storage fault that the driver has published on some nodes.
 fn describe_storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
     let faulty = driver.nodes.iter().filter(|it| reported_faults(it).is_some());
     let groups = group_by_reason(faulty, |it| reported_faults(it).unwrap_or_default()).into_iter();
     groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", list_node_names(&nodes)))
 }
 
+/// Returns a sentence that says why the pods of one of the driver's workloads do not run. For a
+/// crashing container, the sentence includes the command that shows the container's log.
 fn describe_workload_failure(failure: &WorkloadFailure) -> String {
     let WorkloadFailure { workload, pods, crashing_container, reason, .. } = failure;
     let Some(pod) = &failure.pod else { return format!("{workload} {reason}") };
@@ -225,7 +243,8 @@ fn describe_workload_failure(failure: &WorkloadFailure) -> String {
     format!("{workload}: pod {name}{others} does not run: {reason}{}", advice.unwrap_or_default())
 }
 
-/// One sentence for each method. With local volumes, many nodes may report it.
+/// Returns one sentence for each CSI method that keeps failing. The reports of all controller
+/// instances are merged, because with local volumes many nodes may report the same outage.
 fn describe_outages(driver: &Driver) -> impl Iterator<Item = String> {
     let methods = group_by(driver.outages.iter().flatten(), |outage| &outage.method);
     methods.into_iter().map(|(_, outages)| {
@@ -241,6 +260,8 @@ fn describe_outages(driver: &Driver) -> impl Iterator<Item = String> {
     })
 }
 
+/// Returns sentences about the controllers that are paused because their driver is not ready. A
+/// pause is a problem if it stops the work, and otherwise a note.
 fn describe_pauses(driver: &Driver, are_problems: bool) -> impl Iterator<Item = String> {
     let all = driver
         .pauses
@@ -259,7 +280,8 @@ fn describe_pauses(driver: &Driver, are_problems: bool) -> impl Iterator<Item = 
     })
 }
 
-/// A pause does no harm while another replica works, or during a rolling update.
+/// Returns whether a paused replica leaves the work of some controller undone. A pause is harmless
+/// while another ready replica is the leader, or during a rolling update.
 pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
     let leaders = driver.leaders.iter().flatten().filter(|leader| {
         let is_other =
@@ -270,7 +292,10 @@ pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
     pause.controllers.iter().any(|controller| !working.contains(&controller))
 }
 
-/// Resizer and snapshotter do not count: they are often turned off, and their Leases stay behind.
+/// Returns a sentence for each provisioner or attacher whose Lease has no holder.
+///
+/// The resizer and the snapshotter are not reported, because they are often turned off, and their
+/// Leases then stay behind.
 fn describe_missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
     // A paused controller has released its Lease, and the pause has the cause.
     let paused = || driver.pauses.iter().flatten().flat_map(|pause| &pause.controllers);
@@ -281,6 +306,8 @@ fn describe_missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
         .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
 }
 
+/// Returns a sentence for each leader replica whose driver is not ready. A leader is only a note
+/// during a rolling update of its pod, and otherwise a problem.
 fn describe_unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = String> {
     let unready =
         driver.leaders.iter().flatten().filter(|it| it.not_ready && it.updating == updating);
@@ -295,6 +322,8 @@ fn describe_unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<It
     })
 }
 
+/// Returns sentences about the waiting PVCs, volumes and snapshots, grouped by operation and
+/// reason. An object is a problem if it is stuck, and otherwise a note.
 fn describe_waiting_objects(driver: &Driver, stuck: bool) -> Vec<String> {
     let all = waiting_by_kind(driver).into_iter().flat_map(|(_, all)| all.unwrap_or_default());
     let mut sentences = Vec::new();
@@ -338,7 +367,8 @@ fn describe_waiting_objects(driver: &Driver, stuck: bool) -> Vec<String> {
     sentences
 }
 
-/// The nodes that are not like most.
+/// Returns notes about the nodes that differ from the majority: nodes with another version, with
+/// other capabilities, or without the driver.
 fn describe_node_differences(driver: &Driver) -> Vec<String> {
     let mut notes = Vec::new();
     for (version, nodes) in nodes_by_version(driver).iter().skip(1).take(MAX_REASONS) {

@@ -1,4 +1,4 @@
-//! Writes the status for people, with what is wrong on the first screen.
+//! Prints the status of drivers as text, in a form that shows the problems on the first screen.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -11,12 +11,16 @@ use super::summary::{
 };
 use crate::output::printable;
 
+/// The placeholder for a value that could not be read from the cluster.
 const UNKNOWN: &str = "?";
-/// Problems of all drivers below the table, and the characters of each. The reason comes last.
+/// The number of problems that are listed below the table, for all drivers together.
 const MAX_PROBLEMS: usize = 10;
+/// The maximum length of a sentence below the table. The limit is generous, because the reason is
+/// at the end of the sentence.
 const MAX_LINE_CHARS: usize = 480;
 
-/// Writes one line for each driver, and their problems.
+/// Writes a table with one row for each driver, followed by the problems and warnings of all
+/// drivers.
 pub(super) fn write_table(
     out: &mut dyn Write,
     drivers: &[DriverSummary],
@@ -58,7 +62,8 @@ pub(super) fn write_table(
     write_section(out, "Unknown", &[&unknown, unchecked].concat())
 }
 
-/// Writes all about one driver. `flags` lead kubectl to its cluster.
+/// Writes the full status of one driver, followed by a `kubectl debug` command for further
+/// diagnosis. `kubectl_flags` select the cluster in that command.
 pub(super) fn write_details(
     out: &mut dyn Write,
     summary: &DriverSummary,
@@ -94,12 +99,13 @@ pub(super) fn write_details(
     writeln!(out, "\nTo examine a node{hint}:\n  {}", printable(&command))
 }
 
-/// Whether an image's name means nothing special to a shell.
+/// Returns whether an image name can be put into a shell command without quotes.
 fn is_shell_safe(image: &str) -> bool {
     image.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter))
 }
 
-/// The node in the worst state that can still start a pod. A failing mount decides between equals.
+/// Chooses the node for the debug command: the node with the worst driver state that can still
+/// start a pod. Among equal nodes, a node with a stuck mount is preferred.
 fn node_to_examine(driver: &Driver) -> Option<&str> {
     let running = driver.nodes.iter().filter(|it| it.state != NodeState::NodeDown);
     let stuck = driver.mounts.iter().flatten().filter(|it| it.stuck);
@@ -108,7 +114,8 @@ fn node_to_examine(driver: &Driver) -> Option<&str> {
     worst.map(|it| &it.name).or(driver.absent_from.first()).map(String::as_str)
 }
 
-/// Never "ready", because only trouble is reported.
+/// Describes the state of the driver's controllers in a few words. The result is never "ready",
+/// because controllers report only failures.
 fn controller_state(driver: &Driver) -> &'static str {
     match driver.outages.as_deref() {
         _ if driver.pauses.iter().flatten().any(|pause| pause_stops_work(driver, pause)) => {
@@ -120,6 +127,8 @@ fn controller_state(driver: &Driver) -> &'static str {
     }
 }
 
+/// Formats the driver's versions. Each version gets its number of nodes, unless all nodes are known
+/// to run the same version.
 fn version_list(driver: &Driver) -> String {
     match &nodes_by_version(driver)[..] {
         [] => UNKNOWN.to_owned(),
@@ -131,7 +140,8 @@ fn version_list(driver: &Driver) -> String {
     }
 }
 
-/// The replica with the most Leases, and how many other replicas hold one.
+/// Formats the table cell for the leader: the replica that holds the most Leases, and the number of
+/// other replicas that hold a Lease, such as `ctl-0 +1`.
 fn main_leader(driver: &Driver) -> String {
     let Some(leaders) = &driver.leaders else { return UNKNOWN.to_owned() };
     match &group_by(leaders.iter().filter_map(|it| it.holder.as_deref()), replica_name)[..] {
@@ -142,6 +152,8 @@ fn main_leader(driver: &Driver) -> String {
     }
 }
 
+/// Formats each leader replica with its controllers, such as `ctl-0 (provisioner), none
+/// (attacher)`.
 fn leader_list(driver: &Driver) -> String {
     let Some(leaders @ [_, ..]) = driver.leaders.as_deref() else { return main_leader(driver) };
     let holders = group_by(leaders, |it| it.holder.as_deref().map_or("none", replica_name));
@@ -152,6 +164,7 @@ fn leader_list(driver: &Driver) -> String {
     holders.collect::<Vec<_>>().join(", ")
 }
 
+/// Formats the number of waiting objects of each kind, such as `4 PVCs, 2 attachments`.
 fn waiting_list(driver: &Driver) -> String {
     let part = |(noun, all): (_, Option<&[Waiting]>)| match all {
         None => Some(format!("{UNKNOWN} {noun}s")),
@@ -162,10 +175,12 @@ fn waiting_list(driver: &Driver) -> String {
     if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
 }
 
+/// Formats a count, or returns `?` if the count is unknown.
 fn format_count(number: Option<usize>) -> String {
     number.map_or_else(|| UNKNOWN.to_owned(), |it| it.to_string())
 }
 
+/// Cuts a text after [`MAX_LINE_CHARS`] characters, and marks the cut with `...`.
 fn truncate_line(text: &str) -> String {
     match text.char_indices().nth(MAX_LINE_CHARS) {
         Some((end, _)) => format!("{}...", &text[..end]),
@@ -173,6 +188,7 @@ fn truncate_line(text: &str) -> String {
     }
 }
 
+/// Writes rows as a table with aligned columns, and escapes the control characters in each cell.
 fn write_columns<const N: usize>(out: &mut dyn Write, rows: &[[String; N]]) -> io::Result<()> {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|it| printable(it))).collect();
     let length = |cell: &String| cell.chars().count();
@@ -186,6 +202,7 @@ fn write_columns<const N: usize>(out: &mut dyn Write, rows: &[[String; N]]) -> i
     Ok(())
 }
 
+/// Writes a title and a bulleted list, or nothing if the list is empty.
 fn write_section(out: &mut dyn Write, title: &str, lines: &[String]) -> io::Result<()> {
     if !lines.is_empty() {
         writeln!(out, "\n{title}:")?;

@@ -1,4 +1,7 @@
-//! These are unit tests, because they check the result with the parser of our sidecar images.
+//! Tests `switch` on generated manifests.
+//!
+//! These are unit tests, because they check the result with the argument parser of our sidecar
+//! images.
 
 mod compatibility;
 mod kustomize;
@@ -13,13 +16,14 @@ use serde_json::{Value, json};
 use super::Documents;
 use crate::{Cli, Command};
 
-/// Does not show that it is ours.
+/// The value of `--image` in the tests. The name does not reveal that the image is csi-identity.
 const IMAGE: &str = "example.org/tools:v7.0.0";
 const PROVISIONER: &str = "csi-provisioner:v6.4.1";
 const ATTACHER: &str = "csi-attacher:v4.13.1";
 const REGISTRAR: &str = "csi-node-driver-registrar:v2.17.0 --kubelet-registration-path=/a/csi.sock";
 const LIVENESS: &str = "livenessprobe:v2.19.0";
-/// Lacks only `list` on events.
+/// A ClusterRole and its binding, which grant every permission that the sidecars need except `list`
+/// on events.
 const RBAC_MANIFESTS: &str = "\
 # A comment
 kind:   ClusterRole
@@ -38,17 +42,22 @@ subjects: [{kind: ServiceAccount, name: acme, namespace: storage}]
 
 const CSI_DRIVER: &str = "kind: CSIDriver\nmetadata: {name: disk.acme.io}\n---\n";
 
+/// The manifests and the summary that one run of `switch` has produced.
 struct SwitchOutput {
+    /// The switched manifests as YAML text.
     text: String,
     summary: String,
+    /// The switched manifests as parsed objects.
     objects: Vec<Value>,
 }
 
 impl SwitchOutput {
+    /// Returns the last object of this kind in the switched manifests.
     fn object(&self, kind: &str) -> &Value {
         self.objects.iter().rfind(|object| object["kind"] == kind).expect(kind)
     }
 
+    /// Returns the containers of the last Deployment in the switched manifests.
     fn containers(&self) -> &[Value] {
         self.object("Deployment")["spec"]["template"]["spec"]["containers"].as_array().unwrap()
     }
@@ -59,6 +68,8 @@ impl SwitchOutput {
     }
 }
 
+/// Runs `switch` with these flags on the manifests in `input`, and returns its output or its error
+/// message.
 fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
     let line = format!("csi-identity switch --image={IMAGE} {flags}");
     let cli = Cli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
@@ -70,7 +81,7 @@ fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
     Ok(SwitchOutput { objects: serde_saphyr::from_multiple(&text).unwrap(), text, summary })
 }
 
-/// Also checks that a second run changes nothing.
+/// Runs `switch` and expects success. Also asserts that a second run on the output changes nothing.
 #[track_caller]
 fn switch(input: &str, flags: &str) -> SwitchOutput {
     let output = try_switch(input, flags).unwrap();
@@ -78,7 +89,8 @@ fn switch(input: &str, flags: &str) -> SwitchOutput {
     output
 }
 
-/// Each sidecar is an image with its flags, and then further fields as YAML after a `|`.
+/// Returns the manifests of a driver: RBAC objects, a CSIDriver, and a Deployment with one
+/// container for each entry of `sidecars`. An entry has the form `IMAGE FLAGS | YAML FIELDS`.
 fn chart(sidecars: &[impl AsRef<str>]) -> String {
     let containers = sidecars.iter().enumerate().map(|(index, sidecar)| {
         let (line, fields) = sidecar.as_ref().split_once('|').unwrap_or((sidecar.as_ref(), ""));
@@ -100,6 +112,7 @@ fn parse_yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap()
 }
 
+/// Returns the `command` of a container, followed by its `args`.
 fn command_line(container: &Value) -> Vec<&str> {
     let words = ["command", "args"]
         .into_iter()
@@ -149,7 +162,8 @@ fn container_args_override_the_old_defaults_that_switch_adds_to_the_command() {
     assert_eq!(agent.controllers.resolve_mode().unwrap().1.default_fstype, "xfs");
 }
 
-/// The container into which release fb71e54 merged a provisioner and an attacher.
+/// A container as release fb71e54 wrote it, which merged a provisioner and an attacher into one
+/// agent.
 const MERGED_CONTAINER: &str = "old/tools:1 | name: csi-identity, command: [/csi-identity], \
     args: [agent, '--controllers=provisioner,attacher', --single-replica, --endpoint=/csi/csi.sock], \
     env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
@@ -392,7 +406,8 @@ fn concatenated_json_objects_give_the_same_containers_as_yaml() {
     }
 }
 
-/// The four controllers, with random versions and flags.
+/// Generates a provisioner, an attacher, a resizer and a snapshotter with random versions and
+/// flags, as input for [`chart`].
 fn random_controller_sidecars() -> impl Strategy<Value = Vec<String>> {
     let some = |flags: &'static str, most| {
         subsequence(Vec::from_iter(flags.split(' ')), 0..=most).prop_map(|flags| flags.join(" "))

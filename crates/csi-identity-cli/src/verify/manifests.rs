@@ -1,4 +1,4 @@
-//! The flags of `csi-identity verify --manifests`
+//! Reads the files of `verify --manifests`, and validates the arguments of agent containers.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ pub(super) struct ManifestFlags {
 }
 
 impl ManifestFlags {
-    /// Reads all files. Returns `None` without --manifests.
+    /// Reads and parses all manifest files. Returns `None` if `--manifests` was not given.
     pub(super) fn read(&self) -> anyhow::Result<Option<Manifests>> {
         if self.manifests.is_empty() {
             return Ok(None);
@@ -38,8 +38,8 @@ impl ManifestFlags {
     }
 }
 
-/// Tries the arguments of a container on the real parser. The relations between flags are checked
-/// only if the manifests show all arguments.
+/// Checks whether this binary would accept the arguments of a container. The relations between
+/// flags are checked only if the manifests show all arguments.
 pub(super) fn validate_agent_arguments(
     arguments: &[String],
     is_complete: bool,

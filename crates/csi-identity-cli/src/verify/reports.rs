@@ -1,4 +1,4 @@
-//! Writes the report of `verify` in each format that the user has asked for.
+//! Writes the report of `verify` to stdout or to files, in each format that the user has requested.
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -21,26 +21,31 @@ pub(super) enum ReportFormat {
     Github,
 }
 
-/// A format, and its file if that is not standard output.
+/// One value of `--format`: the format of a report, and the destination of that report.
 #[derive(Clone, Debug)]
 pub(super) struct ReportOutput {
     pub(super) format: ReportFormat,
+    /// The file for the report, or `None` for standard output.
     path: Option<PathBuf>,
 }
 
-/// The results of a run.
+/// The results of a run of `verify`, from which each report format is rendered.
 pub(super) enum VerifyResults {
+    /// The results of a run in which only the rules without volumes ran.
     Basic(Report, Notes),
+    /// The results of a run with `--volumes`, which include the results of the basic rules.
     WithVolumes(volumes::Report),
 }
 
-/// The open outputs. Opening them first finds a wrong path before the run, and removes an old report.
+/// Writes the report of a run to all outputs that the user has requested.
 pub(super) struct ReportWriter<'a> {
     outputs: Vec<(&'a ReportOutput, Option<File>)>,
     stdout: &'a mut dyn Write,
 }
 
 impl<'a> ReportWriter<'a> {
+    /// Creates or truncates all report files. This happens before the run, so that a wrong path
+    /// fails early and no report of an earlier run remains.
     pub(super) fn open(
         outputs: &'a [ReportOutput],
         stdout: &'a mut dyn Write,
@@ -61,7 +66,7 @@ impl<'a> ReportWriter<'a> {
         Ok(Self { outputs: opened, stdout })
     }
 
-    /// Writes to every output, even if one of them fails.
+    /// Writes the report to every output, even if one output fails, and returns the first error.
     pub(super) fn write(&mut self, render: impl Fn(ReportFormat) -> String) -> anyhow::Result<()> {
         let mut result = Ok(());
         for (output, file) in &mut self.outputs {
@@ -77,7 +82,8 @@ impl<'a> ReportWriter<'a> {
         result
     }
 
-    /// Writes only to regular files, where a later report can replace this one.
+    /// Writes the report only to the outputs that are regular files, because only there can a
+    /// later report replace this report.
     pub(super) fn write_regular_files(&mut self, results: &VerifyResults) {
         for (output, file) in &mut self.outputs {
             if let Some(file) = file.as_mut().filter(|file| is_regular_file(file)) {
@@ -103,6 +109,7 @@ impl VerifyResults {
         }
     }
 
+    /// Returns the text of the report in the given format.
     pub(super) fn render(&self, format: ReportFormat) -> String {
         let json = |value| {
             let mut text = Vec::new();
@@ -126,6 +133,8 @@ impl VerifyResults {
 }
 
 impl ReportOutput {
+    /// Replaces the content of the report file with `text`. A pipe or device is written without
+    /// truncation.
     fn overwrite(&self, file: &mut File, text: &str) -> anyhow::Result<()> {
         let emptied = if is_regular_file(file) {
             file.set_len(0).and_then(|()| file.rewind())

@@ -1,9 +1,10 @@
-//! `--only` and `--skip`: the rules and cases that a run tests.
+//! Implements `--only` and `--skip`, which select the rules and cases that `verify` tests.
 
 use anyhow::bail;
 use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
 
-/// The IDs of removed rules, which scripts may still name.
+/// The IDs of rules that were removed. `--only` and `--skip` still accept these IDs, so that old
+/// scripts work.
 const RETIRED_RULES: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI-ID-363"];
 
 #[derive(Debug, clap::Args)]
@@ -21,13 +22,15 @@ pub(super) struct RuleSelection {
 }
 
 impl RuleSelection {
-    /// For a rule without cases.
+    /// Returns whether `--only` and `--skip` select this rule as a whole. Selectors for single
+    /// cases are ignored.
     pub(super) fn includes(&self, rule: &Rule) -> bool {
         let is_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
         (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
     }
 
-    /// The rules that are selected with all their cases, or with some.
+    /// Returns the rules that `--list` shows: each rule that is selected as a whole, or of which
+    /// `--only` selects a case.
     pub(super) fn listing(&self) -> Listing {
         Listing::new(|rule| {
             let cases = volumes::cases(Some(rule.id));
@@ -39,11 +42,13 @@ impl RuleSelection {
         })
     }
 
+    /// Returns whether any selected rule calls the driver without creating volumes.
     pub(super) fn includes_basic_rules(&self) -> bool {
         basic_rules().any(|rule| self.includes(rule))
     }
 
-    /// Rejects a value of `--only` that this run cannot test. One list for `--skip` fits every run.
+    /// Fails if `--only` names a rule that this run cannot test, because a flag is missing.
+    /// `--skip` is not validated, so that one list works for every run.
     pub(super) fn validate(
         &self,
         has_driver: bool,
@@ -75,7 +80,7 @@ impl RuleSelection {
     }
 }
 
-/// Finds a rule by its ID, or by the number in its ID.
+/// Finds a rule by its ID, such as `CSI-ID-301`, or by its number, such as `301`.
 pub(crate) fn parse_rule(id: &str) -> Result<&'static Rule, &'static str> {
     if RETIRED_RULES.iter().any(|retired| refers_to_rule(id, retired)) {
         return Err("this rule is retired");
@@ -84,16 +89,19 @@ pub(crate) fn parse_rule(id: &str) -> Result<&'static Rule, &'static str> {
     listing.rules().next().ok_or("no such rule; `verify --list` shows all")
 }
 
-/// Whether the user's text is this ID, or the number in this ID.
+/// Returns whether the user's text is the rule ID `id` in any letter case, or the number in that
+/// ID.
 fn refers_to_rule(text: &str, id: &str) -> bool {
     id.eq_ignore_ascii_case(text) || id.strip_prefix("CSI-ID-") == Some(text)
 }
 
+/// Returns the rules that call the driver without creating volumes.
 fn basic_rules() -> impl Iterator<Item = &'static Rule> {
     RULES.iter().flat_map(|(_, rules)| *rules)
 }
 
-/// Returns the value with the rule's ID as the rules spell it.
+/// Validates one value of `--only` or `--skip`, which is `RULE`, `RULE:CASE` or the name of a case.
+/// Returns the value with the rule's ID in its canonical spelling.
 fn parse_selector(text: &str) -> Result<String, String> {
     if volumes::cases(None).contains(&text) {
         return Ok(text.to_owned());

@@ -1,4 +1,4 @@
-//! The flags of `csi-identity verify --volumes`
+//! Defines the flags of `verify --volumes`, and turns them into the options of the volume rules.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use csi_testkit::verify::volumes::{Classes, Options};
 
 use crate::config::text_file::decode;
 
-/// The size limit of each file with classes or secrets.
+/// The maximum size in MiB of each file with classes or secrets.
 const MAX_FILE_MIB: u32 = 16;
 const MIB: u64 = 1 << 20;
 
@@ -75,7 +75,8 @@ pub(super) struct VolumeFlags {
 }
 
 impl VolumeFlags {
-    /// Reads the files. Returns `None` without --volumes.
+    /// Builds the options of the volume rules, and reads the files with classes and secrets.
+    /// Returns `None` if `--volumes` was not given.
     pub(super) fn options(&self) -> anyhow::Result<Option<Options>> {
         if !self.volumes {
             return Ok(None);
@@ -107,12 +108,14 @@ impl VolumeFlags {
     }
 }
 
+/// Parses an attribute of an inline volume, which has the form `KEY=VALUE`.
 fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Returns bytes.
+/// Parses the value of `--volume-size`, such as `1Gi` or `20G`, into bytes. A plain number is in
+/// MiB. The size must be between 16Mi and 1024Ti.
 fn parse_size(text: &str) -> Result<u64, &'static str> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit: u64 = match text[number.len()..].trim_end_matches('B') {

@@ -1,4 +1,4 @@
-//! What `status` says if the driver's own pods do not run.
+//! Tests what `status` reports if the driver's own pods do not run.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,8 @@ use super::{DRIVER, EARLIER, FakeCluster, NOW};
 
 const IMAGE: &str = "registry.example.org/tools:7";
 
-/// A driver with a healthy DaemonSet, and a switched Deployment that has only the driver's image in common with it.
+/// Returns a cluster with a healthy DaemonSet and a healthy controller Deployment of the driver.
+/// The Deployment runs our sidecar image, and only the driver's image links it to the DaemonSet.
 fn cluster_with_driver() -> FakeCluster {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     let driver = json!({"name": "driver", "image": "acme/disk:1"});
@@ -27,12 +28,14 @@ fn cluster_with_driver() -> FakeCluster {
     cluster
 }
 
+/// Returns a DaemonSet or Deployment in the namespace `storage`, with this pod spec and this
+/// status.
 fn workload(name: &str, pod: &Value, status: &Value) -> Value {
     let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": {"spec": pod}});
     json!({"metadata": {"namespace": "storage", "name": name, "uid": name}, "spec": spec, "status": status})
 }
 
-/// The driver, with a controller pod that is not ready.
+/// Returns a cluster whose controller pod `ctl-0` is not ready and has this status.
 fn cluster_with_unready_pod(status: &Value) -> FakeCluster {
     let mut cluster = cluster_with_driver();
     cluster.last_mut("deployments")["status"]["readyReplicas"] = json!(0);
@@ -44,6 +47,8 @@ fn cluster_with_unready_pod(status: &Value) -> FakeCluster {
     cluster
 }
 
+/// Returns the status of a container that is waiting for this reason, and that last exited with
+/// code 2.
 fn waiting_container(name: &str, reason: &str) -> Value {
     let last = json!({"terminated": {"exitCode": 2, "reason": "Error"}});
     json!({"name": name, "image": IMAGE, "state": {"waiting": {"reason": reason, "message": "why"}}, "lastState": last})

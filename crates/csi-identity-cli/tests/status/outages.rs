@@ -1,9 +1,11 @@
-//! What `status` says while the storage is down.
+//! Tests what `status` reports while the storage backend is down.
 
 use serde_json::{Value, json};
 
 use super::{DRIVER, EARLIER, FakeCluster, NOW};
 
+/// Returns a healthy cluster in which a controller has published this health report as an event at
+/// `time`.
 fn cluster_with_health_report(report: &Value, time: &str) -> FakeCluster {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     let event = cluster.add_event(DRIVER, ["Warning", "ControllerHealth", ""], time);

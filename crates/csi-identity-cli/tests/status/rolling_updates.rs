@@ -1,8 +1,8 @@
-//! Each phase of a rolling update may take a minute.
+//! Tests that `status` allows a minute for each phase of a rolling update of the driver.
 
 use super::*;
 
-/// The deletion of the last pod began 30 s before `deadline`.
+/// Marks the last pod as terminating. Its deletion began 30 seconds before `deadline`.
 fn terminate_last_pod(cluster: &mut FakeCluster, deadline: &str) {
     cluster.last_mut("pods")["cells"][1] = json!("Terminating");
     let metadata = &mut cluster.last_mut("pods")["metadata"];
@@ -12,10 +12,13 @@ fn terminate_last_pod(cluster: &mut FakeCluster, deadline: &str) {
 
 #[test]
 fn a_node_pod_that_is_being_replaced_is_a_problem_only_after_a_minute() {
+    /// Removes the driver pod of node `a`, and adds the event that the pod was killed at the time
+    /// `killed`.
     fn remove_old_pod(cluster: &mut FakeCluster, killed: &str) {
         cluster.objects.get_mut("pods").unwrap().pop();
         cluster.add_event("a-x7k2p", ["Normal", "Killing", ""], killed);
     }
+    /// Removes the driver pod of node `a`, and adds a pending pod of this age on `node`.
     fn replace_old_pod(cluster: &mut FakeCluster, age: &str, node: &str) {
         remove_old_pod(cluster, EARLIER);
         cluster.add("pods", json!({"cells": ["a-b4n9z", "Pending", "0/2", "0", age, node]}));
@@ -115,6 +118,8 @@ fn a_new_node_pod_is_no_problem_while_it_starts_but_is_a_problem_if_it_fails() {
 
 #[test]
 fn a_driver_on_no_node_is_no_problem_while_its_daemon_set_replaces_the_pods() {
+    /// Adds a DaemonSet for the named driver, and an event of the DaemonSet with this reason and
+    /// time.
     fn add_daemon_set(cluster: &mut FakeCluster, driver: &str, reason: &str, time: &str) {
         let volumes = json!([{"hostPath": {"path": format!("/var/lib/kubelet/plugins/{driver}")}}]);
         let spec = json!({"template": {"spec": {"volumes": volumes}}});

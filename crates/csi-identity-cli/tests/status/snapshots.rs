@@ -1,12 +1,15 @@
-//! VolumeSnapshots that wait for the snapshot-controller, and their restores.
+//! Tests what `status` reports about snapshots and restores that wait for the snapshot-controller.
 
 use super::*;
 
 const SNAPSHOTS: &str = "volumesnapshots";
 const SNAPSHOT_CLASSES: &str = "volumesnapshotclasses";
+/// The problem that `status` reports for a VolumeSnapshot that the snapshot-controller has not
+/// processed.
 const UNPROCESSED_SNAPSHOT: &str = "snapshot shop/monday waits for completion since 2020-01-02T10:00:00Z: the \
     snapshot-controller has not processed it";
 
+/// Adds the VolumeSnapshot `shop/monday`, which is two hours old, and its VolumeSnapshotClass.
 fn add_snapshot(cluster: &mut FakeCluster) {
     cluster.add(SNAPSHOT_CLASSES, json!({"metadata": {"name": "disk"}, "driver": DRIVER}));
     let metadata = json!({"namespace": "shop", "name": "monday", "creationTimestamp": EARLIER});
@@ -14,6 +17,7 @@ fn add_snapshot(cluster: &mut FakeCluster) {
     cluster.add(SNAPSHOTS, json!({"metadata": metadata, "spec": spec}));
 }
 
+/// Adds a VolumeSnapshotContent with this status for `shop/monday`, and returns the new object.
 fn add_snapshot_content(cluster: &mut FakeCluster, status: Value) -> &mut Value {
     let spec =
         json!({"driver": DRIVER, "volumeSnapshotRef": {"namespace": "shop", "name": "monday"}});

@@ -1,9 +1,10 @@
-//! One team's objects do not change what `status` says about the others.
+//! Tests that the objects of one tenant do not change what `status` reports about a driver.
 
 use super::*;
 
 const TENANT_LEASE_IGNORED: &str = "Lease shop/disk-acme-io is ignored";
 
+/// Adds a Lease that has the name of the driver's Lease, but is in the tenant's namespace `shop`.
 fn add_tenant_lease(cluster: &mut FakeCluster, renewed: &str) {
     cluster.add_lease("disk-acme-io", renewed);
     let metadata = &mut cluster.last_mut("leases")["metadata"];

@@ -1,16 +1,19 @@
-//! PVCs that keep their pod from starting.
+//! Tests what `status` reports about PVCs that keep their pod from starting.
 
 use super::*;
 
+/// Marks the last PVC as deleted at `time`, with a finalizer that blocks the deletion.
 fn mark_pvc_deleted(cluster: &mut FakeCluster, time: &str, finalizer: &str) {
     cluster.last_mut(PVCS)["metadata"]["deletionTimestamp"] = json!(time);
     cluster.last_mut(PVCS)["metadata"]["finalizers"] = json!([finalizer]);
 }
 
+/// Removes the most recently added object of the resource with this plural name.
 fn remove_last(cluster: &mut FakeCluster, plural: &str) {
     cluster.objects.get_mut(plural).unwrap().pop();
 }
 
+/// Adds an unscheduled pod that uses the PVC `data`. The pod and the PVC are two hours old.
 fn add_unscheduled_pod(cluster: &mut FakeCluster) {
     cluster.last_mut(PVCS)["metadata"]["creationTimestamp"] = json!(EARLIER);
     cluster.add_pod("data", None);

@@ -1,4 +1,4 @@
-//! What is wrong according to the API server, although the node itself looks well.
+//! Finds the problems that only the API server reveals, and that the node itself does not show.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,8 @@ use crate::doctor::observations::{ClusterState, NodeObservations};
 /// How many objects to name in a sentence or as evidence.
 const MAX_NAMED: usize = 3;
 
-/// What the API server adds to the findings of the node about these drivers.
+/// Returns the problems that the CSINode and the drivers' pods reveal, in addition to the problems
+/// already found on the node.
 pub(super) fn check_cluster(
     facts: &NodeObservations,
     cluster: &ClusterState,
@@ -20,7 +21,8 @@ pub(super) fn check_cluster(
     found
 }
 
-/// Evidence for what is wrong with a driver.
+/// Returns lines of evidence from the API server about one driver: its missing pods, the warning
+/// events that mention the driver, and where the driver is registered.
 pub(super) fn cluster_evidence(cluster: &ClusterState, driver: &str) -> Vec<String> {
     let pods = cluster.missing_pods.iter().filter(|pod| pod.template.contains(driver));
     let pods = pods.map(|pod| match &pod.waits_for {
@@ -39,7 +41,8 @@ pub(super) fn cluster_evidence(cluster: &ClusterState, driver: &str) -> Vec<Stri
     evidence
 }
 
-/// Drivers that should be registered, and are not.
+/// Reports a stale CSINode, or else each driver that looks healthy on the node but is missing from
+/// the CSINode.
 fn check_csinode(
     facts: &NodeObservations,
     cluster: &ClusterState,
@@ -96,7 +99,8 @@ fn check_pods(cluster: &ClusterState, findings: &[Finding]) -> Vec<Finding> {
     waiting.map(|(pod, reason)| finding(&pod.daemon_set, reason)).collect()
 }
 
-/// Objects that need a driver which is nowhere. Those on this node have been checked.
+/// Reports each driver that a StorageClass or PV needs, but that is registered on no node. Drivers
+/// that were already checked on this node are skipped.
 pub(super) fn check_driver_references(
     cluster: &ClusterState,
     checked: &BTreeSet<&str>,

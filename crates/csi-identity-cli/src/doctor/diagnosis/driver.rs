@@ -1,4 +1,8 @@
-//! What is wrong with one driver.
+//! Finds the first problem that keeps one driver from working on the node.
+//!
+//! The checks follow the steps of the kubelet: find the registration socket, call GetInfo, connect
+//! to the driver's socket, and call NodeGetInfo. Readiness comes last. The first step that fails
+//! gives the only finding, because the later steps depend on the earlier steps.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,13 +20,13 @@ use crate::doctor::observations::{
 /// Longest path of a socket that can be opened.
 const MAX_PATH_LEN: usize = 107;
 
-/// How long the registrar of Kubernetes waits for GetPluginInfo.
+/// The time that the upstream node-driver-registrar waits for GetPluginInfo.
 const REGISTRAR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// From which similarity on a name may be a mistake for another one.
+/// The similarity, from 0 to 1, at which one driver name is suspected to be a typo of another name.
 const MIN_NAME_SIMILARITY: f64 = 0.6;
 
-/// One driver, and everything that was seen.
+/// The name of the driver to diagnose, together with the observations of its node.
 pub(super) struct DriverDiagnosis<'a> {
     pub(super) name: &'a str,
     pub(super) facts: &'a NodeObservations,
@@ -37,6 +41,7 @@ impl<'a> DriverDiagnosis<'a> {
         Finding { cause, driver: Some(self.name.to_owned()), problem, fix, evidence }
     }
 
+    /// Returns the registration sockets of this driver, in any directory.
     fn registrations(&self) -> impl Iterator<Item = &'a RegistrationSocket> {
         self.facts.registrations.iter().filter(|it| it.driver_name() == Some(self.name))
     }
@@ -59,7 +64,8 @@ impl<'a> DriverDiagnosis<'a> {
             .or_else(|| self.check_endpoint(registration, offer))
     }
 
-    /// Checks what the kubelet needs before it calls the driver.
+    /// Checks that the kubelet can call the registration socket, and accepts the driver name and
+    /// the CSI versions in the GetInfo response.
     fn check_registration(
         &self,
         socket: &RegistrationSocket,
@@ -106,7 +112,7 @@ impl<'a> DriverDiagnosis<'a> {
         None
     }
 
-    /// Checks the driver that a registrar has named.
+    /// Checks that the endpoint in the registrar's GetInfo response leads to a working driver.
     fn check_endpoint(&self, socket: &RegistrationSocket, offer: &PluginInfo) -> Option<Finding> {
         let name = self.name;
         let endpoint = socket.endpoint()?;
@@ -145,7 +151,8 @@ impl<'a> DriverDiagnosis<'a> {
         ))
     }
 
-    /// Checks what the kubelet does with the answers of a driver.
+    /// Checks that the driver reports the expected name, that the kubelet would accept its
+    /// NodeGetInfo response, and that the driver is ready.
     fn check_responses(&self, path: &Path, answers: &DriverResponses) -> Option<Finding> {
         let name = self.name;
         match &answers.name {
@@ -213,6 +220,7 @@ impl<'a> DriverDiagnosis<'a> {
         self.check_readiness(answers)
     }
 
+    /// Checks that the driver's Probe reports ready. A driver without Probe is considered ready.
     fn check_readiness(&self, answers: &DriverResponses) -> Option<Finding> {
         let reason = match &answers.is_ready {
             Ok(true) | Err(SocketError::Unimplemented) => return None,
@@ -280,7 +288,8 @@ impl<'a> DriverDiagnosis<'a> {
         }
     }
 
-    /// The driver's own socket, if it can be recognised.
+    /// Returns the socket whose GetPluginInfo reports this driver's name, or else an unresponsive
+    /// socket in the driver's plugin directory.
     fn find_driver_socket(&self) -> Option<&'a DriverSocket> {
         let plugins = &self.facts.plugins;
         // Others may have a socket in the driver's folder too.
@@ -293,6 +302,7 @@ impl<'a> DriverDiagnosis<'a> {
         named.or_else(|| plugins.iter().find(is_silent))
     }
 
+    /// Creates the finding for a registration socket that is outside the kubelet's root directory.
     fn explain_other_root(&self, socket: &Path) -> Finding {
         let (name, root) = (self.name, self.facts.kubelet.root.display());
         let registry = socket.ancestors().find(|path| path.ends_with("plugins_registry"));
@@ -308,6 +318,7 @@ impl<'a> DriverDiagnosis<'a> {
         finding.with_first_evidence(format!("{} responds", socket.display()))
     }
 
+    /// Creates the finding for a registration socket that exists but does not respond to GetInfo.
     fn explain_dead_registration(&self, socket: &RegistrationSocket) -> Finding {
         let name = self.name;
         let fault = socket.answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
@@ -332,7 +343,7 @@ impl<'a> DriverDiagnosis<'a> {
             .with_first_evidence(format!("{}: {fault}{age}", socket.path.display()))
     }
 
-    /// For a driver whose socket is there, but no registration socket.
+    /// Finds out why a driver that has a CSI socket has no registration socket.
     fn explain_unregistered_driver(&self, plugin: &DriverSocket) -> Finding {
         let (name, path) = (self.name, &*plugin.path);
         let answers = match &plugin.answer {
@@ -375,6 +386,7 @@ impl<'a> DriverDiagnosis<'a> {
         })
     }
 
+    /// Creates the finding for a driver that does not respond on its socket.
     fn explain_unreachable(&self, path: &Path, fault: &SocketError) -> Finding {
         let fault = shorten_message(&fault.to_string());
         self.finding(
@@ -384,7 +396,8 @@ impl<'a> DriverDiagnosis<'a> {
         )
     }
 
-    /// A driver on this node that may be meant.
+    /// Returns the name of the driver on this node that is most similar to this driver's name, if
+    /// the difference could be a typo.
     fn similar_driver_name(&self) -> Option<&'a str> {
         let distance = |name: &str| {
             strsim::normalized_damerau_levenshtein(&name.to_lowercase(), &self.name.to_lowercase())

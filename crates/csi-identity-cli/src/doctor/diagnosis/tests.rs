@@ -1,4 +1,4 @@
-//! Each cause, made from the facts of a healthy node.
+//! Tests each finding by changing one detail in the observations of a healthy node.
 
 use csi_identity::proto::csi::v1::NodeGetInfoResponse;
 
@@ -17,7 +17,7 @@ use super::*;
 
 const NAME: &str = "disk.acme.io";
 
-/// A node with one driver, which is well.
+/// Returns the observations of a node with one working driver, without data from the API server.
 fn healthy_node() -> NodeObservations {
     let root = Path::new("/var/lib/kubelet");
     let endpoint = root.join("plugins/disk.acme.io/csi.sock");
@@ -58,10 +58,12 @@ fn healthy_node() -> NodeObservations {
     }
 }
 
+/// Returns the GetInfo response of the first registration socket, so that a test can change it.
 fn plugin_info_mut(facts: &mut NodeObservations) -> &mut PluginInfo {
     facts.registrations[0].answer.as_mut().unwrap()
 }
 
+/// Returns the responses of the first driver, so that a test can change them.
 fn responses_mut(facts: &mut NodeObservations) -> &mut DriverResponses {
     facts.plugins[0].answer.as_mut().unwrap()
 }
@@ -282,7 +284,7 @@ fn harmless_differences_from_a_healthy_node_give_no_findings() {
     }
 }
 
-/// A node whose kubelet has accepted the driver.
+/// Returns the observations of a healthy node whose CSINode lists the driver.
 fn healthy_node_in_cluster() -> NodeObservations {
     let cluster = ClusterState {
         node: "node-1".into(),

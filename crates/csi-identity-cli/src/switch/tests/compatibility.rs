@@ -1,7 +1,8 @@
-//! If a feature might stop with our image, the sidecar stays or the command asks.
+//! Tests that `switch` keeps a sidecar, or requires a flag, if our image might lack a feature.
 
 use super::{ATTACHER, CSI_DRIVER, IMAGE, PROVISIONER, chart, switch, try_switch};
 
+/// Asserts that the first container keeps its image, and that the summary contains `reason`.
 #[track_caller]
 fn assert_not_switched(input: &str, flags: &str, reason: &str) {
     let output = switch(input, flags);
@@ -9,6 +10,7 @@ fn assert_not_switched(input: &str, flags: &str, reason: &str) {
     output.assert_summary_contains(reason);
 }
 
+/// Asserts that the first container gets our image.
 #[track_caller]
 fn assert_switched(input: &str, flags: &str) {
     let output = switch(input, flags);

@@ -1,4 +1,4 @@
-//! `--format=kustomize`. The cluster tests apply the patches with the real kustomize.
+//! Tests `switch --format=kustomize`. The cluster tests apply the patches with the real kustomize.
 
 use serde_json::json;
 
