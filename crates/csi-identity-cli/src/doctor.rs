@@ -54,27 +54,32 @@ impl DoctorCommand {
     /// Inspects the node and prints the findings. The exit code is 1 if there is a finding.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let driver = self.driver.as_ref().map(PluginName::as_str);
-        let has_host = || Path::new(DEBUG_ROOT).join("proc/1").exists();
-        let root = self.root.unwrap_or_else(|| if has_host() { DEBUG_ROOT } else { "/" }.into());
-        let facts = observe_node(&root).await?;
-        let findings = diagnosis::diagnose(&facts, driver);
-        report::write_report(out, self.output, &facts, driver, &findings)?;
-        Ok(ExitCode::from(u8::from(!findings.is_empty())))
+        let root = self.root.unwrap_or_else(default_host_root);
+        let observations = observe_node(&root).await?;
+        let findings = diagnosis::diagnose(&observations, driver);
+        report::write_report(out, self.output, &observations, driver, &findings)?;
+        Ok(if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
     }
+}
+
+/// Returns the path of the node's filesystem: `/host` inside a debug pod, and otherwise `/`.
+fn default_host_root() -> PathBuf {
+    let is_debug_pod = Path::new(DEBUG_ROOT).join("proc/1").exists();
+    PathBuf::from(if is_debug_pod { DEBUG_ROOT } else { "/" })
 }
 
 /// Collects all data for the diagnosis of the node whose filesystem is at `root`. An unreachable
 /// API server is no error; the report lists the cluster as not checked.
 async fn observe_node(root: &Path) -> anyhow::Result<NodeObservations> {
     let node = node::inspect_node(root)?;
-    let (mut facts, cluster) =
+    let (mut observations, cluster) =
         tokio::join!(sockets::query_sockets(&node), cluster::read_cluster_state(node.name.clone()));
     match cluster {
-        Ok(cluster) => facts.cluster = Some(cluster),
-        Err(reason) => facts.unchecked.push(format!(
+        Ok(cluster) => observations.cluster = Some(cluster),
+        Err(reason) => observations.unchecked.push(format!(
             "the cluster: {reason}. `kubectl get csinode NODE -o yaml` lists the drivers that the \
              kubelet accepted; StorageClasses and PersistentVolumes must use the same names"
         )),
     }
-    Ok(facts)
+    Ok(observations)
 }

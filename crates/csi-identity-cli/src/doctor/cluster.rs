@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
+use csi_testkit::kubelet::Version;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass};
@@ -19,6 +20,7 @@ use super::observations::{ClusterState, DriverReference, MissingPod};
 
 /// The timeout for the login and all list requests together. The requests run concurrently.
 const API_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// The extra time after [`API_TIMEOUT`] in which the query thread can hand over its partial result.
 const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
@@ -41,16 +43,16 @@ struct ObjectLister {
 ///
 /// A kubeconfig can name an `auth-provider` that runs a command, and waiting for that command
 /// blocks a thread. So the queries get their own thread, which may run until the process exits.
-pub(super) async fn read_cluster_state(node: String) -> Result<ClusterState, String> {
-    let (sender, answer) = oneshot::channel();
+pub(super) async fn read_cluster_state(node_name: String) -> Result<ClusterState, String> {
+    let (sender, receiver) = oneshot::channel();
     thread::spawn(move || {
         let cluster = match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(query_api_server(&node)),
+            Ok(runtime) => runtime.block_on(query_api_server(&node_name)),
             Err(error) => Err(error.to_string()),
         };
         let _ = sender.send(cluster);
     });
-    match timeout(API_TIMEOUT + RESULT_GRACE_PERIOD, answer).await {
+    match timeout(API_TIMEOUT + RESULT_GRACE_PERIOD, receiver).await {
         Ok(Ok(cluster)) => cluster,
         Ok(Err(_)) => Err("the request failed".to_owned()),
         Err(_) => Err("timed out while getting credentials".to_owned()),
@@ -58,74 +60,52 @@ pub(super) async fn read_cluster_state(node: String) -> Result<ClusterState, Str
 }
 
 /// Logs in to the API server, lists all relevant objects, and extracts what the diagnosis needs.
-async fn query_api_server(node: &str) -> Result<ClusterState, String> {
+async fn query_api_server(node_name: &str) -> Result<ClusterState, String> {
     let deadline = Instant::now() + API_TIMEOUT;
     let config = csi_controllers::find_cluster(None, None).map_err(|error| error.to_string())?;
     let client = csi_controllers::log_in(config, API_TIMEOUT).await;
     let client = client.map_err(|error| error.to_string())?;
-    let server = ObjectLister { client, deadline, unchecked: RefCell::default() };
-    let (by_name, by_node) = (format!("metadata.name={node}"), format!("spec.nodeName={node}"));
-    let (nodes, csi_nodes, drivers, classes, volumes, claims, daemon_sets, pods, events) = tokio::join!(
-        server.list::<Node>(&by_name),
-        server.list::<CSINode>(""),
-        server.list::<CSIDriver>(""),
-        server.list::<StorageClass>(""),
-        server.list::<PersistentVolume>(""),
-        server.list::<PersistentVolumeClaim>(""),
-        server.list::<DaemonSet>(""),
-        server.list::<Pod>(&by_node),
-        server.list::<Event>("type=Warning"),
+    let lister = ObjectLister { client, deadline, unchecked: RefCell::default() };
+    let has_node_name = format!("metadata.name={node_name}");
+    let is_on_node = format!("spec.nodeName={node_name}");
+    let (nodes, csi_nodes, csi_drivers, storage_classes, pvs, pvcs, daemon_sets, pods, events) = tokio::join!(
+        lister.list::<Node>(&has_node_name),
+        lister.list::<CSINode>(""),
+        lister.list::<CSIDriver>(""),
+        lister.list::<StorageClass>(""),
+        lister.list::<PersistentVolume>(""),
+        lister.list::<PersistentVolumeClaim>(""),
+        lister.list::<DaemonSet>(""),
+        lister.list::<Pod>(&is_on_node),
+        lister.list::<Event>("type=Warning"),
     );
-    let mut cluster = ClusterState { node: node.to_owned(), ..ClusterState::default() };
-    let node_object = nodes.as_ref().and_then(|nodes| nodes.first());
     if nodes.as_ref().is_some_and(Vec::is_empty) {
-        return Err(format!("it has no Node {node}; set NODE_NAME to the right name"));
+        return Err(format!("it has no Node {node_name}; set NODE_NAME to the right name"));
     }
-    cluster.labels = node_object
-        .map(|node| node.labels().iter().map(|(key, value)| format!("{key}={value}")).collect());
-    // Such as v1.33.2
-    cluster.version = node_object.and_then(|node| {
-        let version = str_or_empty(&node.data["status"]["nodeInfo"]["kubeletVersion"]);
-        let mut numbers = version.trim_start_matches('v').split('.');
-        format!("{}.{}", numbers.next()?, numbers.next()?).parse().ok()
-    });
+
+    let node = nodes.as_ref().and_then(|nodes| nodes.first());
+    let mut cluster = ClusterState {
+        node_name: node_name.to_owned(),
+        node_labels: node.map(format_labels),
+        kubelet_version: node.and_then(kubelet_version),
+        ..ClusterState::default()
+    };
     if let Some(csi_nodes) = csi_nodes {
-        let (own, others): (Vec<_>, Vec<_>) =
-            csi_nodes.into_iter().partition(|it| it.name_any() == node);
-        cluster.accepted = Some(own.iter().flat_map(driver_names).collect());
-        cluster.elsewhere = others.iter().flat_map(driver_names).collect();
-        if let Some(uid) = node_object.and_then(ResourceExt::uid) {
-            let mut owners = own.iter().flat_map(ResourceExt::owner_references);
-            cluster.is_csinode_old = owners.any(|owner| owner.uid != uid);
-        }
+        record_csi_nodes(&mut cluster, csi_nodes, node);
     }
-    let drivers: BTreeSet<_> = drivers.iter().flatten().map(ResourceExt::name_any).collect();
-    // Other provisioners have nothing to do with CSI.
-    cluster.users.extend(classes.iter().flatten().filter_map(|class| {
-        let object = format!("StorageClass {}", class.name_any());
-        let driver = str_or_empty(&class.data["provisioner"]).to_owned();
-        drivers.contains(&driver).then_some(DriverReference { object, driver })
-    }));
-    cluster.users.extend(volumes.iter().flatten().filter_map(|volume| {
-        let object = format!("PersistentVolume {}", volume.name_any());
-        let driver = volume.data["spec"]["csi"]["driver"].as_str()?.to_owned();
-        Some(DriverReference { object, driver })
-    }));
+    cluster.driver_references = driver_references(
+        &csi_drivers.unwrap_or_default(),
+        &storage_classes.unwrap_or_default(),
+        &pvs.unwrap_or_default(),
+    );
     if let Some(pods) = &pods {
-        let daemon_sets = daemon_sets.into_iter().flatten();
-        cluster.missing_pods = daemon_sets.filter_map(|it| missing_pod(&it, pods)).collect();
+        let daemon_sets = daemon_sets.iter().flatten();
+        cluster.missing_pods =
+            daemon_sets.filter_map(|daemon_set| missing_pod(daemon_set, pods)).collect();
     }
-    let waiting: BTreeSet<_> = pods
-        .iter()
-        .flatten()
-        .chain(claims.iter().flatten())
-        .filter(|it| it.data["status"]["phase"] == "Pending")
-        .filter_map(ResourceExt::uid)
-        .collect();
-    let events = events.iter().flatten().map(|event| &event.data);
-    let events = events.filter(|it| waiting.contains(str_or_empty(&it["involvedObject"]["uid"])));
-    cluster.events = events.map(describe_warning).collect();
-    cluster.unchecked = server.unchecked.into_inner();
+    let pods_and_pvcs = pods.iter().flatten().chain(pvcs.iter().flatten());
+    cluster.warnings = warnings_of_pending_objects(pods_and_pvcs, &events.unwrap_or_default());
+    cluster.unchecked = lister.unchecked.into_inner();
     Ok(cluster)
 }
 
@@ -137,18 +117,18 @@ impl ObjectLister {
     /// tenth of the binary.
     async fn list<T: Resource<DynamicType = ()>>(
         &self,
-        fields: &str,
+        field_selector: &str,
     ) -> Option<Vec<DynamicObject>> {
-        let objects = Api::all_with(self.client.clone(), &ApiResource::erase::<T>(&()));
-        let query = ListParams::default().limit(MAX_OBJECTS).fields(fields);
-        let result = timeout_at(self.deadline, objects.list(&query)).await;
+        let api = Api::all_with(self.client.clone(), &ApiResource::erase::<T>(&()));
+        let params = ListParams::default().limit(MAX_OBJECTS).fields(field_selector);
+        let result = timeout_at(self.deadline, api.list(&params)).await;
         let problem = match result {
-            Ok(Ok(list)) if list.metadata.continue_.as_deref().is_none_or(str::is_empty) => {
-                return Some(list.items);
-            }
             Ok(Ok(list)) => {
-                let problem = format!("more than {MAX_OBJECTS} {}", T::plural(&()));
-                self.unchecked.borrow_mut().push(problem);
+                let is_complete = list.metadata.continue_.as_deref().is_none_or(str::is_empty);
+                if !is_complete {
+                    let problem = format!("more than {MAX_OBJECTS} {}", T::plural(&()));
+                    self.unchecked.borrow_mut().push(problem);
+                }
                 return Some(list.items);
             }
             Ok(Err(kube::Error::Api(status))) => status.message.clone(),
@@ -160,19 +140,66 @@ impl ObjectLister {
     }
 }
 
-fn str_or_empty(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+/// Returns the labels of a Node as `key=value`.
+fn format_labels(node: &DynamicObject) -> BTreeSet<String> {
+    node.labels().iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-/// Returns the items of a JSON array, or no items if the value is not an array.
-fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
+/// Parses the major and minor version from a Node's `kubeletVersion`, such as `v1.33.2`.
+fn kubelet_version(node: &DynamicObject) -> Option<Version> {
+    let version = str_or_empty(&node.data["status"]["nodeInfo"]["kubeletVersion"]);
+    let mut numbers = version.trim_start_matches('v').split('.');
+    let major = numbers.next()?;
+    let minor = numbers.next()?;
+    format!("{major}.{minor}").parse().ok()
+}
+
+/// Records which drivers are registered on this node and on other nodes, and whether this node's
+/// CSINode is stale.
+fn record_csi_nodes(
+    cluster: &mut ClusterState,
+    csi_nodes: Vec<DynamicObject>,
+    node: Option<&DynamicObject>,
+) {
+    let (own, others): (Vec<_>, Vec<_>) =
+        csi_nodes.into_iter().partition(|csi_node| csi_node.name_any() == cluster.node_name);
+    cluster.registered_drivers = Some(own.iter().flat_map(driver_names).collect());
+    cluster.drivers_on_other_nodes = others.iter().flat_map(driver_names).collect();
+    if let Some(node_uid) = node.and_then(ResourceExt::uid) {
+        let mut owners = own.iter().flat_map(ResourceExt::owner_references);
+        cluster.is_csinode_stale = owners.any(|owner| owner.uid != node_uid);
+    }
 }
 
 /// Returns the names of the drivers that a CSINode lists.
-fn driver_names(node: &DynamicObject) -> impl Iterator<Item = String> {
-    array_items(&node.data["spec"]["drivers"])
-        .map(|driver| str_or_empty(&driver["name"]).to_owned())
+fn driver_names(csi_node: &DynamicObject) -> impl Iterator<Item = String> {
+    let drivers = array_items(&csi_node.data["spec"]["drivers"]);
+    drivers.map(|driver| str_or_empty(&driver["name"]).to_owned())
+}
+
+/// Returns the StorageClasses and PVs that need a CSI driver, each with the name of its driver.
+fn driver_references(
+    csi_drivers: &[DynamicObject],
+    storage_classes: &[DynamicObject],
+    pvs: &[DynamicObject],
+) -> Vec<DriverReference> {
+    let csi_driver_names: BTreeSet<_> = csi_drivers.iter().map(ResourceExt::name_any).collect();
+    let mut references = Vec::new();
+    for storage_class in storage_classes {
+        let driver = str_or_empty(&storage_class.data["provisioner"]).to_owned();
+        // A provisioner without a CSIDriver object may have nothing to do with CSI.
+        if csi_driver_names.contains(&driver) {
+            let object = format!("StorageClass {}", storage_class.name_any());
+            references.push(DriverReference { object, driver });
+        }
+    }
+    for pv in pvs {
+        if let Some(driver) = pv.data["spec"]["csi"]["driver"].as_str() {
+            let object = format!("PersistentVolume {}", pv.name_any());
+            references.push(DriverReference { object, driver: driver.to_owned() });
+        }
+    }
+    references
 }
 
 /// Returns why a driver's DaemonSet has no running pod among the pods of this node.
@@ -185,29 +212,53 @@ fn missing_pod(daemon_set: &DynamicObject, pods: &[DynamicObject]) -> Option<Mis
         return None;
     }
     let uid = daemon_set.uid()?;
-    let mut own = pods.iter().filter(|pod| pod.owner_references().iter().any(|it| it.uid == uid));
     let daemon_set = format!("{}/{}", daemon_set.namespace()?, daemon_set.name_any());
-    let Some(pod) = own.next() else {
-        return Some(MissingPod { daemon_set, template, waits_for: None });
+    let own_pod =
+        pods.iter().find(|pod| pod.owner_references().iter().any(|owner| owner.uid == uid));
+    let Some(pod) = own_pod else {
+        return Some(MissingPod { daemon_set, template, waiting_reason: None });
     };
     let status = &pod.data["status"];
-    let containers = array_items(&status["initContainerStatuses"])
-        .chain(array_items(&status["containerStatuses"]));
-    let waits_for = containers.into_iter().find_map(|container| {
-        let reason = container["state"]["waiting"]["reason"].as_str()?;
-        (!NORMAL_WAITING_REASONS.contains(&reason)).then(|| reason.to_owned())
-    })?;
-    Some(MissingPod { daemon_set, template, waits_for: Some(waits_for) })
+    let reason = array_items(&status["initContainerStatuses"])
+        .chain(array_items(&status["containerStatuses"]))
+        .filter_map(|container| container["state"]["waiting"]["reason"].as_str())
+        .find(|reason| !NORMAL_WAITING_REASONS.contains(reason))?;
+    Some(MissingPod { daemon_set, template, waiting_reason: Some(reason.to_owned()) })
+}
+
+/// Returns a sentence for each warning event whose pod or PVC is in the phase `Pending`.
+fn warnings_of_pending_objects<'a>(
+    pods_and_pvcs: impl Iterator<Item = &'a DynamicObject>,
+    events: &[DynamicObject],
+) -> Vec<String> {
+    let pending_uids: BTreeSet<_> = pods_and_pvcs
+        .filter(|object| object.data["status"]["phase"] == "Pending")
+        .filter_map(ResourceExt::uid)
+        .collect();
+    events
+        .iter()
+        .map(|event| &event.data)
+        .filter(|event| pending_uids.contains(str_or_empty(&event["involvedObject"]["uid"])))
+        .map(describe_warning)
+        .collect()
 }
 
 /// Formats a warning event as a sentence with the object, the reporting component and the message.
 fn describe_warning(event: &Value) -> String {
     let object = &event["involvedObject"];
-    let [kind, namespace, name] =
-        ["kind", "namespace", "name"].map(|key| str_or_empty(&object[key]));
+    let kind = str_or_empty(&object["kind"]);
+    let namespace = str_or_empty(&object["namespace"]);
+    let name = str_or_empty(&object["name"]);
     let reporter = event["source"]["component"].as_str().unwrap_or("an event");
-    format!(
-        "{kind} {namespace}/{name} is waiting, according to {reporter}: {}",
-        str_or_empty(&event["message"])
-    )
+    let message = str_or_empty(&event["message"]);
+    format!("{kind} {namespace}/{name} is waiting, according to {reporter}: {message}")
+}
+
+fn str_or_empty(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Returns the items of a JSON array, or no items if the value is not an array.
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
 }

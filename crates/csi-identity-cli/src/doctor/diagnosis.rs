@@ -11,7 +11,11 @@ use grpc_socket::Authority;
 use serde::Serialize;
 
 use self::driver::DriverDiagnosis;
-use super::observations::{DriverSocket, InotifyLimit, NodeObservations, RegistrationSocket};
+use super::observations::{InotifyLimit, KubeletState, NodeObservations};
+
+/// The advice for a finding in which a driver's pod does not run on the node.
+const MISSING_POD_FIX: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
+     or an image that cannot be pulled.";
 
 /// A problem that `doctor` has found, with its fix and the evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -75,22 +79,27 @@ impl Finding {
 
 /// Returns all problems of the node, sorted by cause. Checks only the named driver, or else every
 /// driver that was observed.
-pub(super) fn diagnose(facts: &NodeObservations, driver: Option<&str>) -> Vec<Finding> {
-    let names = driver.map_or_else(|| facts.driver_names(), |name| BTreeSet::from([name]));
-    let mut findings: Vec<_> =
-        names.iter().filter_map(|name| DriverDiagnosis { name, facts }.check()).collect();
+pub(super) fn diagnose(observations: &NodeObservations, driver: Option<&str>) -> Vec<Finding> {
+    let names = match driver {
+        Some(name) => BTreeSet::from([name]),
+        None => observations.driver_names(),
+    };
+    let mut findings = Vec::new();
+    for name in &names {
+        findings.extend(DriverDiagnosis { name, observations }.first_problem());
+    }
     if names.is_empty() {
         findings.push(Finding {
             cause: Cause::NotOnThisNode,
             driver: None,
             problem: "No CSI driver runs on this node.".to_owned(),
             fix: MISSING_POD_FIX.to_owned(),
-            evidence: vec![facts.kubelet_evidence()],
+            evidence: vec![observations.kubelet_evidence()],
         });
     }
-    findings.extend(check_kubelet(facts, &findings));
-    if let Some(cluster) = &facts.cluster {
-        findings.extend(cluster::check_cluster(facts, cluster, &names, &findings));
+    findings.extend(check_kubelet(observations, &findings));
+    if let Some(cluster) = &observations.cluster {
+        findings.extend(cluster::check_cluster(observations, cluster, &names, &findings));
         if driver.is_none() {
             findings.extend(cluster::check_driver_references(cluster, &names));
         }
@@ -99,29 +108,32 @@ pub(super) fn diagnose(facts: &NodeObservations, driver: Option<&str>) -> Vec<Fi
     findings
 }
 
-/// The advice for a finding in which a driver's pod does not run on the node.
-const MISSING_POD_FIX: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
-     or an image that cannot be pulled.";
-
 impl NodeObservations {
     /// Returns the names of the drivers that run on this node, should run on this node, or have
     /// left a registration socket behind.
     pub(super) fn driver_names(&self) -> BTreeSet<&str> {
-        let is_live = |it: &&RegistrationSocket| it.is_in_place || it.answer.is_ok();
-        let registered =
-            self.registrations.iter().filter(is_live).filter_map(RegistrationSocket::driver_name);
-        let lost = self.lost.iter().map(|registrar| &*registrar.driver);
-        // Those with only a Controller service do not register.
-        let is_for_nodes = |it: &&DriverSocket| it.answer.as_ref().is_ok_and(|it| it.node.is_ok());
-        let plugins = self.plugins.iter().filter(is_for_nodes).filter_map(DriverSocket::name);
-        let used = self.used.iter().map(|name| &**name);
-        registered.chain(lost).chain(plugins).chain(used).filter(|name| !name.is_empty()).collect()
+        let mut names = BTreeSet::new();
+        for socket in &self.registrations {
+            if socket.is_in_kubelet_registry || socket.response.is_ok() {
+                names.extend(socket.driver_name());
+            }
+        }
+        names.extend(self.lost_registrars.iter().map(|registrar| registrar.driver.as_str()));
+        for socket in &self.driver_sockets {
+            // A driver that has only a Controller service does not register with the kubelet.
+            if socket.responses.as_ref().is_ok_and(|responses| responses.node_info.is_ok()) {
+                names.extend(socket.driver_name());
+            }
+        }
+        names.extend(self.drivers_in_use.iter().map(String::as_str));
+        names.retain(|name| !name.is_empty());
+        names
     }
 
     /// Returns whether the kubelet is so old that it sends the driver's socket path as the
     /// `:authority` header, or `None` if the kubelet's version is unknown.
     fn has_old_kubelet(&self) -> Option<bool> {
-        let version = self.cluster.as_ref()?.version?;
+        let version = self.cluster.as_ref()?.kubelet_version?;
         Some(version.plugin_authority() != Authority::Localhost)
     }
 
@@ -131,72 +143,107 @@ impl NodeObservations {
         if self.has_old_kubelet().is_some() {
             return Vec::new();
         }
-        let refuses =
-            |it: &&DriverSocket| it.answer.as_ref().is_ok_and(|it| !it.accepts_old_kubelets);
-        let plugins = self.plugins.iter().filter(refuses).filter_map(DriverSocket::name);
-        let notes = plugins.map(|name| {
-            format!("kubelets before 1.26 cannot talk to {name}, which rejects their :authority")
-        });
-        notes.collect()
+        let mut notes = Vec::new();
+        for socket in &self.driver_sockets {
+            if let Ok(responses) = &socket.responses
+                && !responses.accepts_old_kubelets
+                && let Some(name) = socket.driver_name()
+            {
+                notes.push(format!(
+                    "kubelets before 1.26 cannot talk to {name}, which rejects their :authority"
+                ));
+            }
+        }
+        notes
     }
 
     /// Returns a line of evidence that names the kubelet's PID and root directory.
     pub(super) fn kubelet_evidence(&self) -> String {
-        let kubelet = &self.kubelet;
-        let (pid, root) = (kubelet.pid, kubelet.root.display());
-        format!("the kubelet (process {pid}) has root directory {root}: it {}", kubelet.evidence)
+        let KubeletState { pid, root, root_evidence, .. } = &self.kubelet;
+        let root = root.display();
+        format!("the kubelet (process {pid}) has root directory {root}: it {root_evidence}")
+    }
+}
+
+impl InotifyLimit {
+    /// Returns the name of the limited resource, for messages.
+    fn resource_name(self) -> &'static str {
+        match self {
+            Self::Instances => "inotify instances",
+            Self::Watches => "inotify watches",
+        }
+    }
+
+    /// Returns the name of the sysctl setting that raises this limit.
+    fn sysctl_name(self) -> &'static str {
+        match self {
+            Self::Instances => "fs.inotify.max_user_instances",
+            Self::Watches => "fs.inotify.max_user_watches",
+        }
     }
 }
 
 /// Returns the problems of the kubelet that affect all drivers: a missing inotify watch, a reached
 /// inotify limit, a full disk, and missing mount propagation.
-fn check_kubelet(facts: &NodeObservations, findings: &[Finding]) -> Vec<Finding> {
-    let kubelet = &facts.kubelet;
+fn check_kubelet(observations: &NodeObservations, driver_findings: &[Finding]) -> Vec<Finding> {
+    let kubelet = &observations.kubelet;
+    let root = kubelet.root.display();
     let registry = kubelet.root.join("plugins_registry");
-    let (registry, root) = (registry.display(), kubelet.root.display());
-    let finding = |cause, problem: String, fix: String| Finding {
+    let registry = registry.display();
+    let new_finding = |cause, problem: String, fix: String| Finding {
         cause,
         driver: None,
         problem,
         fix,
-        evidence: vec![facts.kubelet_evidence()],
+        evidence: vec![observations.kubelet_evidence()],
     };
-    let limit = kubelet.used_up.map(|limit| match limit {
-        InotifyLimit::Instances => ("inotify instances", "fs.inotify.max_user_instances"),
-        InotifyLimit::Watches => ("inotify watches", "fs.inotify.max_user_watches"),
-    });
-    let mut found = Vec::new();
-    match (kubelet.is_watching, limit) {
-        (Some(false), Some((what, setting))) => found.push(finding(
-            Cause::KubeletDoesNotWatch,
-            format!("The kubelet does not watch {registry}, because all {what} are in use."),
-            format!("Raise {setting} with sysctl, and restart the kubelet."),
-        )),
-        (Some(false), None) => found.push(finding(
+    let mut findings = Vec::new();
+    let lacks_watch = kubelet.watches_registry == Some(false);
+    if let Some(limit) = kubelet.exhausted_limit {
+        let resource = limit.resource_name();
+        let setting = limit.sysctl_name();
+        if lacks_watch {
+            findings.push(new_finding(
+                Cause::KubeletDoesNotWatch,
+                format!(
+                    "The kubelet does not watch {registry}, because all {resource} are in use."
+                ),
+                format!("Raise {setting} with sysctl, and restart the kubelet."),
+            ));
+        } else {
+            findings.push(new_finding(
+                Cause::LimitReached,
+                format!(
+                    "All {resource} are in use, so a kubelet that restarts would find no drivers."
+                ),
+                format!("Raise {setting} with sysctl."),
+            ));
+        }
+    } else if lacks_watch {
+        findings.push(new_finding(
             Cause::KubeletDoesNotWatch,
             format!("The kubelet does not watch {registry}, so it finds no new drivers."),
             "Restart the kubelet. If that does not help, look for the reason in the kubelet's log."
                 .into(),
-        )),
-        (_, Some((what, setting))) => found.push(finding(
-            Cause::LimitReached,
-            format!("All {what} are in use, so a kubelet that restarts would find no drivers."),
-            format!("Raise {setting} with sysctl."),
-        )),
-        (_, None) => {}
+        ));
     }
     if kubelet.is_disk_full {
-        found.push(finding(
+        findings.push(new_finding(
             Cause::LimitReached,
             format!("The disk with {root} is full, so drivers cannot create their sockets."),
             "Free some space on that disk.".into(),
         ));
     }
-    let is_absent = |it: &Finding| {
-        matches!(it.cause, Cause::NotOnThisNode | Cause::DriverUnreachable | Cause::NoRegistrar)
-    };
-    if !kubelet.is_shared && findings.iter().any(is_absent) {
-        found.push(finding(
+    // Missing mount propagation stops a driver's pod from starting, so it cannot explain the
+    // problems of a driver that runs.
+    let is_driver_absent = driver_findings.iter().any(|finding| {
+        matches!(
+            finding.cause,
+            Cause::NotOnThisNode | Cause::DriverUnreachable | Cause::NoRegistrar
+        )
+    });
+    if !kubelet.is_root_shared && is_driver_absent {
+        findings.push(new_finding(
             Cause::NoMountPropagation,
             format!(
                 "{root} is not on a shared mount, but most drivers need mount propagation to \
@@ -206,20 +253,20 @@ fn check_kubelet(facts: &NodeObservations, findings: &[Finding]) -> Vec<Finding>
                 .into(),
         ));
     }
-    found
+    findings
 }
 
 /// Turns a message into one line without a final full stop. A long message loses its middle part,
 /// because the beginning and the end are the most informative.
-fn shorten_message(text: &str) -> String {
-    const HALF: usize = 100;
-    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let text = text.trim_end_matches('.');
-    let (start, end) = (text.char_indices().nth(HALF), text.char_indices().nth_back(HALF));
-    match (start, end) {
-        (Some((start, _)), Some((end, _))) if start < end => {
-            format!("{}...{}", &text[..start], &text[end..])
-        }
-        _ => text.to_owned(),
+fn shorten_message(message: &str) -> String {
+    const CHARS_AT_EACH_END: usize = 100;
+    let line = message.split_whitespace().collect::<Vec<_>>().join(" ");
+    let line = line.trim_end_matches('.');
+    if let Some((cut_start, _)) = line.char_indices().nth(CHARS_AT_EACH_END)
+        && let Some((cut_end, _)) = line.char_indices().nth_back(CHARS_AT_EACH_END)
+        && cut_start < cut_end
+    {
+        return format!("{}...{}", &line[..cut_start], &line[cut_end..]);
     }
+    line.to_owned()
 }

@@ -34,6 +34,13 @@ pub(super) struct FileHandle {
     file: OwnedFd,
 }
 
+/// A file in a directory listing.
+pub(super) struct DirectoryEntry {
+    /// The absolute path of the file, in the mount namespace of the other process.
+    pub(super) path: PathBuf,
+    file_type: fs::FileType,
+}
+
 impl FileHandle {
     /// Returns the path `/proc/self/fd/N`, through which this process can reach the file while the
     /// handle exists. The path is always short enough for a socket address.
@@ -53,7 +60,7 @@ impl FilesystemView {
     pub(super) fn find(&self, path: &Path) -> io::Result<FileHandle> {
         let file = match openat2(&self.root, path, OPEN_FLAGS, Mode::empty(), ResolveFlags::IN_ROOT)
         {
-            // Linux before 5.6, and container runtimes that do not know the call.
+            // Linux before 5.6 has no openat2, and some container runtimes block the call.
             Err(Errno::NOSYS | Errno::PERM) => openat(
                 &self.root,
                 path.strip_prefix("/").unwrap_or(path),
@@ -64,7 +71,7 @@ impl FilesystemView {
         }?;
         let metadata = fs::metadata(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         Ok(FileHandle {
-            id: FileId { device: self.device(&file, metadata.dev()), inode: metadata.ino() },
+            id: FileId { device: self.mount_device(&file, metadata.dev()), inode: metadata.ino() },
             is_socket: metadata.file_type().is_socket(),
             is_deleted: metadata.nlink() == 0,
             modified: metadata.modified()?,
@@ -75,24 +82,30 @@ impl FilesystemView {
     /// Translates the path of a directory from the view `other` into this view. `id` identifies the
     /// directory, so that a path that leads to another file is rejected.
     pub(super) fn translate(&self, other: &Self, path: &Path, id: FileId) -> Option<PathBuf> {
-        let mut paths = procfs::translate_path(path, &other.mounts, &self.mounts).into_iter();
-        paths.find(|path| self.find(path).is_ok_and(|entry| entry.id == id))
+        let candidates = procfs::translate_path(path, &other.mounts, &self.mounts);
+        candidates.into_iter().find(|path| self.find(path).is_ok_and(|handle| handle.id == id))
     }
 
     /// Returns whether both paths exist and lead to the same file.
-    pub(super) fn is_same_file(&self, a: &Path, b: &Path) -> bool {
-        matches!((self.find(a), self.find(b)), (Ok(a), Ok(b)) if a.id == b.id)
+    pub(super) fn is_same_file(&self, first: &Path, second: &Path) -> bool {
+        match (self.find(first), self.find(second)) {
+            (Ok(first), Ok(second)) => first.id == second.id,
+            _ => false,
+        }
     }
 
-    /// Paths of the sockets in a directory, and in directories in it.
-    pub(super) fn sockets(&self, directory: &Path) -> Vec<PathBuf> {
+    /// Returns the paths of the sockets in a directory and in its direct subdirectories.
+    pub(super) fn find_sockets(&self, directory: &Path) -> Vec<PathBuf> {
         let mut sockets = Vec::new();
-        for (path, file_type) in self.list(directory) {
-            if file_type.is_socket() {
-                sockets.push(path);
-            } else if file_type.is_dir() {
-                let inner = self.list(&path).into_iter();
-                sockets.extend(inner.filter(|(_, it)| it.is_socket()).map(|(path, _)| path));
+        for entry in self.list(directory) {
+            if entry.file_type.is_socket() {
+                sockets.push(entry.path);
+            } else if entry.file_type.is_dir() {
+                for child in self.list(&entry.path) {
+                    if child.file_type.is_socket() {
+                        sockets.push(child.path);
+                    }
+                }
             }
         }
         sockets
@@ -101,7 +114,7 @@ impl FilesystemView {
     /// Returns an error if permission to list the directory is denied. A missing directory is no
     /// error.
     pub(super) fn check_access(&self, directory: &Path) -> io::Result<()> {
-        match self.find(directory).and_then(|entry| fs::read_dir(entry.proc_fd_path())) {
+        match self.find(directory).and_then(|handle| fs::read_dir(handle.proc_fd_path())) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
             _ => Ok(()),
         }
@@ -109,31 +122,34 @@ impl FilesystemView {
 
     /// Lists a directory without its hidden files, sorted by path. The list is empty if the
     /// directory cannot be read.
-    pub(super) fn list(&self, directory: &Path) -> Vec<(PathBuf, fs::FileType)> {
-        let entries = self.find(directory).and_then(|entry| fs::read_dir(entry.proc_fd_path()));
-        let mut found = Vec::new();
-        for entry in entries.into_iter().flatten().flatten() {
+    pub(super) fn list(&self, directory: &Path) -> Vec<DirectoryEntry> {
+        let entries = self.find(directory).and_then(|handle| fs::read_dir(handle.proc_fd_path()));
+        let Ok(entries) = entries else { return Vec::new() };
+        let mut listing = Vec::new();
+        for entry in entries.flatten() {
             if let Ok(file_type) = entry.file_type()
                 && !entry.file_name().as_encoded_bytes().starts_with(b".")
             {
-                found.push((directory.join(entry.file_name()), file_type));
+                listing.push(DirectoryEntry { path: directory.join(entry.file_name()), file_type });
             }
         }
-        found.sort_by(|a, b| a.0.cmp(&b.0));
-        found
+        listing.sort_by(|left, right| left.path.cmp(&right.path));
+        listing
     }
 
-    /// Whether mounts below a path reach containers, and the other way round.
-    pub(super) fn is_shared(&self, path: &Path) -> bool {
+    /// Returns whether a path is on a shared mount, so that mounts below the path propagate between
+    /// the node and containers. An unknown mount is assumed to be shared.
+    pub(super) fn is_on_shared_mount(&self, path: &Path) -> bool {
         self.mounts.above(path).is_none_or(|mount| mount.is_shared)
     }
 
-    /// The device as inotify and the list of mounts have it. For Btrfs, `stat` has another one.
-    fn device(&self, file: &OwnedFd, from_stat: u64) -> u64 {
-        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
-        let mount =
-            info.ok().and_then(|info| procfs::field_value(&info, "mnt_id")?.parse::<u64>().ok());
-        let mount = self.mounts.iter().find(|it| Some(it.id) == mount);
-        mount.map_or(from_stat, |mount| mount.device)
+    /// Returns the device number of a file as inotify and the mount table report it. On Btrfs,
+    /// `stat` reports another number, so `stat_device` is only the fallback.
+    fn mount_device(&self, file: &OwnedFd, stat_device: u64) -> u64 {
+        let fdinfo = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
+        let mount_id: Option<u64> =
+            fdinfo.ok().and_then(|fdinfo| procfs::field_value(&fdinfo, "mnt_id")?.parse().ok());
+        let mount = self.mounts.iter().find(|mount| Some(mount.id) == mount_id);
+        mount.map_or(stat_device, |mount| mount.device)
     }
 }

@@ -16,7 +16,8 @@ use rustix::system::uname;
 
 use super::filesystem_view::{FileHandle, FilesystemView};
 use super::observations::{
-    InotifyLimit, KubeletState, LostReason, LostRegistrar, SocketError, driver_name_from_socket,
+    InotifyLimit, KubeletState, LostReason, LostRegistrar, PluginDirectory, SocketError,
+    driver_name_from_socket,
 };
 use super::process::{
     Listener, Process, find_kubelet, find_listeners, is_kubelet_socket, is_registrar_socket,
@@ -45,23 +46,27 @@ pub(super) struct InspectedNode {
     /// The probable name of the Node object.
     pub(super) name: String,
     pub(super) kubelet: KubeletState,
-    pub(super) registrations: Vec<FoundRegistrationSocket>,
-    /// Sockets below `plugins`, where most drivers have theirs.
-    pub(super) plugins: Vec<PathBuf>,
-    pub(super) folders: Vec<(String, Duration)>,
-    pub(super) used: BTreeSet<String>,
+    pub(super) registration_sockets: Vec<FoundRegistrationSocket>,
+    /// The sockets below the kubelet's `plugins` directory, where most drivers listen.
+    pub(super) driver_socket_paths: Vec<PathBuf>,
+    pub(super) plugin_directories: Vec<PluginDirectory>,
+    /// The names of the drivers whose volumes are used by pods on this node.
+    pub(super) drivers_in_use: BTreeSet<String>,
     /// A message for each check that `doctor` had to skip, with the reason.
     pub(super) unchecked: Vec<String>,
     registrars: Vec<Registrar>,
-    view: FilesystemView,
+    /// The filesystem as the kubelet sees it.
+    kubelet_view: FilesystemView,
 }
 
 /// A registration socket that was found on the node, but has not been called yet.
 #[derive(Debug)]
 pub(super) struct FoundRegistrationSocket {
     pub(super) path: PathBuf,
-    pub(super) is_in_place: bool,
-    pub(super) is_from_last_boot: bool,
+    /// Whether the socket is in the `plugins_registry` directory of the running kubelet.
+    pub(super) is_in_kubelet_registry: bool,
+    /// Whether the socket file was created before the node last booted.
+    pub(super) is_older_than_boot: bool,
 }
 
 /// A running registrar: the processes that listen on the registration socket of one driver.
@@ -88,85 +93,108 @@ pub(super) fn inspect_node(root: &Path) -> anyhow::Result<InspectedNode> {
     let processes =
         list_processes(&proc).with_context(|| format!("cannot read {}", proc.display()))?;
     let listeners = find_listeners(&processes);
-    let process = find_kubelet(&processes, &listeners)?;
-    let view = process
+    let kubelet_process = find_kubelet(&processes, &listeners)?;
+    let view = kubelet_process
         .filesystem_view()
         .or_else(|_| FilesystemView::new(root, Mounts::default()))
         .with_context(|| format!("cannot open {}", root.display()))?;
-    let directories = registrar_directories(&listeners, &view);
-    let (mut kubelet, unchecked) = inspect_kubelet(process, &listeners, &directories, &view);
+    let directories: Vec<_> =
+        listeners.iter().map(|listener| registrar_directory(listener, &view)).collect();
+    let mut kubelet = inspect_kubelet(kubelet_process, &listeners, &directories, &view);
+    let mut unchecked = Vec::new();
+    if kubelet.watches_registry.is_none() {
+        unchecked.push(format!(
+            "which directory the kubelet watches: no permission to look at process {}",
+            kubelet.pid
+        ));
+    }
+
     let registry = kubelet.root.join(REGISTRY_DIRECTORY);
-    // Without this, it would look as if there were no drivers.
+    // An unreadable directory would otherwise look like a node without drivers.
     if let Err(error) = view.check_access(&registry) {
         bail!("cannot read {}: {error}; run this as root", registry.display());
     }
-    if let Ok(root) = view.find(&kubelet.root) {
-        kubelet.is_disk_full = is_disk_full(&root);
+    if let Ok(kubelet_root) = view.find(&kubelet.root) {
+        kubelet.is_disk_full = is_disk_full(&kubelet_root);
     }
-    // The limits are for each user.
-    if process.owner_uid().is_ok_and(|owner| owner == geteuid().as_raw()) {
-        kubelet.used_up = exhausted_inotify_limit(view.find(&registry).ok());
+    // The inotify limits are per user, so the test is valid only if the kubelet has our user ID.
+    if kubelet_process.owner_uid().is_ok_and(|uid| uid == geteuid().as_raw()) {
+        kubelet.exhausted_limit = exhausted_inotify_limit(view.find(&registry).ok());
     }
+
     let plugins = kubelet.root.join("plugins");
-    let folders = view.list(&plugins).into_iter().filter_map(|(path, _)| {
-        let age = view.find(&path).ok()?.modified.elapsed().unwrap_or_default();
-        Some((path.file_name()?.to_str()?.to_owned(), Duration::from_secs(age.as_secs())))
-    });
     Ok(InspectedNode {
-        name: node_name(process),
-        registrations: find_registration_sockets(&registry, &directories, &view, boot_time(&proc)),
-        plugins: view.sockets(&plugins),
-        folders: folders.collect(),
-        used: drivers_in_use(&kubelet.root, &view),
+        name: node_name(kubelet_process),
+        registration_sockets: find_registration_sockets(
+            &registry,
+            &directories,
+            &view,
+            boot_time(&proc),
+        ),
+        driver_socket_paths: view.find_sockets(&plugins),
+        plugin_directories: plugin_directories(&plugins, &view),
+        drivers_in_use: drivers_in_use(&kubelet.root, &view),
         unchecked,
         registrars: find_registrars(&listeners, &registry, directories, &view),
         kubelet,
-        view,
+        kubelet_view: view,
     })
 }
 
 impl InspectedNode {
     /// Returns a handle to the socket file that the kubelet would find at this path.
     pub(super) fn open_socket(&self, path: &Path) -> Result<FileHandle, SocketError> {
-        let entry = self.view.find(path).map_err(|error| match error.kind() {
+        let file = self.kubelet_view.find(path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => SocketError::Missing,
             _ => SocketError::Failed(error.to_string()),
         })?;
-        if entry.is_socket { Ok(entry) } else { Err(SocketError::NotASocket) }
+        if file.is_socket { Ok(file) } else { Err(SocketError::NotASocket) }
     }
 
     /// Returns the running registrars that the kubelet cannot reach. `reachable_pids` are the
     /// processes that responded on a socket in the kubelet's `plugins_registry`.
-    pub(super) fn lost_registrars(&self, found: &[u32]) -> Vec<LostRegistrar> {
-        let is_found = |it: &&Registrar| it.pids.iter().any(|pid| found.contains(pid));
-        let lost = self.registrars.iter().filter(|registrar| !is_found(registrar));
-        lost.map(|registrar| LostRegistrar {
-            driver: registrar.driver.clone(),
-            pid: registrar.pids[0],
-            reason: match registrar.directory {
+    pub(super) fn lost_registrars(&self, reachable_pids: &[u32]) -> Vec<LostRegistrar> {
+        let mut lost = Vec::new();
+        for registrar in &self.registrars {
+            if registrar.pids.iter().any(|pid| reachable_pids.contains(pid)) {
+                continue;
+            }
+            let reason = match registrar.directory {
                 RegistrarDirectory::Deleted => LostReason::RegistryDeleted,
                 RegistrarDirectory::At(_) => LostReason::SocketDeleted,
-            },
-        })
-        .collect()
+            };
+            let driver = registrar.driver.clone();
+            lost.push(LostRegistrar { driver, pid: registrar.pids[0], reason });
+        }
+        lost
     }
 }
 
-/// The directory of each registrar's socket, if it can be seen.
-fn registrar_directories(
-    listeners: &[Listener<'_>],
-    view: &FilesystemView,
-) -> Vec<Option<RegistrarDirectory>> {
-    let directory = |listener: &Listener<'_>| {
-        let own_view = listener.owners.first()?.filesystem_view().ok()?;
-        let path = listener.path.parent().filter(|_| is_registrar_socket(&listener.path))?;
-        let entry = own_view.find(path).ok()?;
-        if entry.is_deleted {
-            return Some(RegistrarDirectory::Deleted);
-        }
-        Some(RegistrarDirectory::At(view.translate(&own_view, path, entry.id)?))
-    };
-    listeners.iter().map(directory).collect()
+/// Returns the directory of a registrar's socket, as the kubelet sees it. Returns `None` if the
+/// listener is not a registrar, or if the directory cannot be located.
+fn registrar_directory(
+    listener: &Listener<'_>,
+    kubelet_view: &FilesystemView,
+) -> Option<RegistrarDirectory> {
+    let registrar_view = listener.owners.first()?.filesystem_view().ok()?;
+    if !is_registrar_socket(&listener.path) {
+        return None;
+    }
+    let path = listener.path.parent()?;
+    let directory = registrar_view.find(path).ok()?;
+    if directory.is_deleted {
+        return Some(RegistrarDirectory::Deleted);
+    }
+    let path_for_kubelet = kubelet_view.translate(&registrar_view, path, directory.id)?;
+    Some(RegistrarDirectory::At(path_for_kubelet))
+}
+
+/// Returns the paths of the registrars' socket directories that were located and still exist.
+fn existing_directories(directories: &[Option<RegistrarDirectory>]) -> impl Iterator<Item = &Path> {
+    directories.iter().filter_map(|directory| match directory {
+        Some(RegistrarDirectory::At(path)) => Some(path.as_path()),
+        Some(RegistrarDirectory::Deleted) | None => None,
+    })
 }
 
 /// Determines the kubelet's root directory, and whether the kubelet watches `plugins_registry`.
@@ -178,82 +206,78 @@ fn inspect_kubelet(
     listeners: &[Listener<'_>],
     directories: &[Option<RegistrarDirectory>],
     view: &FilesystemView,
-) -> (KubeletState, Vec<String>) {
-    let arguments = process.read("cmdline");
-    let flag =
-        procfs::kubelet_flag(&arguments, "root-dir").map(Path::new).filter(|it| it.is_absolute());
-    let listens = listeners.iter().map(|listener| &*listener.path);
-    let listens =
-        listens.filter(|path| is_kubelet_socket(path)).find_map(|it| it.parent()?.parent());
-    let registrars = directories.iter().filter_map(|directory| match directory {
-        Some(RegistrarDirectory::At(path)) => path.parent(),
-        _ => None,
-    });
-    let candidates =
-        flag.into_iter().chain(listens).chain(KNOWN_KUBELET_ROOTS.map(Path::new)).chain(registrars);
+) -> KubeletState {
+    let cmdline = process.read_proc_file("cmdline");
+    let root_from_flag =
+        procfs::kubelet_flag(&cmdline, "root-dir").map(Path::new).filter(|path| path.is_absolute());
+    let root_from_socket = listeners
+        .iter()
+        .filter(|listener| is_kubelet_socket(&listener.path))
+        .find_map(|listener| listener.path.parent()?.parent());
+    let mut candidates = root_from_flag
+        .into_iter()
+        .chain(root_from_socket)
+        .chain(KNOWN_KUBELET_ROOTS.map(Path::new))
+        .chain(existing_directories(directories).filter_map(Path::parent));
 
-    let mut unchecked = Vec::new();
-    let watches = process.inotify_watches().ok();
-    let watched = watches.as_ref().map(|watches| {
-        let is_watched = |root: &&Path| {
-            view.find(&root.join(REGISTRY_DIRECTORY)).is_ok_and(|entry| watches.contains(&entry.id))
-        };
-        candidates.clone().find(is_watched)
-    });
-    if watches.is_none() {
-        unchecked.push(format!(
-            "which directory the kubelet watches: no permission to look at process {}",
-            process.pid
-        ));
+    let mut watched_root = None;
+    let mut watches_registry = None;
+    if let Ok(watches) = process.inotify_watches() {
+        watched_root = candidates.find(|root| {
+            let registry = view.find(&root.join(REGISTRY_DIRECTORY));
+            registry.is_ok_and(|registry| watches.contains(&registry.id))
+        });
+        watches_registry = Some(watched_root.is_some());
     }
-    let (root, evidence) = match (watched.flatten(), flag, listens) {
-        (Some(root), _, _) => (root, "watches plugins_registry there"),
-        (None, Some(root), _) => (root, "has this --root-dir"),
-        (None, None, Some(root)) => (root, "listens on a socket there"),
-        (None, None, None) => {
-            (Path::new(KNOWN_KUBELET_ROOTS[0]), "has no --root-dir, so this is the default")
-        }
+    let (root, root_evidence) = if let Some(root) = watched_root {
+        (root, "watches plugins_registry there")
+    } else if let Some(root) = root_from_flag {
+        (root, "has this --root-dir")
+    } else if let Some(root) = root_from_socket {
+        (root, "listens on a socket there")
+    } else {
+        (Path::new(KNOWN_KUBELET_ROOTS[0]), "has no --root-dir, so this is the default")
     };
-    let kubelet = KubeletState {
+    KubeletState {
         pid: process.pid,
         root: root.to_owned(),
-        evidence: evidence.to_owned(),
-        is_watching: watched.map(|root| root.is_some()),
-        used_up: None,
+        root_evidence: root_evidence.to_owned(),
+        watches_registry,
+        exhausted_limit: None,
         is_disk_full: false,
-        is_shared: view.is_shared(root),
-    };
-    (kubelet, unchecked)
+        is_root_shared: view.is_on_shared_mount(root),
+    }
 }
 
 /// Finds the registration sockets in the kubelet's `plugins_registry`, in the registries of all
 /// well-known root directories, and in the directories that running registrars use.
 fn find_registration_sockets(
     registry: &Path,
-    directories: &[Option<RegistrarDirectory>],
+    registrar_directories: &[Option<RegistrarDirectory>],
     view: &FilesystemView,
     boot_time: SystemTime,
 ) -> Vec<FoundRegistrationSocket> {
-    let used = directories.iter().filter_map(|directory| match directory {
-        Some(RegistrarDirectory::At(path)) => Some(path.clone()),
-        _ => None,
-    });
-    let usual = KNOWN_KUBELET_ROOTS.iter().map(|root| Path::new(root).join(REGISTRY_DIRECTORY));
-    let mut seen = HashSet::new();
-    let mut found = Vec::new();
-    for directory in [registry.to_owned()].into_iter().chain(usual).chain(used) {
-        // One may be a link to another one.
-        if view.find(&directory).is_ok_and(|entry| seen.insert(entry.id)) {
-            found.extend(view.sockets(&directory).into_iter().map(|path| {
-                FoundRegistrationSocket {
-                    is_in_place: directory == registry,
-                    is_from_last_boot: view.find(&path).is_ok_and(|it| it.modified < boot_time),
-                    path,
-                }
-            }));
+    let mut directories = vec![registry.to_owned()];
+    directories.extend(KNOWN_KUBELET_ROOTS.map(|root| Path::new(root).join(REGISTRY_DIRECTORY)));
+    directories.extend(existing_directories(registrar_directories).map(Path::to_owned));
+
+    let mut visited = HashSet::new();
+    let mut sockets = Vec::new();
+    for directory in directories {
+        // Symlinks can make several paths lead to the same directory.
+        let is_first_visit = view.find(&directory).is_ok_and(|handle| visited.insert(handle.id));
+        if !is_first_visit {
+            continue;
+        }
+        for path in view.find_sockets(&directory) {
+            sockets.push(FoundRegistrationSocket {
+                is_in_kubelet_registry: directory == registry,
+                is_older_than_boot: view.find(&path).is_ok_and(|file| file.modified < boot_time),
+                path,
+            });
         }
     }
-    found
+    sockets
 }
 
 /// Returns the running registrars that created their socket in the kubelet's `plugins_registry` or
@@ -266,31 +290,46 @@ fn find_registrars(
     directories: Vec<Option<RegistrarDirectory>>,
     view: &FilesystemView,
 ) -> Vec<Registrar> {
-    let known = listeners.iter().zip(directories).filter_map(|(listener, directory)| {
-        Some(Registrar {
-            driver: driver_name_from_socket(&listener.path)?.to_owned(),
-            pids: listener.owners.iter().map(|owner| owner.pid).collect(),
-            directory: directory?,
-        })
-    });
-    known
-        .filter(|registrar| match &registrar.directory {
-            RegistrarDirectory::At(path) => view.is_same_file(path, registry),
-            RegistrarDirectory::Deleted => true,
-        })
-        .collect()
+    let mut registrars = Vec::new();
+    for (listener, directory) in listeners.iter().zip(directories) {
+        let Some(driver) = driver_name_from_socket(&listener.path) else { continue };
+        let Some(directory) = directory else { continue };
+        if let RegistrarDirectory::At(path) = &directory
+            && !view.is_same_file(path, registry)
+        {
+            continue;
+        }
+        let pids = listener.owners.iter().map(|owner| owner.pid).collect();
+        registrars.push(Registrar { driver: driver.to_owned(), pids, directory });
+    }
+    registrars
+}
+
+/// Returns the name and the age, in whole seconds, of each entry in the kubelet's `plugins`
+/// directory.
+fn plugin_directories(plugins: &Path, view: &FilesystemView) -> Vec<PluginDirectory> {
+    let mut directories = Vec::new();
+    for entry in view.list(plugins) {
+        let Ok(handle) = view.find(&entry.path) else { continue };
+        let age = handle.modified.elapsed().unwrap_or_default();
+        if let Some(name) = entry.path.file_name().and_then(|name| name.to_str()) {
+            let age = Duration::from_secs(age.as_secs());
+            directories.push(PluginDirectory { name: name.to_owned(), age });
+        }
+    }
+    directories
 }
 
 /// Returns the drivers whose volumes are used by pods on this node. The names come from the
 /// `vol_data.json` files, which the kubelet writes to recover its state after a restart.
-fn drivers_in_use(root: &Path, view: &FilesystemView) -> BTreeSet<String> {
+fn drivers_in_use(kubelet_root: &Path, view: &FilesystemView) -> BTreeSet<String> {
     let mut drivers = BTreeSet::new();
-    for (pod, _) in view.list(&root.join("pods")) {
-        for (volume, _) in view.list(&pod.join("volumes/kubernetes.io~csi")) {
-            let data = view.find(&volume.join("vol_data.json"));
-            let data = data.and_then(|file| fs::read(file.proc_fd_path())).unwrap_or_default();
-            if let Ok(data) = serde_json::from_slice::<serde_json::Value>(&data)
-                && let Some(driver) = data["driverName"].as_str()
+    for pod in view.list(&kubelet_root.join("pods")) {
+        for volume in view.list(&pod.path.join("volumes/kubernetes.io~csi")) {
+            let file = view.find(&volume.path.join("vol_data.json"));
+            let bytes = file.and_then(|file| fs::read(file.proc_fd_path())).unwrap_or_default();
+            if let Ok(volume_data) = serde_json::from_slice::<serde_json::Value>(&bytes)
+                && let Some(driver) = volume_data["driverName"].as_str()
             {
                 drivers.insert(driver.to_owned());
             }
@@ -303,7 +342,7 @@ fn drivers_in_use(root: &Path, view: &FilesystemView) -> BTreeSet<String> {
 /// drivers cannot create their sockets.
 fn is_disk_full(directory: &FileHandle) -> bool {
     statvfs(directory.proc_fd_path()).is_ok_and(|disk| {
-        // Some file systems do not count files.
+        // Some filesystems do not count inodes, and report a total of 0.
         disk.f_bfree == 0 || (disk.f_files > 0 && disk.f_ffree == 0)
     })
 }
@@ -323,11 +362,16 @@ fn exhausted_inotify_limit(directory: Option<FileHandle>) -> Option<InotifyLimit
 /// Returns the name of the Node object: `$NODE_NAME`, or else the kubelet's `--hostname-override`,
 /// or else the host name in lower case.
 fn node_name(kubelet: &Process) -> String {
-    let arguments = kubelet.read("cmdline");
-    let name = std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty());
-    let name =
-        name.or_else(|| Some(procfs::kubelet_flag(&arguments, "hostname-override")?.to_owned()));
-    name.unwrap_or_else(|| uname().nodename().to_string_lossy().to_lowercase())
+    let cmdline = kubelet.read_proc_file("cmdline");
+    if let Ok(name) = std::env::var("NODE_NAME")
+        && !name.is_empty()
+    {
+        return name;
+    }
+    match procfs::kubelet_flag(&cmdline, "hostname-override") {
+        Some(name) => name.to_owned(),
+        None => uname().nodename().to_string_lossy().to_lowercase(),
+    }
 }
 
 /// Returns the time when the node booted, or the Unix epoch if `/proc/stat` cannot be read.

@@ -18,12 +18,11 @@ use csi_testkit::kubelet::Version;
 pub(super) struct NodeObservations {
     pub(super) kubelet: KubeletState,
     pub(super) registrations: Vec<RegistrationSocket>,
-    pub(super) lost: Vec<LostRegistrar>,
-    pub(super) plugins: Vec<DriverSocket>,
-    /// Folders of drivers, and how long ago something was created or deleted in them.
-    pub(super) folders: Vec<(String, Duration)>,
-    /// Drivers whose volumes pods on this node have.
-    pub(super) used: BTreeSet<String>,
+    pub(super) lost_registrars: Vec<LostRegistrar>,
+    pub(super) driver_sockets: Vec<DriverSocket>,
+    pub(super) plugin_directories: Vec<PluginDirectory>,
+    /// The names of the drivers whose volumes are used by pods on this node.
+    pub(super) drivers_in_use: BTreeSet<String>,
     /// A message for each check that `doctor` had to skip, with the reason.
     pub(super) unchecked: Vec<String>,
     /// The data from the API server, or `None` if the API server could not be queried.
@@ -36,16 +35,19 @@ pub(super) struct KubeletState {
     pub(super) pid: u32,
     /// The kubelet's root directory, such as `/var/lib/kubelet`.
     pub(super) root: PathBuf,
-    /// How the root directory was found.
-    pub(super) evidence: String,
-    /// Whether it watches `plugins_registry`, if that could be seen.
-    pub(super) is_watching: Option<bool>,
-    /// What the kernel refuses to a process of the same user, such as another inotify instance.
-    pub(super) used_up: Option<InotifyLimit>,
+    /// A phrase for the report that says how the root directory was determined, such as "has this
+    /// --root-dir".
+    pub(super) root_evidence: String,
+    /// Whether the kubelet has an inotify watch on `plugins_registry`, or `None` if `doctor` may
+    /// not read the kubelet's watches.
+    pub(super) watches_registry: Option<bool>,
+    /// The inotify limit that the kubelet's user has reached, if any.
+    pub(super) exhausted_limit: Option<InotifyLimit>,
     /// Whether the filesystem of the root directory has no free blocks or no free inodes.
     pub(super) is_disk_full: bool,
-    /// Whether mounts of containers reach the node.
-    pub(super) is_shared: bool,
+    /// Whether the root directory is on a shared mount, so that mounts propagate from containers
+    /// to the node.
+    pub(super) is_root_shared: bool,
 }
 
 /// A per-user limit that the kernel sets for inotify.
@@ -59,13 +61,15 @@ pub(super) enum InotifyLimit {
 #[derive(Clone, Debug)]
 pub(super) struct RegistrationSocket {
     pub(super) path: PathBuf,
-    /// Whether it is in the directory where the kubelet looks.
-    pub(super) is_in_place: bool,
-    /// Whether it was there before the machine started.
-    pub(super) is_from_last_boot: bool,
-    pub(super) answer: Result<PluginInfo, SocketError>,
-    /// Why it does not answer to the `:authority` that kubelets send.
-    pub(super) refuses_kubelets: Option<String>,
+    /// Whether the socket is in the `plugins_registry` directory of the running kubelet.
+    pub(super) is_in_kubelet_registry: bool,
+    /// Whether the socket file was created before the node last booted.
+    pub(super) is_older_than_boot: bool,
+    /// The result of calling GetInfo on the socket.
+    pub(super) response: Result<PluginInfo, SocketError>,
+    /// The error of GetInfo with the `:authority` header that kubelets send, if the same call
+    /// succeeds with `localhost`.
+    pub(super) authority_error: Option<String>,
 }
 
 /// A registrar that still runs, but listens on a socket that the kubelet can no longer find.
@@ -85,22 +89,32 @@ pub(super) enum LostReason {
     RegistryDeleted,
 }
 
+/// An entry of the kubelet's `plugins` directory, which shows that a driver has run on the node.
+#[derive(Clone, Debug)]
+pub(super) struct PluginDirectory {
+    /// The name of the directory, which is usually the name of the driver.
+    pub(super) name: String,
+    /// The time since a file was last created or deleted in the directory.
+    pub(super) age: Duration,
+}
+
 /// A path where a driver's CSI socket is expected, with the results of calling that socket.
 #[derive(Clone, Debug)]
 pub(super) struct DriverSocket {
     pub(super) path: PathBuf,
-    pub(super) answer: Result<DriverResponses, SocketError>,
+    /// The driver's responses, or the reason why no driver could be called at the path.
+    pub(super) responses: Result<DriverResponses, SocketError>,
 }
 
 /// A driver's responses to GetPluginInfo, Probe and NodeGetInfo.
 #[derive(Clone, Debug)]
 pub(super) struct DriverResponses {
-    /// From GetPluginInfo.
+    /// The driver name that GetPluginInfo returned.
     pub(super) name: Result<String, SocketError>,
-    pub(super) name_took: Duration,
+    pub(super) plugin_info_latency: Duration,
     /// Whether Probe reported that the driver is ready.
     pub(super) is_ready: Result<bool, SocketError>,
-    pub(super) node: Result<NodeGetInfoResponse, SocketError>,
+    pub(super) node_info: Result<NodeGetInfoResponse, SocketError>,
     /// Whether the driver accepts calls from kubelets before 1.26, which send the socket path as
     /// the `:authority` header.
     pub(super) accepts_old_kubelets: bool,
@@ -109,21 +123,21 @@ pub(super) struct DriverResponses {
 /// The data from the API server about this node and the CSI drivers of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterState {
-    pub(super) node: String,
-    /// Version of the kubelet, if it is one of those that are known.
-    pub(super) version: Option<Version>,
-    /// Drivers that the kubelet has accepted, from the CSINode.
-    pub(super) accepted: Option<BTreeSet<String>>,
-    /// The labels of the Node as `key=value`, unless it cannot be read.
-    pub(super) labels: Option<BTreeSet<String>>,
-    /// Whether the CSINode belongs to a Node that was deleted.
-    pub(super) is_csinode_old: bool,
-    /// Drivers of other nodes.
-    pub(super) elsewhere: BTreeSet<String>,
-    pub(super) users: Vec<DriverReference>,
+    pub(super) node_name: String,
+    /// The version of the kubelet, or `None` if the version is unreadable or not supported.
+    pub(super) kubelet_version: Option<Version>,
+    /// The drivers that this node's CSINode lists, or `None` if CSINodes cannot be read.
+    pub(super) registered_drivers: Option<BTreeSet<String>>,
+    /// The labels of the Node as `key=value`, or `None` if the Node cannot be read.
+    pub(super) node_labels: Option<BTreeSet<String>>,
+    /// Whether the CSINode belongs to an earlier Node of the same name, which was deleted.
+    pub(super) is_csinode_stale: bool,
+    /// The drivers that the CSINodes of all other nodes list.
+    pub(super) drivers_on_other_nodes: BTreeSet<String>,
+    pub(super) driver_references: Vec<DriverReference>,
     pub(super) missing_pods: Vec<MissingPod>,
-    /// Warnings about pods of this node and claims that wait.
-    pub(super) events: Vec<String>,
+    /// A sentence for each warning event of a pending PVC, or of a pending pod on this node.
+    pub(super) warnings: Vec<String>,
     /// A message for each kind of object that could not be listed completely, with the reason.
     pub(super) unchecked: Vec<String>,
 }
@@ -143,8 +157,9 @@ pub(super) struct MissingPod {
     pub(super) daemon_set: String,
     /// The DaemonSet's pod template as JSON text, which is searched for the name of a driver.
     pub(super) template: String,
-    /// Why the pod is waiting, such as `ImagePullBackOff`. None if the pod does not exist.
-    pub(super) waits_for: Option<String>,
+    /// The reason why a container of the pod is waiting, such as `ImagePullBackOff`, or `None` if
+    /// the pod does not exist.
+    pub(super) waiting_reason: Option<String>,
 }
 
 /// The reason why a gRPC call on a Unix socket failed.
@@ -168,8 +183,8 @@ impl fmt::Display for SocketError {
             Self::Missing => f.write_str("it does not exist"),
             Self::NotASocket => f.write_str("it is not a socket"),
             Self::NoListener => f.write_str("no process listens"),
-            Self::Timeout(limit) => {
-                write!(f, "no answer within {}", humantime::format_duration(*limit))
+            Self::Timeout(timeout) => {
+                write!(f, "no answer within {}", humantime::format_duration(*timeout))
             }
             Self::Unimplemented => f.write_str("not implemented"),
             Self::Failed(reason) => f.write_str(reason),
@@ -186,7 +201,7 @@ impl From<CallError> for SocketError {
             CallError::Connect(NotGrpc { reason, .. }) => {
                 Self::Failed(format!("it is not a gRPC server: {reason}"))
             }
-            CallError::Timeout(limit) => Self::Timeout(limit),
+            CallError::Timeout(timeout) => Self::Timeout(timeout),
             CallError::Status(status) if status.code() == tonic::Code::Unimplemented => {
                 Self::Unimplemented
             }
@@ -198,7 +213,7 @@ impl From<CallError> for SocketError {
 impl RegistrationSocket {
     /// Returns the GetInfo response, if the call succeeded and the plugin is a CSI driver.
     pub(super) fn csi_plugin_info(&self) -> Option<&PluginInfo> {
-        self.answer.as_ref().ok().filter(|info| info.r#type == "CSIPlugin")
+        self.response.as_ref().ok().filter(|info| info.r#type == "CSIPlugin")
     }
 
     /// Returns the path of the driver's socket, as the registrar reports it. An empty endpoint
@@ -208,24 +223,27 @@ impl RegistrationSocket {
         Some(if endpoint.is_empty() { &self.path } else { Path::new(endpoint) })
     }
 
-    /// Name of the driver, from the file if the socket does not answer or has none.
+    /// Returns the name of the driver that this socket registers. If GetInfo failed or returned no
+    /// name, the name is taken from the socket's file name.
     pub(super) fn driver_name(&self) -> Option<&str> {
-        match &self.answer {
-            Ok(info) if !info.name.is_empty() => self.csi_plugin_info().map(|info| &*info.name),
-            _ => driver_name_from_socket(&self.path),
+        let has_name = self.response.as_ref().is_ok_and(|info| !info.name.is_empty());
+        if has_name {
+            self.csi_plugin_info().map(|info| info.name.as_str())
+        } else {
+            driver_name_from_socket(&self.path)
         }
     }
 }
 
 impl DriverSocket {
-    /// What the driver calls itself.
-    pub(super) fn name(&self) -> Option<&str> {
-        self.answer.as_ref().ok()?.name.as_deref().ok()
+    /// Returns the driver name from GetPluginInfo, if the call succeeded.
+    pub(super) fn driver_name(&self) -> Option<&str> {
+        self.responses.as_ref().ok()?.name.as_deref().ok()
     }
 
     /// Returns whether the socket's parent directory has this name.
     pub(super) fn is_in_directory(&self, name: &str) -> bool {
-        self.path.parent().is_some_and(|folder| folder.ends_with(name))
+        self.path.parent().is_some_and(|directory| directory.ends_with(name))
     }
 }
 

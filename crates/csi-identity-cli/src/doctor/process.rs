@@ -21,8 +21,8 @@ pub(super) struct Process {
     pub(super) pid: u32,
     /// The name of the process, from `/proc/PID/comm`.
     name: String,
-    /// Its directory in /proc.
-    folder: PathBuf,
+    /// The directory `/proc/PID` of the process.
+    proc_directory: PathBuf,
 }
 
 /// A listening Unix socket, with the processes that have the socket open.
@@ -39,11 +39,14 @@ pub(super) struct Listener<'a> {
 pub(super) fn list_processes(proc: &Path) -> io::Result<Vec<Process>> {
     let mut processes = Vec::new();
     for entry in fs::read_dir(proc)? {
-        let folder = entry?.path();
-        let pid = folder.file_name().and_then(|name| name.to_str()?.parse().ok());
-        // A process may end at any time.
-        if let (Some(pid), Ok(name)) = (pid, fs::read_to_string(folder.join("comm"))) {
-            processes.push(Process { pid, name: name.trim_end().to_owned(), folder });
+        let proc_directory = entry?.path();
+        let pid = proc_directory.file_name().and_then(|name| name.to_str()?.parse().ok());
+        // A process may exit at any time, so an unreadable name is no error.
+        let name = fs::read_to_string(proc_directory.join("comm"));
+        if let Some(pid) = pid
+            && let Ok(name) = name
+        {
+            processes.push(Process { pid, name: name.trim_end().to_owned(), proc_directory });
         }
     }
     processes.sort_by_key(|process| process.pid);
@@ -53,45 +56,45 @@ pub(super) fn list_processes(proc: &Path) -> io::Result<Vec<Process>> {
 /// Finds the listening sockets of kubelets and registrars, sorted by path, and the processes that
 /// own each socket.
 pub(super) fn find_listeners(processes: &[Process]) -> Vec<Listener<'_>> {
-    let mut namespaces = HashSet::new();
-    let mut found = HashMap::new();
+    let mut visited_namespaces = HashSet::new();
+    let mut listeners_by_inode = HashMap::new();
     for process in processes {
-        // Pods have their own network, and each network its own list of sockets.
-        if let Ok(namespace) = fs::read_link(process.folder.join("ns/net"))
-            && namespaces.insert(namespace)
-        {
-            let text = process.read("net/unix");
-            let sockets = procfs::parse_listening_sockets(&text);
-            found.extend(
-                sockets
-                    .filter(|(_, path)| is_kubelet_socket(path) || is_registrar_socket(path))
-                    .map(|(inode, path)| (inode, Listener { path: path.into(), owners: vec![] })),
-            );
+        // A pod can have its own network namespace, and each namespace has its own socket list.
+        let Ok(namespace) = fs::read_link(process.proc_directory.join("ns/net")) else { continue };
+        if !visited_namespaces.insert(namespace) {
+            continue;
+        }
+        let socket_list = process.read_proc_file("net/unix");
+        for socket in procfs::parse_listening_sockets(&socket_list) {
+            if is_kubelet_socket(socket.path) || is_registrar_socket(socket.path) {
+                let listener = Listener { path: socket.path.into(), owners: Vec::new() };
+                listeners_by_inode.insert(socket.inode, listener);
+            }
         }
     }
     for process in processes {
-        let sockets: HashSet<_> = process.socket_inodes().collect();
-        for inode in sockets {
-            if let Some(listener) = found.get_mut(&inode) {
+        let inodes: HashSet<_> = process.socket_inodes().collect();
+        for inode in inodes {
+            if let Some(listener) = listeners_by_inode.get_mut(&inode) {
                 listener.owners.push(process);
             }
         }
     }
-    let mut listeners: Vec<_> = found.into_values().collect();
-    listeners.sort_by(|a, b| a.path.cmp(&b.path));
+    let mut listeners: Vec<_> = listeners_by_inode.into_values().collect();
+    listeners.sort_by(|left, right| left.path.cmp(&right.path));
     listeners
 }
 
 /// Returns whether a socket is the kubelet's pod-resources socket. Only the directory is compared,
 /// because the kubelet renames the file after binding the socket.
 pub(super) fn is_kubelet_socket(socket: &Path) -> bool {
-    socket.parent().is_some_and(|folder| folder.ends_with("pod-resources"))
+    socket.parent().is_some_and(|directory| directory.ends_with("pod-resources"))
 }
 
 /// Returns whether a path looks like a registration socket. Registrars create these sockets in the
 /// kubelet's `plugins_registry`, which most containers mount at `/registration`.
 pub(super) fn is_registrar_socket(socket: &Path) -> bool {
-    let is_in = |name| socket.parent().is_some_and(|folder| folder.ends_with(name));
+    let is_in = |name| socket.parent().is_some_and(|directory| directory.ends_with(name));
     socket.as_os_str().as_encoded_bytes().ends_with(b"-reg.sock")
         || is_in("registration")
         || is_in("plugins_registry")
@@ -103,51 +106,57 @@ pub(super) fn find_kubelet<'a>(
     processes: &'a [Process],
     listeners: &[Listener<'a>],
 ) -> anyhow::Result<&'a Process> {
-    let listens = |process: &Process| {
-        let mut theirs = listeners.iter().filter(|listener| is_kubelet_socket(&listener.path));
-        theirs.any(|listener| listener.owners.iter().any(|owner| owner.pid == process.pid))
+    let kubelet_socket_owners: Vec<_> = listeners
+        .iter()
+        .filter(|listener| is_kubelet_socket(&listener.path))
+        .flat_map(|listener| &listener.owners)
+        .map(|owner| owner.pid)
+        .collect();
+    let is_kubelet = |process: &Process| {
+        KUBELET_PROCESS_NAMES.contains(&process.name.as_str())
+            || kubelet_socket_owners.contains(&process.pid)
     };
-    let is_kubelet = |it: &&Process| KUBELET_PROCESS_NAMES.contains(&&*it.name) || listens(it);
-    let mut found: Vec<_> = processes.iter().filter(is_kubelet).collect();
-    if found.len() > 1 {
-        // A program that a kubelet starts has its name for a moment.
-        let pids: Vec<_> = found.iter().map(|process| process.pid).collect();
-        found.retain(|process| process.parent_pid().is_none_or(|parent| !pids.contains(&parent)));
+    let mut kubelets: Vec<_> = processes.iter().filter(|process| is_kubelet(process)).collect();
+    if kubelets.len() > 1 {
+        // Between fork and exec, a child process of the kubelet has the kubelet's name.
+        let pids: Vec<_> = kubelets.iter().map(|process| process.pid).collect();
+        kubelets
+            .retain(|process| process.parent_pid().is_none_or(|parent| !pids.contains(&parent)));
     }
-    match found[..] {
+    match kubelets[..] {
         [kubelet] => Ok(kubelet),
         [] => bail!(
             "no kubelet found among {} processes; run this as root on a node, or in a pod with \
              hostPID",
             processes.len()
         ),
-        [..] => bail!("{} kubelets found; run this inside one node", found.len()),
+        [..] => bail!("{} kubelets found; run this inside one node", kubelets.len()),
     }
 }
 
 impl Process {
-    /// A file in its directory. Empty if it cannot be read.
-    pub(super) fn read(&self, file: &str) -> String {
-        let bytes = fs::read(self.folder.join(file)).unwrap_or_default();
+    /// Returns the text of a file in `/proc/PID`, or an empty string if the file cannot be read.
+    pub(super) fn read_proc_file(&self, file: &str) -> String {
+        let bytes = fs::read(self.proc_directory.join(file)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Opens the filesystem as this process sees it in its mount namespace.
     pub(super) fn filesystem_view(&self) -> io::Result<FilesystemView> {
-        let mounts = fs::read(self.folder.join("mountinfo"))?;
-        FilesystemView::new(&self.folder.join("root"), Mounts::parse(&mounts))
+        let mounts = fs::read(self.proc_directory.join("mountinfo"))?;
+        FilesystemView::new(&self.proc_directory.join("root"), Mounts::parse(&mounts))
     }
 
     pub(super) fn owner_uid(&self) -> io::Result<u32> {
         use std::os::unix::fs::MetadataExt;
-        fs::metadata(&self.folder).map(|folder| folder.uid())
+        fs::metadata(&self.proc_directory).map(|metadata| metadata.uid())
     }
 
     /// Returns the files and directories that the process watches with inotify.
     pub(super) fn inotify_watches(&self) -> io::Result<HashSet<FileId>> {
         let mut watches = HashSet::new();
-        for entry in fs::read_dir(self.folder.join("fdinfo"))? {
-            // It may be closed by now.
+        for entry in fs::read_dir(self.proc_directory.join("fdinfo"))? {
+            // The file descriptor may have been closed since the directory was listed.
             if let Ok(text) = fs::read_to_string(entry?.path()) {
                 watches.extend(procfs::parse_inotify_watches(&text));
             }
@@ -156,12 +165,12 @@ impl Process {
     }
 
     fn parent_pid(&self) -> Option<u32> {
-        procfs::field_value(&self.read("status"), "PPid")?.parse().ok()
+        procfs::field_value(&self.read_proc_file("status"), "PPid")?.parse().ok()
     }
 
     /// Returns the inode numbers of the sockets that the process has open.
     fn socket_inodes(&self) -> impl Iterator<Item = u64> {
-        let entries = fs::read_dir(self.folder.join("fd")).into_iter().flatten().flatten();
+        let entries = fs::read_dir(self.proc_directory.join("fd")).into_iter().flatten().flatten();
         entries.filter_map(|entry| {
             let link = fs::read_link(entry.path()).ok()?;
             link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()

@@ -15,15 +15,25 @@ pub(super) struct FileId {
     pub(super) inode: u64,
 }
 
+/// A Unix socket that accepts connections, as `/proc/PID/net/unix` lists it.
+#[derive(Debug, PartialEq)]
+pub(super) struct ListeningSocket<'a> {
+    pub(super) inode: u64,
+    pub(super) path: &'a Path,
+}
+
 /// Parses the text of `/proc/PID/net/unix`, and returns the listening sockets that have a path.
-pub(super) fn parse_listening_sockets(text: &str) -> impl Iterator<Item = (u64, &Path)> {
+pub(super) fn parse_listening_sockets(text: &str) -> impl Iterator<Item = ListeningSocket<'_>> {
     text.lines().filter_map(|line| {
-        // Names that are not in the file system start with an '@'.
-        let (numbers, path) = line.split_at(line.find(" /")?);
-        let numbers: Vec<_> = numbers.split_ascii_whitespace().collect();
-        let [_, _, _, flags, _, _, inode] = numbers[..] else { return None };
-        let accepts = u32::from_str_radix(flags, 16).ok()? & ACCEPTS_CONNECTIONS != 0;
-        accepts.then_some((inode.parse().ok()?, Path::new(&path[1..])))
+        // This skips abstract sockets, whose names start with '@'.
+        let (columns, path) = line.split_at(line.find(" /")?);
+        let columns: Vec<_> = columns.split_ascii_whitespace().collect();
+        let [_, _, _, flags, _, _, inode] = columns[..] else { return None };
+        let flags = u32::from_str_radix(flags, 16).ok()?;
+        if flags & ACCEPTS_CONNECTIONS == 0 {
+            return None;
+        }
+        Some(ListeningSocket { inode: inode.parse().ok()?, path: Path::new(&path[1..]) })
     })
 }
 
@@ -32,16 +42,19 @@ pub(super) fn parse_listening_sockets(text: &str) -> impl Iterator<Item = (u64, 
 pub(super) fn parse_inotify_watches(text: &str) -> impl Iterator<Item = FileId> {
     text.lines().filter_map(|line| {
         let fields = line.strip_prefix("inotify ")?;
-        let field_value = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
-        let device = u32::from_str_radix(field_value("sdev:")?, 16).ok()?;
-        let device = makedev(device >> 20, device & 0xf_ffff);
-        Some(FileId { device, inode: u64::from_str_radix(field_value("ino:")?, 16).ok()? })
+        let value_after = |prefix| fields.split(' ').find_map(|field| field.strip_prefix(prefix));
+        // The kernel prints its internal device number, which has 20 bits for the minor number.
+        let kernel_device = u32::from_str_radix(value_after("sdev:")?, 16).ok()?;
+        let device = makedev(kernel_device >> 20, kernel_device & 0xf_ffff);
+        let inode = u64::from_str_radix(value_after("ino:")?, 16).ok()?;
+        Some(FileId { device, inode })
     })
 }
 
 /// Returns the value of the line `NAME: VALUE` in a /proc file, such as `25` for `mnt_id: 25`.
 pub(super) fn field_value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    Some(value.trim())
 }
 
 /// Returns the last value of a flag, such as `root-dir`, in the kubelet's `/proc/PID/cmdline`. The
@@ -51,32 +64,33 @@ pub(super) fn kubelet_flag<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> 
         let arg = arg.strip_prefix("--kubelet-arg=").unwrap_or(arg);
         arg.trim_start_matches('-')
     });
-    let mut found = None;
+    let mut last_value = None;
     while let Some(arg) = args.next() {
         match arg.split_once('=') {
-            Some((other, value)) if other == name => found = Some(value),
-            None if arg == name => found = args.next(),
+            Some((flag, value)) if flag == name => last_value = Some(value),
+            None if arg == name => last_value = args.next(),
             _ => {}
         }
     }
-    found.filter(|value| !value.is_empty())
+    last_value.filter(|value| !value.is_empty())
 }
 
 /// Translates a path from one mount namespace into another, and returns all candidates, the
 /// shortest first. The caller must verify a candidate, because another mount may hide it.
 pub(super) fn translate_path(path: &Path, from: &Mounts, to: &Mounts) -> Vec<PathBuf> {
-    let Some(mount) = from.above(path) else { return Vec::new() };
-    let inside = mount.root.join(path.strip_prefix(&mount.point).unwrap_or(path));
-    let same_device = to.iter().filter(|other| other.device == mount.device);
-    let paths = same_device.filter_map(|other| {
-        let path = other.point.join(inside.strip_prefix(&other.root).ok()?);
-        // Without a slash at the end.
-        Some(path.components().collect::<PathBuf>())
-    });
-    let mut paths: Vec<_> = paths.collect();
-    paths.sort_by_key(|path| path.as_os_str().len());
-    paths.dedup();
-    paths
+    let Some(source_mount) = from.above(path) else { return Vec::new() };
+    let below_mount_point = path.strip_prefix(&source_mount.point).unwrap_or(path);
+    let path_in_filesystem = source_mount.root.join(below_mount_point);
+    let mut candidates = Vec::new();
+    for mount in to.iter().filter(|mount| mount.device == source_mount.device) {
+        if let Ok(below_root) = path_in_filesystem.strip_prefix(&mount.root) {
+            // Collecting the components removes a trailing slash.
+            candidates.push(mount.point.join(below_root).components().collect::<PathBuf>());
+        }
+    }
+    candidates.sort_by_key(|candidate| candidate.as_os_str().len());
+    candidates.dedup();
+    candidates
 }
 
 #[cfg(test)]
@@ -95,7 +109,10 @@ ffff8882: 00000002 00000000 00010000 0001 01 20481 @/abstract
 ffff8883: 00000003 00000000 00000000 0001 03 20482 /run/a b.sock
 ffff8884: 00000002 00000000 00010000 0001 01 20483
 ffff8885: 00000002 00000000 00010000 0001 01    17 /run/c.sock";
-        let expected = [(20480, Path::new("/run/a b.sock")), (17, Path::new("/run/c.sock"))];
+        let expected = [
+            ListeningSocket { inode: 20480, path: Path::new("/run/a b.sock") },
+            ListeningSocket { inode: 17, path: Path::new("/run/c.sock") },
+        ];
         assert_eq!(parse_listening_sockets(text).collect::<Vec<_>>(), expected);
     }
 
@@ -166,7 +183,9 @@ inotify wd:1";
             rest in "[ -~\n\\\\]{0,60}",
         ) {
             let text = prefix + &rest;
-            let _ = (parse_listening_sockets(&text).count(), parse_inotify_watches(&text).count(), kubelet_flag(&text, "a"));
+            let _ = parse_listening_sockets(&text).count();
+            let _ = parse_inotify_watches(&text).count();
+            let _ = kubelet_flag(&text, "a");
             let mounts = Mounts::parse(text.as_bytes());
             let _ = translate_path(Path::new("/a"), &mounts, &mounts);
         }

@@ -12,61 +12,78 @@ use crate::output::{OutputFormat, printable, write_json};
 pub(super) fn write_report(
     out: &mut dyn Write,
     format: OutputFormat,
-    facts: &NodeObservations,
+    observations: &NodeObservations,
     driver: Option<&str>,
     findings: &[Finding],
 ) -> io::Result<()> {
-    let of_cluster = facts.cluster.iter().flat_map(|cluster| &cluster.unchecked);
-    let mut unchecked: Vec<_> = facts.unchecked.iter().chain(of_cluster).cloned().collect();
-    if !findings.is_empty() {
-        // One mistake hides others of the same driver.
-        unchecked.insert(
-            0,
-            "problems that this one may hide; run doctor again after the fix".to_owned(),
-        );
-    }
-    let notes = facts.compatibility_notes();
+    let unchecked = skipped_checks(observations, findings);
+    let notes = observations.compatibility_notes();
     if format == OutputFormat::Json {
-        let kubelet = json!({ "pid": facts.kubelet.pid, "root_dir": facts.kubelet.root });
-        return write_json(
-            out,
-            &json!({
-                "findings": findings,
-                "kubelet": kubelet,
-                "drivers": facts.driver_names(),
-                "notes": notes,
-                "unchecked": unchecked,
-            }),
-        );
+        let kubelet = &observations.kubelet;
+        let report = json!({
+            "findings": findings,
+            "kubelet": { "pid": kubelet.pid, "root_dir": kubelet.root },
+            "drivers": observations.driver_names(),
+            "notes": notes,
+            "unchecked": unchecked,
+        });
+        return write_json(out, &report);
     }
-    let mut line = |text: &str| writeln!(out, "{}", printable(text));
     match findings {
         [] => {
-            let drivers = facts.driver_names().into_iter().collect::<Vec<_>>().join(", ");
-            line(&format!("No problem found with {} on this node.", driver.unwrap_or(&drivers)))?;
-            line("")?;
-            line(&format!("- {}", facts.kubelet_evidence()))?;
+            let all_drivers = Vec::from_iter(observations.driver_names()).join(", ");
+            let checked = driver.unwrap_or(&all_drivers);
+            write_line(out, &format!("No problem found with {checked} on this node."))?;
+            write_line(out, "")?;
+            write_line(out, &format!("- {}", observations.kubelet_evidence()))?;
         }
         [first, others @ ..] => {
-            line(&first.problem)?;
-            line(&first.fix)?;
-            line("")?;
+            write_line(out, &first.problem)?;
+            write_line(out, &first.fix)?;
+            write_line(out, "")?;
             for evidence in &first.evidence {
-                line(&format!("- {evidence}"))?;
+                write_line(out, &format!("- {evidence}"))?;
             }
             for other in others {
-                line("")?;
-                line(&format!("Also: {}", other.problem))?;
-                line(&other.fix)?;
+                write_line(out, "")?;
+                write_line(out, &format!("Also: {}", other.problem))?;
+                write_line(out, &other.fix)?;
             }
         }
     }
-    for (title, texts) in [("Good to know", notes), ("Not checked", unchecked)] {
-        if !texts.is_empty() {
-            line("")?;
-            line(&format!("{title}:"))?;
-            texts.iter().try_for_each(|text| line(&format!("- {text}")))?;
-        }
+    write_section(out, "Good to know", &notes)?;
+    write_section(out, "Not checked", &unchecked)
+}
+
+/// Returns the messages for the report's section "Not checked".
+fn skipped_checks(observations: &NodeObservations, findings: &[Finding]) -> Vec<String> {
+    let mut unchecked = Vec::new();
+    if !findings.is_empty() {
+        // The diagnosis of a driver stops at its first problem.
+        unchecked
+            .push("problems that this one may hide; run doctor again after the fix".to_owned());
+    }
+    unchecked.extend_from_slice(&observations.unchecked);
+    if let Some(cluster) = &observations.cluster {
+        unchecked.extend_from_slice(&cluster.unchecked);
+    }
+    unchecked
+}
+
+/// Writes a title and a bulleted list, or nothing if the list is empty.
+fn write_section(out: &mut dyn Write, title: &str, items: &[String]) -> io::Result<()> {
+    if items.is_empty() {
+        return Ok(());
+    }
+    write_line(out, "")?;
+    write_line(out, &format!("{title}:"))?;
+    for item in items {
+        write_line(out, &format!("- {item}"))?;
     }
     Ok(())
+}
+
+/// Writes one line with its control characters escaped, because the text may come from a driver.
+fn write_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
+    writeln!(out, "{}", printable(text))
 }

@@ -22,31 +22,46 @@ const GET_INFO_TIMEOUT: Duration = Duration::from_secs(1);
 /// too long for an interactive command.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A registration socket that has been called, with the process that listens on the socket.
+struct QueriedRegistrar {
+    socket: RegistrationSocket,
+    /// The PID of the listening process, or `None` if the process could not be identified.
+    pid: Option<u32>,
+}
+
 /// Calls all registration sockets and driver sockets of the node, and returns the observations.
 /// The registrars are called first, because their responses name the drivers' sockets.
 pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
-    let registrations = node.registrations.iter().map(|socket| query_registrar(node, socket));
-    let (registrations, pids): (Vec<_>, Vec<_>) = join_all(registrations).await.into_iter().unzip();
+    let queries = node.registration_sockets.iter().map(|socket| query_registrar(node, socket));
+    let registrars = join_all(queries).await;
 
-    let answering = registrations.iter().zip(pids).filter(|(it, _)| it.answer.is_ok());
-    // If the process behind a socket is unknown, every registrar could be it.
-    let found: Option<Vec<_>> =
-        answering.filter(|(it, _)| it.is_in_place).map(|(_, pid)| pid).collect();
-    let lost = found.map_or(Vec::new(), |found| node.lost_registrars(&found));
+    let reachable_pids: Option<Vec<_>> = registrars
+        .iter()
+        .filter(|registrar| registrar.socket.response.is_ok())
+        .filter(|registrar| registrar.socket.is_in_kubelet_registry)
+        .map(|registrar| registrar.pid)
+        .collect();
+    let lost_registrars = match reachable_pids {
+        Some(pids) => node.lost_registrars(&pids),
+        // The unidentified process could be any registrar, so no registrar is reported as lost.
+        None => Vec::new(),
+    };
+    let registrations: Vec<_> = registrars.into_iter().map(|registrar| registrar.socket).collect();
 
-    let offered = registrations.iter().filter_map(RegistrationSocket::endpoint);
-    let mut paths: Vec<_> = offered.map(Path::to_owned).chain(node.plugins.clone()).collect();
+    let endpoints = registrations.iter().filter_map(RegistrationSocket::endpoint);
+    let mut paths: Vec<_> = endpoints.map(Path::to_owned).collect();
+    paths.extend_from_slice(&node.driver_socket_paths);
     paths.retain(|path| path.is_absolute());
     paths.sort();
     paths.dedup();
-    let plugins = join_all(paths.into_iter().map(|path| query_driver(node, path))).await;
+    let driver_sockets = join_all(paths.into_iter().map(|path| query_driver(node, path))).await;
     NodeObservations {
         kubelet: node.kubelet.clone(),
         registrations,
-        lost,
-        plugins,
-        folders: node.folders.clone(),
-        used: node.used.clone(),
+        lost_registrars,
+        driver_sockets,
+        plugin_directories: node.plugin_directories.clone(),
+        drivers_in_use: node.drivers_in_use.clone(),
         unchecked: node.unchecked.clone(),
         cluster: None,
     }
@@ -56,73 +71,83 @@ pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
 /// twice: with `localhost` as the `:authority` header, and with the value that kubelets send.
 async fn query_registrar(
     node: &InspectedNode,
-    socket: &FoundRegistrationSocket,
-) -> (RegistrationSocket, Option<u32>) {
-    let mut registration = RegistrationSocket {
-        path: socket.path.clone(),
-        is_in_place: socket.is_in_place,
-        is_from_last_boot: socket.is_from_last_boot,
-        answer: Err(SocketError::Missing),
-        refuses_kubelets: None,
+    found: &FoundRegistrationSocket,
+) -> QueriedRegistrar {
+    let with_result = |response, authority_error| RegistrationSocket {
+        path: found.path.clone(),
+        is_in_kubelet_registry: found.is_in_kubelet_registry,
+        is_older_than_boot: found.is_older_than_boot,
+        response,
+        authority_error,
     };
-    let entry = match node.open_socket(&socket.path) {
-        Ok(entry) => entry,
-        Err(fault) => {
-            registration.answer = Err(fault);
-            return (registration, None);
-        }
+    let handle = match node.open_socket(&found.path) {
+        Ok(handle) => handle,
+        Err(error) => return QueriedRegistrar { socket: with_result(Err(error), None), pid: None },
     };
-    let plain = new_client(&entry, Authority::Localhost, GET_INFO_TIMEOUT);
-    let kubelet = new_client(&entry, Authority::EncodedPath, GET_INFO_TIMEOUT);
-    let (answer, as_kubelet, pid) =
-        tokio::join!(plain.registration_info(), kubelet.registration_info(), listener_pid(&entry));
-    if answer.is_ok() {
-        registration.refuses_kubelets = as_kubelet.err().map(|error| error.to_string());
-    }
-    registration.answer = answer.map_err(SocketError::from);
-    (registration, pid)
+    let client = new_client(&handle, Authority::Localhost, GET_INFO_TIMEOUT);
+    let kubelet_client = new_client(&handle, Authority::EncodedPath, GET_INFO_TIMEOUT);
+    let (response, response_to_kubelet, pid) = tokio::join!(
+        client.registration_info(),
+        kubelet_client.registration_info(),
+        listener_pid(&handle),
+    );
+    let authority_error = match (&response, response_to_kubelet) {
+        (Ok(_), Err(error)) => Some(error.to_string()),
+        _ => None,
+    };
+    let socket = with_result(response.map_err(SocketError::from), authority_error);
+    QueriedRegistrar { socket, pid }
 }
 
 /// Calls GetPluginInfo, Probe and NodeGetInfo on a driver's socket. A second GetPluginInfo call
 /// tests the `:authority` header that kubelets before 1.26 send.
 async fn query_driver(node: &InspectedNode, path: PathBuf) -> DriverSocket {
-    let entry = match node.open_socket(&path) {
-        Ok(entry) => entry,
-        Err(fault) => return DriverSocket { path, answer: Err(fault) },
+    let handle = match node.open_socket(&path) {
+        Ok(handle) => handle,
+        Err(error) => return DriverSocket { path, responses: Err(error) },
     };
     let started = Instant::now();
-    let plain = new_client(&entry, Authority::Localhost, DRIVER_TIMEOUT);
-    let old_kubelet = new_client(&entry, Authority::Path, DRIVER_TIMEOUT);
-    let info = async { (plain.plugin_info().await.map_err(SocketError::from), started.elapsed()) };
-    let ((info, name_took), ready, node, as_old_kubelet) =
-        tokio::join!(info, plain.probe(), plain.node_info(), old_kubelet.plugin_info());
-    let answer = match info {
-        Err(fault @ (SocketError::Missing | SocketError::NotASocket | SocketError::NoListener)) => {
-            Err(fault)
+    let client = new_client(&handle, Authority::Localhost, DRIVER_TIMEOUT);
+    let old_kubelet_client = new_client(&handle, Authority::Path, DRIVER_TIMEOUT);
+    let timed_plugin_info = async {
+        let plugin_info = client.plugin_info().await.map_err(SocketError::from);
+        (plugin_info, started.elapsed())
+    };
+    let ((plugin_info, plugin_info_latency), probe, node_info, response_to_old_kubelet) = tokio::join!(
+        timed_plugin_info,
+        client.probe(),
+        client.node_info(),
+        old_kubelet_client.plugin_info(),
+    );
+    let responses = match plugin_info {
+        Err(error @ (SocketError::Missing | SocketError::NotASocket | SocketError::NoListener)) => {
+            Err(error)
         }
-        info => Ok(DriverResponses {
-            accepts_old_kubelets: as_old_kubelet.is_ok() || info.is_err(),
-            name: info.map(|info| info.name),
-            name_took,
-            is_ready: ready.map(|ready| ready != Some(false)).map_err(SocketError::from),
-            node: node.map_err(SocketError::from),
+        plugin_info => Ok(DriverResponses {
+            // If both calls fail, the `:authority` header is not the cause.
+            accepts_old_kubelets: response_to_old_kubelet.is_ok() || plugin_info.is_err(),
+            name: plugin_info.map(|info| info.name),
+            plugin_info_latency,
+            is_ready: probe.map(|ready| ready != Some(false)).map_err(SocketError::from),
+            node_info: node_info.map_err(SocketError::from),
         }),
     };
-    DriverSocket { path, answer }
+    DriverSocket { path, responses }
 }
 
 /// Creates a gRPC client for a socket, which sends the given `:authority` header.
-fn new_client(socket: &FileHandle, authority: Authority, limit: Duration) -> Client {
-    // The limit of the call ends first, and is what people read.
-    let options = ConnectOptions { timeout: limit * 2, authority };
+fn new_client(socket: &FileHandle, authority: Authority, call_timeout: Duration) -> Client {
+    // The call must time out before the connection does, because the report shows its timeout.
+    let options = ConnectOptions { timeout: call_timeout * 2, authority };
     let endpoint = Endpoint::from_path(socket.proc_fd_path()).expect("it is a short absolute path");
-    Client::with_channel(Channel::new(endpoint, &options), limit)
+    Client::with_channel(Channel::new(endpoint, &options), call_timeout)
 }
 
 /// Returns the PID of the process that listens on a socket. Returns `None` if the connection
 /// fails, or if the process is in a PID namespace that `doctor` cannot see.
 async fn listener_pid(socket: &FileHandle) -> Option<u32> {
-    let stream =
-        timeout(GET_INFO_TIMEOUT, UnixStream::connect(socket.proc_fd_path())).await.ok()?.ok()?;
-    u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)
+    let connecting = UnixStream::connect(socket.proc_fd_path());
+    let Ok(Ok(stream)) = timeout(GET_INFO_TIMEOUT, connecting).await else { return None };
+    let pid = stream.peer_cred().ok()?.pid()?;
+    u32::try_from(pid).ok().filter(|pid| *pid > 0)
 }

@@ -14,11 +14,12 @@ use humantime::format_duration;
 
 use super::{Cause, Finding, MISSING_POD_FIX, cluster, shorten_message};
 use crate::doctor::observations::{
-    DriverResponses, DriverSocket, LostReason, NodeObservations, RegistrationSocket, SocketError,
+    DriverResponses, DriverSocket, LostReason, LostRegistrar, NodeObservations, RegistrationSocket,
+    SocketError,
 };
 
-/// Longest path of a socket that can be opened.
-const MAX_PATH_LEN: usize = 107;
+/// The maximum length in bytes of a Unix socket path that a process can connect to.
+const MAX_SOCKET_PATH_LEN: usize = 107;
 
 /// The time that the upstream node-driver-registrar waits for GetPluginInfo.
 const REGISTRAR_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,39 +30,46 @@ const MIN_NAME_SIMILARITY: f64 = 0.6;
 /// The name of the driver to diagnose, together with the observations of its node.
 pub(super) struct DriverDiagnosis<'a> {
     pub(super) name: &'a str,
-    pub(super) facts: &'a NodeObservations,
+    pub(super) observations: &'a NodeObservations,
 }
 
 impl<'a> DriverDiagnosis<'a> {
-    fn finding(&self, cause: Cause, problem: String, fix: String) -> Finding {
-        let cluster = self.facts.cluster.as_ref();
-        let mut evidence =
-            cluster.map_or(Vec::new(), |it| cluster::cluster_evidence(it, self.name));
-        evidence.push(self.facts.kubelet_evidence());
+    /// Creates a finding for this driver, with the evidence from the cluster and the kubelet.
+    fn new_finding(&self, cause: Cause, problem: String, fix: String) -> Finding {
+        let mut evidence = match &self.observations.cluster {
+            Some(cluster) => cluster::cluster_evidence(cluster, self.name),
+            None => Vec::new(),
+        };
+        evidence.push(self.observations.kubelet_evidence());
         Finding { cause, driver: Some(self.name.to_owned()), problem, fix, evidence }
     }
 
     /// Returns the registration sockets of this driver, in any directory.
     fn registrations(&self) -> impl Iterator<Item = &'a RegistrationSocket> {
-        self.facts.registrations.iter().filter(|it| it.driver_name() == Some(self.name))
+        let sockets = self.observations.registrations.iter();
+        sockets.filter(|socket| socket.driver_name() == Some(self.name))
     }
 
-    pub(super) fn check(&self) -> Option<Finding> {
-        let in_place = self.registrations().filter(|it| it.is_in_place);
-        let mut offers = in_place.filter_map(|it| Some((it, it.csi_plugin_info()?)));
-        let Some((registration, offer)) = offers.next() else {
-            return Some(self.explain_absence());
+    /// Returns the first problem of this driver, or `None` if the driver works.
+    pub(super) fn first_problem(&self) -> Option<Finding> {
+        let mut working_sockets = self
+            .registrations()
+            .filter(|socket| socket.is_in_kubelet_registry)
+            .filter_map(|socket| Some((socket, socket.csi_plugin_info()?)));
+        let Some((registration, info)) = working_sockets.next() else {
+            return Some(self.explain_missing_registration());
         };
-        if let Some((second, _)) = offers.next() {
-            let (first, second) = (registration.path.display(), second.path.display());
-            return Some(self.finding(
+        if let Some((duplicate, _)) = working_sockets.next() {
+            let first = registration.path.display();
+            let second = duplicate.path.display();
+            return Some(self.new_finding(
                 Cause::KubeletRefuses,
                 format!("{} registers twice, and the kubelet accepts only one of them.", self.name),
                 format!("Remove the driver that should not be here: {first} or {second}."),
             ));
         }
-        self.check_registration(registration, offer)
-            .or_else(|| self.check_endpoint(registration, offer))
+        self.check_registration(registration, info)
+            .or_else(|| self.check_endpoint(registration, info))
     }
 
     /// Checks that the kubelet can call the registration socket, and accepts the driver name and
@@ -69,41 +77,42 @@ impl<'a> DriverDiagnosis<'a> {
     fn check_registration(
         &self,
         socket: &RegistrationSocket,
-        offer: &PluginInfo,
+        info: &PluginInfo,
     ) -> Option<Finding> {
-        let (name, path) = (self.name, socket.path.display());
+        let name = self.name;
+        let path = socket.path.display();
         let len = socket.path.as_os_str().len();
-        if len > MAX_PATH_LEN {
-            return Some(self.finding(
+        if len > MAX_SOCKET_PATH_LEN {
+            return Some(self.new_finding(
                 Cause::KubeletRefuses,
                 format!(
                     "The kubelet cannot open the registration socket of {name}: its path has \
-                     {len} bytes, but the limit is {MAX_PATH_LEN}."
+                     {len} bytes, but the limit is {MAX_SOCKET_PATH_LEN}."
                 ),
                 "Use a shorter driver name, or give the kubelet a shorter root directory.".into(),
             ));
         }
-        if let Some(error) = &socket.refuses_kubelets {
+        if let Some(error) = &socket.authority_error {
             let problem = format!(
                 "The registration socket of {name} rejects the :authority that kubelets send."
             );
             let fix = "Register the driver with `csi-identity agent`, or serve that socket with the \
                        crate grpc-socket.";
-            let finding = self.finding(Cause::AuthorityRefused, problem, fix.into());
+            let finding = self.new_finding(Cause::AuthorityRefused, problem, fix.into());
             return Some(finding.with_first_evidence(format!(
                 "{path} accepts only localhost as :authority: {error}"
             )));
         }
-        if let Err(error) = offer.name.parse::<PluginName>() {
-            return Some(self.finding(
+        if let Err(error) = info.name.parse::<PluginName>() {
+            return Some(self.new_finding(
                 Cause::KubeletRefuses,
                 format!("The API server refuses {name}: {error}."),
                 "Rename the driver before it has volumes.".into(),
             ));
         }
-        if highest_version(&offer.supported_versions).is_none() {
-            let versions = &offer.supported_versions;
-            return Some(self.finding(
+        if highest_version(&info.supported_versions).is_none() {
+            let versions = &info.supported_versions;
+            return Some(self.new_finding(
                 Cause::KubeletRefuses,
                 format!("The kubelet refuses {name}, which offers the CSI versions {versions:?}."),
                 "Make the registrar offer version 1.0.0.".into(),
@@ -113,51 +122,59 @@ impl<'a> DriverDiagnosis<'a> {
     }
 
     /// Checks that the endpoint in the registrar's GetInfo response leads to a working driver.
-    fn check_endpoint(&self, socket: &RegistrationSocket, offer: &PluginInfo) -> Option<Finding> {
-        let name = self.name;
+    fn check_endpoint(&self, socket: &RegistrationSocket, info: &PluginInfo) -> Option<Finding> {
         let endpoint = socket.endpoint()?;
-        let plugin = self.facts.plugins.iter().find(|plugin| plugin.path == endpoint);
-        let fault = match plugin.map(|plugin| &plugin.answer) {
-            _ if offer.endpoint.len() > MAX_PATH_LEN => {
-                format!("is longer than {MAX_PATH_LEN} bytes")
-            }
-            None => "is not an absolute path".to_owned(),
-            Some(Err(SocketError::Missing)) => "does not exist on the node".to_owned(),
-            Some(Err(SocketError::NotASocket)) => "is not a socket".to_owned(),
-            Some(Err(fault)) => return Some(self.explain_unreachable(endpoint, fault)),
-            Some(Ok(answers)) => return self.check_responses(endpoint, answers),
+        if info.endpoint.len() > MAX_SOCKET_PATH_LEN {
+            let defect = format!("is longer than {MAX_SOCKET_PATH_LEN} bytes");
+            return Some(self.explain_wrong_endpoint(info, endpoint, &defect));
+        }
+        let driver_sockets = &self.observations.driver_sockets;
+        let driver_socket = driver_sockets.iter().find(|socket| socket.path == endpoint);
+        let defect = match driver_socket.map(|socket| &socket.responses) {
+            // Every absolute endpoint has an entry in `driver_sockets`.
+            None => "is not an absolute path",
+            Some(Err(SocketError::Missing)) => "does not exist on the node",
+            Some(Err(SocketError::NotASocket)) => "is not a socket",
+            Some(Err(error)) => return Some(self.explain_unreachable(endpoint, error)),
+            Some(Ok(responses)) => return self.check_responses(endpoint, responses),
         };
-        let mut others = self.facts.plugins.iter().filter(|plugin| plugin.name() == Some(name));
-        let fix = match others.next() {
-            Some(other) => format!("Set --kubelet-registration-path to {}.", other.path.display()),
-            None if endpoint.starts_with(self.facts.kubelet.root.join("plugins").join(name)) => {
-                "Restart the driver's pod on this node, because its socket may have been deleted. If \
-                 that does not help, compare --kubelet-registration-path with the driver's socket."
-                    .to_owned()
-            }
-            None => format!(
-                "Set --kubelet-registration-path to the driver's socket as the node sees it, such as \
-                 {}/plugins/{name}/csi.sock.",
-                self.facts.kubelet.root.display()
-            ),
-        };
-        Some(self.finding(
-            Cause::WrongEndpoint,
+        Some(self.explain_wrong_endpoint(info, endpoint, defect))
+    }
+
+    /// Creates the finding for a registrar that reports an unusable path as the driver's endpoint.
+    /// `defect` completes the sentence "the path ...", as in "is not a socket".
+    fn explain_wrong_endpoint(&self, info: &PluginInfo, endpoint: &Path, defect: &str) -> Finding {
+        let name = self.name;
+        let root = &self.observations.kubelet.root;
+        let driver_sockets = &self.observations.driver_sockets;
+        let real_socket = driver_sockets.iter().find(|socket| socket.driver_name() == Some(name));
+        let fix = if let Some(socket) = real_socket {
+            format!("Set --kubelet-registration-path to {}.", socket.path.display())
+        } else if endpoint.starts_with(root.join("plugins").join(name)) {
+            "Restart the driver's pod on this node, because its socket may have been deleted. If \
+             that does not help, compare --kubelet-registration-path with the driver's socket."
+                .to_owned()
+        } else {
             format!(
-                "The registrar of {name} gives the kubelet the path {:?}, which {fault}.",
-                offer.endpoint
-            ),
-            fix,
-        ))
+                "Set --kubelet-registration-path to the driver's socket as the node sees it, such \
+                 as {}/plugins/{name}/csi.sock.",
+                root.display()
+            )
+        };
+        let problem = format!(
+            "The registrar of {name} gives the kubelet the path {:?}, which {defect}.",
+            info.endpoint
+        );
+        self.new_finding(Cause::WrongEndpoint, problem, fix)
     }
 
     /// Checks that the driver reports the expected name, that the kubelet would accept its
     /// NodeGetInfo response, and that the driver is ready.
-    fn check_responses(&self, path: &Path, answers: &DriverResponses) -> Option<Finding> {
+    fn check_responses(&self, path: &Path, responses: &DriverResponses) -> Option<Finding> {
         let name = self.name;
-        match &answers.name {
+        match &responses.name {
             Ok(other) if other != name => {
-                return Some(self.finding(
+                return Some(self.new_finding(
                     Cause::OtherName,
                     format!("The driver that is registered as {name} calls itself {other}."),
                     format!(
@@ -166,106 +183,117 @@ impl<'a> DriverDiagnosis<'a> {
                     ),
                 ));
             }
-            // The kubelet does not ask for it.
+            // The kubelet does not call GetPluginInfo, so a driver can register without that RPC.
             Ok(_) | Err(SocketError::Unimplemented) => {}
-            Err(fault) => return Some(self.explain_unreachable(path, fault)),
+            Err(error) => return Some(self.explain_unreachable(path, error)),
         }
-        if !answers.accepts_old_kubelets && self.facts.has_old_kubelet() == Some(true) {
-            return Some(self.finding(
+        if !responses.accepts_old_kubelets && self.observations.has_old_kubelet() == Some(true) {
+            return Some(self.new_finding(
                 Cause::AuthorityRefused,
                 format!("{name} rejects the :authority that this old kubelet sends."),
                 "Update the kubelet to 1.26 or later, or serve the driver with grpc-socket.".into(),
             ));
         }
-        let cluster = self.facts.cluster.as_ref();
-        let accepted = cluster.and_then(|cluster| cluster.accepted.as_ref());
-        let refusal = match &answers.node {
-            // It may be slow, but a kubelet waits longer.
-            Err(SocketError::Timeout(_)) if accepted.is_some_and(|it| it.contains(name)) => None,
-            Err(fault @ SocketError::Timeout(_)) => {
-                return Some(self.finding(
+        self.check_node_info(responses)
+            .or_else(|| self.check_reserved_labels(responses))
+            .or_else(|| self.check_readiness(responses))
+    }
+
+    /// Returns whether the CSINode lists this driver, or `None` if the CSINode could not be read.
+    fn is_listed_in_csinode(&self) -> Option<bool> {
+        let registered = self.observations.cluster.as_ref()?.registered_drivers.as_ref()?;
+        Some(registered.contains(self.name))
+    }
+
+    /// Checks that NodeGetInfo responded in time, and that the kubelet would accept the response.
+    fn check_node_info(&self, responses: &DriverResponses) -> Option<Finding> {
+        let name = self.name;
+        let reason = match &responses.node_info {
+            Err(error @ SocketError::Timeout(_)) => {
+                // The kubelet waits longer than `doctor`, so it may have registered a slow driver.
+                if self.is_listed_in_csinode() == Some(true) {
+                    return None;
+                }
+                return Some(self.new_finding(
                     Cause::KubeletRefuses,
-                    format!("{name} responds slowly to NodeGetInfo: {fault}."),
+                    format!("{name} responds slowly to NodeGetInfo: {error}."),
                     "Find out what the driver waits for; the kubelet gives up after two minutes."
                         .into(),
                 ));
             }
-            Err(fault) => Some(format!("NodeGetInfo: {fault}")),
-            Ok(node) => check_node(node).err().map(|error| error.to_string()),
+            Err(error) => format!("NodeGetInfo: {error}"),
+            Ok(node_info) => match check_node(node_info) {
+                Ok(()) => return None,
+                Err(error) => error.to_string(),
+            },
         };
-        if let Some(reason) = refusal {
-            return Some(self.finding(
-                Cause::KubeletRefuses,
-                format!("The kubelet cannot register {name}: {}.", shorten_message(&reason)),
-                "Fix the driver's NodeGetInfo response. The driver's log may have details.".into(),
-            ));
+        Some(self.new_finding(
+            Cause::KubeletRefuses,
+            format!("The kubelet cannot register {name}: {}.", shorten_message(&reason)),
+            "Fix the driver's NodeGetInfo response. The driver's log may have details.".into(),
+        ))
+    }
+
+    /// Checks whether the registration failed because the driver's topology has a reserved label,
+    /// which the kubelet may not add to the Node. Only the API server can show this problem.
+    fn check_reserved_labels(&self, responses: &DriverResponses) -> Option<Finding> {
+        if self.is_listed_in_csinode() != Some(false) {
+            return None;
         }
-        // Only the API server can show whether a reserved label is in the way.
-        let is_refused = accepted.is_some_and(|accepted| !accepted.contains(name));
-        let present = cluster.and_then(|cluster| cluster.labels.as_ref());
-        let mut labels = answers.node.as_ref().map(reserved_labels).unwrap_or_default();
-        labels.retain(|label| present.is_some_and(|present| !present.contains(label)));
-        let labels = labels.join(" ");
-        if let Some(cluster) = cluster.filter(|_| is_refused && !labels.is_empty()) {
-            let node = &cluster.node;
-            return Some(self.finding(
-                Cause::KubeletRefuses,
-                format!(
-                    "The kubelet has not accepted {name}. It is not allowed to add the labels \
-                     {labels}."
-                ),
-                format!("Run `kubectl label node {node} {labels}`, and restart the driver's pod."),
-            ));
+        let cluster = self.observations.cluster.as_ref()?;
+        let node_labels = cluster.node_labels.as_ref()?;
+        let mut missing_labels = reserved_labels(responses.node_info.as_ref().ok()?);
+        missing_labels.retain(|label| !node_labels.contains(label));
+        let labels = missing_labels.join(" ");
+        if labels.is_empty() {
+            return None;
         }
-        self.check_readiness(answers)
+        let name = self.name;
+        let node = &cluster.node_name;
+        Some(self.new_finding(
+            Cause::KubeletRefuses,
+            format!(
+                "The kubelet has not accepted {name}. It is not allowed to add the labels {labels}."
+            ),
+            format!("Run `kubectl label node {node} {labels}`, and restart the driver's pod."),
+        ))
     }
 
     /// Checks that the driver's Probe reports ready. A driver without Probe is considered ready.
-    fn check_readiness(&self, answers: &DriverResponses) -> Option<Finding> {
-        let reason = match &answers.is_ready {
+    fn check_readiness(&self, responses: &DriverResponses) -> Option<Finding> {
+        let reason = match &responses.is_ready {
             Ok(true) | Err(SocketError::Unimplemented) => return None,
             Ok(false) => "it is still starting".to_owned(),
-            Err(fault) => shorten_message(&fault.to_string()),
+            Err(error) => shorten_message(&error.to_string()),
         };
-        Some(self.finding(
+        Some(self.new_finding(
             Cause::DriverNotReady,
             format!("{} is not ready: {reason}.", self.name),
             "Look at the driver's log; registrars may wait until it is ready.".into(),
         ))
     }
 
-    /// Says why no socket offers the driver where the kubelet looks.
-    fn explain_absence(&self) -> Finding {
-        let (name, root) = (self.name, &self.facts.kubelet.root);
-        let elsewhere = self.registrations().find(|it| !it.is_in_place && it.answer.is_ok());
-        if let Some(other) = elsewhere {
-            return self.explain_other_root(&other.path);
+    /// Finds out why the kubelet's `plugins_registry` has no working socket for this driver.
+    fn explain_missing_registration(&self) -> Finding {
+        let name = self.name;
+        let misplaced_socket = self
+            .registrations()
+            .find(|socket| !socket.is_in_kubelet_registry && socket.response.is_ok());
+        if let Some(socket) = misplaced_socket {
+            return self.explain_other_root(&socket.path);
         }
-        if let Some(lost) = self.facts.lost.iter().find(|it| it.driver == name) {
-            let what = match lost.reason {
-                LostReason::SocketDeleted => {
-                    format!("The registration socket of {name} was deleted")
-                }
-                LostReason::RegistryDeleted => {
-                    format!("The plugins_registry that {name} uses was deleted")
-                }
-            };
-            let finding = self.finding(
-                Cause::RegistrationSocketLost,
-                format!("{what}, and its registrar does not notice."),
-                "Restart the driver's pod on this node.".into(),
-            );
-            return finding
-                .with_first_evidence(format!("process {} listens on the old socket", lost.pid));
+        let lost_registrars = &self.observations.lost_registrars;
+        if let Some(registrar) = lost_registrars.iter().find(|registrar| registrar.driver == name) {
+            return self.explain_lost_registrar(registrar);
         }
-        if let Some(socket) = self.registrations().find(|it| it.is_in_place) {
+        if let Some(socket) = self.registrations().find(|socket| socket.is_in_kubelet_registry) {
             return self.explain_dead_registration(socket);
         }
-        if let Some(plugin) = self.find_driver_socket() {
-            return self.explain_unregistered_driver(plugin);
+        if let Some(socket) = self.find_driver_socket() {
+            return self.explain_unregistered_driver(socket);
         }
         if let Some(other) = self.similar_driver_name() {
-            return self.finding(
+            return self.new_finding(
                 Cause::OtherName,
                 format!("This node has no driver {name}, but it has {other}."),
                 format!(
@@ -273,41 +301,33 @@ impl<'a> DriverDiagnosis<'a> {
                 ),
             );
         }
-        let finding = self.finding(
-            Cause::NotOnThisNode,
-            format!("{name} does not run on this node."),
-            MISSING_POD_FIX.to_owned(),
-        );
-        match self.facts.folders.iter().find(|(folder, _)| folder == name) {
-            Some((_, age)) => finding.with_first_evidence(format!(
-                "the driver ran here before: {} changed {} ago",
-                root.join("plugins").join(name).display(),
-                format_duration(*age)
-            )),
-            None => finding,
-        }
+        self.explain_absent_driver()
     }
 
     /// Returns the socket whose GetPluginInfo reports this driver's name, or else an unresponsive
     /// socket in the driver's plugin directory.
     fn find_driver_socket(&self) -> Option<&'a DriverSocket> {
-        let plugins = &self.facts.plugins;
-        // Others may have a socket in the driver's folder too.
-        let is_unnamed = |plugin: &&DriverSocket| match &plugin.answer {
-            Ok(answers) => answers.name.as_ref().is_err_and(|it| *it != SocketError::Unimplemented),
+        let sockets = &self.observations.driver_sockets;
+        if let Some(socket) = sockets.iter().find(|socket| socket.driver_name() == Some(self.name))
+        {
+            return Some(socket);
+        }
+        // Other servers may have a socket in the driver's directory too. They return another name
+        // or UNIMPLEMENTED.
+        let is_unresponsive = |socket: &DriverSocket| match &socket.responses {
+            Ok(responses) => !matches!(responses.name, Ok(_) | Err(SocketError::Unimplemented)),
             Err(_) => true,
         };
-        let is_silent = |it: &&DriverSocket| it.is_in_directory(self.name) && is_unnamed(it);
-        let named = plugins.iter().find(|plugin| plugin.name() == Some(self.name));
-        named.or_else(|| plugins.iter().find(is_silent))
+        sockets.iter().find(|socket| socket.is_in_directory(self.name) && is_unresponsive(socket))
     }
 
     /// Creates the finding for a registration socket that is outside the kubelet's root directory.
     fn explain_other_root(&self, socket: &Path) -> Finding {
-        let (name, root) = (self.name, self.facts.kubelet.root.display());
+        let name = self.name;
+        let root = self.observations.kubelet.root.display();
         let registry = socket.ancestors().find(|path| path.ends_with("plugins_registry"));
         let other = registry.and_then(Path::parent).unwrap_or(socket).display();
-        let finding = self.finding(
+        let finding = self.new_finding(
             Cause::OtherRootDirectory,
             format!("{name} registers in {other}, but the kubelet's root directory is {root}."),
             format!(
@@ -318,94 +338,130 @@ impl<'a> DriverDiagnosis<'a> {
         finding.with_first_evidence(format!("{} responds", socket.display()))
     }
 
+    /// Creates the finding for a running registrar whose socket or directory was deleted.
+    fn explain_lost_registrar(&self, registrar: &LostRegistrar) -> Finding {
+        let name = self.name;
+        let deletion = match registrar.reason {
+            LostReason::SocketDeleted => format!("The registration socket of {name} was deleted"),
+            LostReason::RegistryDeleted => {
+                format!("The plugins_registry that {name} uses was deleted")
+            }
+        };
+        let finding = self.new_finding(
+            Cause::RegistrationSocketLost,
+            format!("{deletion}, and its registrar does not notice."),
+            "Restart the driver's pod on this node.".into(),
+        );
+        finding.with_first_evidence(format!("process {} listens on the old socket", registrar.pid))
+    }
+
     /// Creates the finding for a registration socket that exists but does not respond to GetInfo.
     fn explain_dead_registration(&self, socket: &RegistrationSocket) -> Finding {
         let name = self.name;
-        let fault = socket.answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        let (problem, fix) = match &socket.answer {
-            Err(SocketError::NoListener) => (
-                format!(
-                    "The registration socket of {name} was left behind: no process listens on it."
-                ),
-                "Restart the driver's pod on this node; if its registrar has just started, wait two \
-                 minutes.",
-            ),
-            _ => (
-                format!(
-                    "The registration socket of {name} does not work: {}.",
-                    shorten_message(&fault)
-                ),
-                "Restart the driver's pod on this node, and look at the log of its registrar.",
-            ),
+        let error = socket.response.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let finding = if matches!(socket.response, Err(SocketError::NoListener)) {
+            let problem = format!(
+                "The registration socket of {name} was left behind: no process listens on it."
+            );
+            let fix = "Restart the driver's pod on this node; if its registrar has just started, \
+                       wait two minutes.";
+            self.new_finding(Cause::RegistrationSocketDead, problem, fix.to_owned())
+        } else {
+            let reason = shorten_message(&error);
+            let problem = format!("The registration socket of {name} does not work: {reason}.");
+            let fix =
+                "Restart the driver's pod on this node, and look at the log of its registrar.";
+            self.new_finding(Cause::RegistrationSocketDead, problem, fix.to_owned())
         };
-        let age = if socket.is_from_last_boot { ", since before the machine started" } else { "" };
-        self.finding(Cause::RegistrationSocketDead, problem, fix.to_owned())
-            .with_first_evidence(format!("{}: {fault}{age}", socket.path.display()))
+        let age = if socket.is_older_than_boot { ", since before the machine started" } else { "" };
+        finding.with_first_evidence(format!("{}: {error}{age}", socket.path.display()))
     }
 
     /// Finds out why a driver that has a CSI socket has no registration socket.
-    fn explain_unregistered_driver(&self, plugin: &DriverSocket) -> Finding {
-        let (name, path) = (self.name, &*plugin.path);
-        let answers = match &plugin.answer {
-            Err(fault) => return self.explain_unreachable(path, fault),
-            Ok(DriverResponses { name: Err(fault), .. }) => {
-                return self.explain_unreachable(path, fault);
+    fn explain_unregistered_driver(&self, driver_socket: &DriverSocket) -> Finding {
+        let name = self.name;
+        let path = driver_socket.path.as_path();
+        let responses = match &driver_socket.responses {
+            Err(error) | Ok(DriverResponses { name: Err(error), .. }) => {
+                return self.explain_unreachable(path, error);
             }
-            Ok(answers) => answers,
+            Ok(responses) => responses,
         };
-        let offered_as = self.facts.registrations.iter().find(|it| it.endpoint() == Some(path));
-        if let Some(other) = offered_as.and_then(RegistrationSocket::driver_name) {
-            return self.finding(
+        let registrations = &self.observations.registrations;
+        let registration = registrations.iter().find(|socket| socket.endpoint() == Some(path));
+        if let Some(other) = registration.and_then(RegistrationSocket::driver_name) {
+            return self.new_finding(
                 Cause::OtherName,
                 format!("{name} is registered under another name, {other}."),
                 "Make the registrar get the name from the driver, and use that name everywhere."
                     .into(),
             );
         }
-        if answers.name_took > REGISTRAR_TIMEOUT {
-            let took = answers.name_took.as_secs_f32();
-            return self.finding(
+        if responses.plugin_info_latency > REGISTRAR_TIMEOUT {
+            let seconds = responses.plugin_info_latency.as_secs_f32();
+            return self.new_finding(
                 Cause::DriverUnreachable,
-                format!("{name} takes {took:.1} s for GetPluginInfo, and registrars wait 1 s."),
+                format!("{name} takes {seconds:.1} s for GetPluginInfo, and registrars wait 1 s."),
                 "Return the GetPluginInfo response from memory, or give the registrar a longer \
                  --timeout."
                     .into(),
             );
         }
-        // A registrar may wait for each of these.
-        self.check_responses(path, answers).unwrap_or_else(|| {
-            self.finding(
-                Cause::NoRegistrar,
-                format!("{name} runs, but no registrar offers it to the kubelet."),
-                format!(
-                    "Check the registrar container in the driver's pod. It must mount the node's \
-                     {}.",
-                    self.facts.kubelet.root.join("plugins_registry").display()
-                ),
-            )
-        })
+        // A registrar may create its socket only after the driver's responses are valid.
+        if let Some(finding) = self.check_responses(path, responses) {
+            return finding;
+        }
+        self.new_finding(
+            Cause::NoRegistrar,
+            format!("{name} runs, but no registrar offers it to the kubelet."),
+            format!(
+                "Check the registrar container in the driver's pod. It must mount the node's {}.",
+                self.observations.kubelet.root.join("plugins_registry").display()
+            ),
+        )
     }
 
     /// Creates the finding for a driver that does not respond on its socket.
-    fn explain_unreachable(&self, path: &Path, fault: &SocketError) -> Finding {
-        let fault = shorten_message(&fault.to_string());
-        self.finding(
+    fn explain_unreachable(&self, path: &Path, error: &SocketError) -> Finding {
+        let reason = shorten_message(&error.to_string());
+        self.new_finding(
             Cause::DriverUnreachable,
-            format!("{} does not respond on {}: {fault}.", self.name, path.display()),
+            format!("{} does not respond on {}: {reason}.", self.name, path.display()),
             "Look at the log of the driver's container on this node, and restart its pod.".into(),
         )
+    }
+
+    /// Creates the finding for a driver that has no socket at all on this node.
+    fn explain_absent_driver(&self) -> Finding {
+        let name = self.name;
+        let finding = self.new_finding(
+            Cause::NotOnThisNode,
+            format!("{name} does not run on this node."),
+            MISSING_POD_FIX.to_owned(),
+        );
+        let directories = &self.observations.plugin_directories;
+        let Some(directory) = directories.iter().find(|directory| directory.name == name) else {
+            return finding;
+        };
+        finding.with_first_evidence(format!(
+            "the driver ran here before: {} changed {} ago",
+            self.observations.kubelet.root.join("plugins").join(name).display(),
+            format_duration(directory.age)
+        ))
     }
 
     /// Returns the name of the driver on this node that is most similar to this driver's name, if
     /// the difference could be a typo.
     fn similar_driver_name(&self) -> Option<&'a str> {
-        let distance = |name: &str| {
-            strsim::normalized_damerau_levenshtein(&name.to_lowercase(), &self.name.to_lowercase())
-        };
-        let others =
-            self.facts.registrations.iter().filter_map(|it| Some(&*it.csi_plugin_info()?.name));
-        let similar =
-            others.map(|name| (distance(name), name)).filter(|(it, _)| *it >= MIN_NAME_SIMILARITY);
-        similar.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
+        let wanted = self.name.to_lowercase();
+        let similarity =
+            |name: &str| strsim::normalized_damerau_levenshtein(&name.to_lowercase(), &wanted);
+        self.observations
+            .registrations
+            .iter()
+            .filter_map(RegistrationSocket::csi_plugin_info)
+            .map(|info| info.name.as_str())
+            .filter(|name| similarity(name) >= MIN_NAME_SIMILARITY)
+            .max_by(|left, right| similarity(left).total_cmp(&similarity(right)))
     }
 }
