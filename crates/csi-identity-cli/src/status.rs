@@ -59,11 +59,12 @@ impl StatusCommand {
     /// Reads the cluster and prints the status. The exit code is 1 if any driver has a problem.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let report =
-            self.read_report().await.map_err(|it| anyhow!(printable(&format!("{it:#}"))))?;
+            self.read_report().await.map_err(|error| anyhow!(printable(&format!("{error:#}"))))?;
         let is_named = self.driver.is_some();
         let mut drivers: Vec<_> =
             report.drivers.iter().map(|driver| DriverSummary::new(driver, is_named)).collect();
-        drivers.sort_by_key(|it| it.problems.is_empty());
+        // The drivers with problems come first.
+        drivers.sort_by_key(|summary| summary.problems.is_empty());
         let unchecked = &report.unchecked;
         match (self.output, &drivers[..]) {
             (OutputFormat::Json, drivers) => write_json(out, &JsonReport { drivers, unchecked })?,
@@ -72,7 +73,8 @@ impl StatusCommand {
             }
             (OutputFormat::Text, drivers) => text::write_table(out, drivers, unchecked)?,
         }
-        Ok(ExitCode::from(u8::from(drivers.iter().any(|it| !it.problems.is_empty()))))
+        let has_problems = drivers.iter().any(|summary| !summary.problems.is_empty());
+        Ok(if has_problems { ExitCode::from(1) } else { ExitCode::SUCCESS })
     }
 
     /// Logs in to the API server, and reads the state of the named driver or of all drivers.
@@ -88,14 +90,23 @@ impl StatusCommand {
     /// Returns the flags `--kubeconfig` and `--context` that make kubectl use the same cluster as
     /// this command. Each flag starts with a space.
     fn kubectl_flags(&self) -> String {
-        let flag = |name: &str, value: &str| match value
-            .chars()
-            .all(|it| it.is_alphanumeric() || "-_./:@".contains(it))
-        {
-            true => format!(" --{name}={value}"),
-            false => format!(" --{name}='{}'", value.replace('\'', r"'\''")),
-        };
-        let file = self.kubeconfig.iter().map(|it| flag("kubeconfig", &it.to_string_lossy()));
-        file.chain(self.context.iter().map(|it| flag("context", it))).collect()
+        let mut flags = String::new();
+        if let Some(kubeconfig) = &self.kubeconfig {
+            flags += &format_shell_flag("kubeconfig", &kubeconfig.to_string_lossy());
+        }
+        if let Some(context) = &self.context {
+            flags += &format_shell_flag("context", context);
+        }
+        flags
+    }
+}
+
+/// Formats ` --NAME=VALUE` for a shell command, and quotes the value if necessary.
+fn format_shell_flag(name: &str, value: &str) -> String {
+    let is_safe = |character: char| character.is_alphanumeric() || "-_./:@".contains(character);
+    if value.chars().all(is_safe) {
+        format!(" --{name}={value}")
+    } else {
+        format!(" --{name}='{}'", value.replace('\'', r"'\''"))
     }
 }

@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use csi_controllers::status::{
-    Driver, Identity, Node, NodeState, Operation, Pause, Waiting, WorkloadFailure,
+    Driver, Identity, Leader, Node, NodeState, Operation, Pause, Waiting, WorkloadFailure,
 };
 use serde::Serialize;
 
 /// The maximum number of nodes or objects that one sentence names as examples.
 const MAX_NAMES: usize = 3;
+
 /// The maximum number of sentences for one node state or operation. Without this limit, a reason
 /// that differs on each node would give one sentence for each node.
 const MAX_REASONS: usize = 3;
@@ -35,49 +36,73 @@ pub(super) struct DriverSummary<'a> {
     pub(super) driver: &'a Driver,
 }
 
+/// Selects whether a function describes the problems of a driver, or its harmless observations.
+#[derive(Clone, Copy, PartialEq)]
+enum Severity {
+    Problem,
+    Note,
+}
+
+impl Severity {
+    fn problem_if(is_problem: bool) -> Self {
+        if is_problem { Self::Problem } else { Self::Note }
+    }
+}
+
+/// A list of items that have the same key, such as the nodes that run the same version.
+pub(super) struct Group<K, T> {
+    pub(super) key: K,
+    pub(super) items: Vec<T>,
+}
+
+/// The waiting objects of one kind, such as all PVCs of a driver that wait.
+pub(super) struct WaitingObjects<'a> {
+    /// The name of the kind in the singular, such as `PVC`.
+    pub(super) noun: &'static str,
+    /// The objects that wait, or `None` if this kind of object could not be read.
+    pub(super) objects: Option<&'a [Waiting]>,
+}
+
 impl<'a> DriverSummary<'a> {
     /// Summarizes the state of a driver. `is_named` says that the user has named this driver on the
     /// command line, in which case the driver is expected to run on some node.
     pub(super) fn new(driver: &'a Driver, is_named: bool) -> Self {
-        let in_state = |state| driver.nodes.iter().filter(move |it| it.state == state);
-        let ready = in_state(NodeState::Ready).count();
-        let unknown =
-            group_by(in_state(NodeState::Unknown), |it| (it.identity.is_some(), &it.reason));
-        let unknown = unknown.iter().take(MAX_REASONS).map(|((has_version, reason), nodes)| {
-            let facts = if *has_version { "readiness" } else { "version and readiness" };
-            format!("{facts} on {}: {reason}", count_with_noun(nodes.len(), "node"))
-        });
-        let unknown: Vec<_> = unknown.collect();
-
         let mut problems: Vec<_> =
             driver.workload_failures.iter().map(describe_workload_failure).collect();
         let mut notes = describe_node_differences(driver);
         let is_needed = is_named || !driver.storage_classes.is_empty();
         if driver.registered == Some(0) && driver.nodes.is_empty() && is_needed {
             match &driver.updating_daemon_set {
-                Some(name) => notes.push(format!("not registered on any node yet: DaemonSet {name} is starting or replacing its pods")),
+                Some(name) => notes.push(format!(
+                    "not registered on any node yet: DaemonSet {name} is starting or replacing its \
+                     pods"
+                )),
                 None => problems.push("not registered on any node".to_owned()),
             }
         }
         problems.extend(describe_outages(driver));
-        problems.extend(describe_pauses(driver, true));
-        problems.extend(describe_node_states(driver, false));
+        problems.extend(describe_pauses(driver, Severity::Problem));
+        problems.extend(describe_node_states(driver, Severity::Problem));
         problems.extend(describe_storage_faults(driver));
         problems.extend(describe_missing_leaders(driver));
-        problems.extend(describe_unready_leaders(driver, false));
-        problems.extend(describe_waiting_objects(driver, true));
-        let updates = describe_node_states(driver, true)
-            .into_iter()
-            .chain(describe_unready_leaders(driver, true));
-        notes.extend(updates.map(|text| format!("while its pod starts or stops, {text}")));
-        notes.extend(describe_pauses(driver, false));
-        notes.extend(describe_waiting_objects(driver, false));
+        problems.extend(describe_unready_leaders(driver, Severity::Problem));
+        problems.extend(describe_waiting_objects(driver, Severity::Problem));
+
+        let mut rolling_updates = describe_node_states(driver, Severity::Note);
+        rolling_updates.extend(describe_unready_leaders(driver, Severity::Note));
+        for sentence in rolling_updates {
+            notes.push(format!("while its pod starts or stops, {sentence}"));
+        }
+        notes.extend(describe_pauses(driver, Severity::Note));
+        notes.extend(describe_waiting_objects(driver, Severity::Note));
+
+        let unknown = describe_unknown_nodes(driver);
+        let ready_nodes = driver.nodes.iter().filter(|node| node.state == NodeState::Ready).count();
+        let is_count_known = driver.registered.is_some() && (ready_nodes > 0 || unknown.is_empty());
+        let versions = nodes_by_version(driver);
         Self {
-            ready: driver.registered.and(Some(ready)).filter(|_| ready > 0 || unknown.is_empty()),
-            versions: nodes_by_version(driver)
-                .iter()
-                .map(|(it, nodes)| (*it, nodes.len()))
-                .collect(),
+            ready: is_count_known.then_some(ready_nodes),
+            versions: versions.iter().map(|group| (group.key, group.items.len())).collect(),
             problems,
             notes,
             warnings: driver.unsupported.clone(),
@@ -88,23 +113,23 @@ impl<'a> DriverSummary<'a> {
 }
 
 /// Returns the driver's waiting PVCs, attachments, mounts, PVs and snapshots.
-pub(super) fn waiting_by_kind(driver: &Driver) -> [(&'static str, Option<&[Waiting]>); 5] {
+pub(super) fn waiting_by_kind(driver: &Driver) -> [WaitingObjects<'_>; 5] {
     [
-        ("PVC", driver.claims.as_deref()),
-        ("attachment", driver.attachments.as_deref()),
-        ("mount", driver.mounts.as_deref()),
-        ("volume", driver.volumes.as_deref()),
-        ("snapshot", driver.snapshots.as_deref()),
+        WaitingObjects { noun: "PVC", objects: driver.claims.as_deref() },
+        WaitingObjects { noun: "attachment", objects: driver.attachments.as_deref() },
+        WaitingObjects { noun: "mount", objects: driver.mounts.as_deref() },
+        WaitingObjects { noun: "volume", objects: driver.volumes.as_deref() },
+        WaitingObjects { noun: "snapshot", objects: driver.snapshots.as_deref() },
     ]
 }
 
 /// Groups the nodes by the version of the driver, with the most common version first.
-pub(super) fn nodes_by_version(driver: &Driver) -> Vec<(&str, Vec<&Node>)> {
+pub(super) fn nodes_by_version(driver: &Driver) -> Vec<Group<&str, &Node>> {
     group_nodes_by_identity(driver, |identity| Some(identity.version.as_str()))
 }
 
 /// Groups the nodes by the driver's list of capabilities, with the most common list first.
-pub(super) fn nodes_by_capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)> {
+pub(super) fn nodes_by_capabilities(driver: &Driver) -> Vec<Group<String, &Node>> {
     group_nodes_by_identity(driver, |identity| match identity.capabilities.as_deref()? {
         [] => Some("none".to_owned()),
         names => Some(names.join(", ")),
@@ -115,11 +140,14 @@ pub(super) fn nodes_by_capabilities(driver: &Driver) -> Vec<(String, Vec<&Node>)
 pub(super) fn group_by<T: Copy, K: Ord>(
     items: impl IntoIterator<Item = T>,
     key: impl Fn(T) -> K,
-) -> Vec<(K, Vec<T>)> {
-    let mut groups = BTreeMap::<K, Vec<T>>::new();
-    items.into_iter().for_each(|item| groups.entry(key(item)).or_default().push(item));
-    let mut groups = Vec::from_iter(groups);
-    groups.sort_by_key(|(_, items)| Reverse(items.len()));
+) -> Vec<Group<K, T>> {
+    let mut items_by_key = BTreeMap::<K, Vec<T>>::new();
+    for item in items {
+        items_by_key.entry(key(item)).or_default().push(item);
+    }
+    let mut groups: Vec<_> =
+        items_by_key.into_iter().map(|(key, items)| Group { key, items }).collect();
+    groups.sort_by_key(|group| Reverse(group.items.len()));
     groups
 }
 
@@ -129,42 +157,50 @@ pub(super) fn replica_name(holder: &str) -> &str {
 }
 
 /// Formats a count with its noun in the singular or plural, such as `1 node` or `3 nodes`.
-pub(super) fn count_with_noun(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+pub(super) fn count_with_noun(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Lists the first few names and counts the rest, such as `a, b, c and 7 more`.
 pub(super) fn list_examples(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
-    let more = names.len().saturating_sub(MAX_NAMES);
-    let first = names.take(MAX_NAMES).map(|it| it.to_string()).collect::<Vec<_>>().join(", ");
-    if more == 0 { first } else { format!("{first} and {more} more") }
+    let omitted = names.len().saturating_sub(MAX_NAMES);
+    let examples: Vec<_> = names.take(MAX_NAMES).map(|name| name.to_string()).collect();
+    let examples = examples.join(", ");
+    if omitted == 0 { examples } else { format!("{examples} and {omitted} more") }
 }
 
 /// Groups the nodes by a value from the identity that the driver publishes on each node. Nodes
 /// without that value are left out.
 fn group_nodes_by_identity<'a, K: Ord>(
     driver: &'a Driver,
-    fact: impl Fn(&'a Identity) -> Option<K>,
-) -> Vec<(K, Vec<&'a Node>)> {
-    let groups = group_by(&driver.nodes, |node| fact(node.identity.as_ref()?));
-    groups.into_iter().filter_map(|(fact, nodes)| Some((fact?, nodes))).collect()
+    key: impl Fn(&'a Identity) -> Option<K>,
+) -> Vec<Group<K, &'a Node>> {
+    let groups = group_by(&driver.nodes, |node| key(node.identity.as_ref()?));
+    groups
+        .into_iter()
+        .filter_map(|group| Some(Group { key: group.key?, items: group.items }))
+        .collect()
 }
 
 /// Groups items by the text of their reason, and merges the rare reasons into one last group.
 fn group_by_reason<'a, T>(
     items: impl IntoIterator<Item = &'a T>,
     reason: impl Fn(&'a T) -> &'a str,
-) -> Vec<(String, Vec<&'a T>)> {
-    let given = |it| Some(reason(it)).filter(|it| !it.is_empty()).unwrap_or("no reason given");
-    merge_rare_reasons(group_by(items, |item| given(item).to_owned()))
+) -> Vec<Group<String, &'a T>> {
+    let groups = group_by(items, |item| match reason(item) {
+        "" => "no reason given".to_owned(),
+        reason => reason.to_owned(),
+    });
+    merge_rare_reasons(groups)
 }
 
 /// Limits the number of groups to [`MAX_REASONS`], by merging the last groups into one group.
-fn merge_rare_reasons<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<T>)> {
+fn merge_rare_reasons<T>(mut groups: Vec<Group<String, T>>) -> Vec<Group<String, T>> {
     if groups.len() > MAX_REASONS {
-        let rest = groups.split_off(MAX_REASONS - 1);
-        let reason = format!("{} other reasons, such as: {}", rest.len(), rest[0].0);
-        groups.push((reason, rest.into_iter().flat_map(|(_, items)| items).collect()));
+        let rare = groups.split_off(MAX_REASONS - 1);
+        let key = format!("{} other reasons, such as: {}", rare.len(), rare[0].key);
+        let items = rare.into_iter().flat_map(|group| group.items).collect();
+        groups.push(Group { key, items });
     }
     groups
 }
@@ -173,28 +209,28 @@ fn merge_rare_reasons<T>(mut groups: Vec<(String, Vec<T>)>) -> Vec<(String, Vec<
 ///
 /// If that leaves too many groups, the mounts are grouped by the kubelet's step and the gRPC code,
 /// which precede the driver's message.
-fn group_by_mount_error(mounts: Vec<&Waiting>) -> Vec<(String, Vec<&Waiting>)> {
-    let is_variable = |letter: char| letter == '/' || letter.is_ascii_digit();
+fn group_by_mount_error(mounts: Vec<&Waiting>) -> Vec<Group<String, &Waiting>> {
+    let is_in_path_or_number = |character: char| character == '/' || character.is_ascii_digit();
     let mut groups = group_by(mounts.clone(), |mount| {
-        let words = mount.reason.split(' ').filter(|word| !word.contains(is_variable));
+        let words = mount.reason.split(' ').filter(|word| !word.contains(is_in_path_or_number));
         words.collect::<String>()
     });
     if groups.len() > MAX_REASONS {
-        let start =
+        let step_and_code =
             |mount: &Waiting| mount.reason.split(" desc = ").next().unwrap_or_default().to_owned();
-        groups = group_by(mounts.clone(), start);
+        groups = group_by(mounts, step_and_code);
     }
-    let groups = groups.into_iter().map(|(_, mounts)| {
-        let example = &mounts[0].reason;
-        let is_same = mounts.iter().all(|mount| mount.reason == *example);
-        (if is_same { example.clone() } else { format!("for example, {example}") }, mounts)
-    });
-    merge_rare_reasons(groups.collect())
+    for group in &mut groups {
+        let example = &group.items[0].reason;
+        let are_all_equal = group.items.iter().all(|mount| mount.reason == *example);
+        group.key = if are_all_equal { example.clone() } else { format!("for example, {example}") };
+    }
+    merge_rare_reasons(groups)
 }
 
 /// Lists the names of the first few nodes and counts the rest.
 fn list_node_names(nodes: &[&Node]) -> String {
-    list_examples(nodes.iter().map(|it| &it.name))
+    list_examples(nodes.iter().map(|node| &node.name))
 }
 
 /// Returns the storage faults that the driver has published on this node, if any.
@@ -202,32 +238,56 @@ fn reported_faults(node: &Node) -> Option<&str> {
     node.identity.as_ref()?.faults.as_deref()
 }
 
+/// Returns a sentence for each common reason why the driver's readiness is unknown on some nodes.
+fn describe_unknown_nodes(driver: &Driver) -> Vec<String> {
+    let nodes = driver.nodes.iter().filter(|node| node.state == NodeState::Unknown);
+    let groups = group_by(nodes, |node| (node.identity.is_some(), &node.reason));
+    let mut sentences = Vec::new();
+    for group in groups.iter().take(MAX_REASONS) {
+        let (has_version, reason) = group.key;
+        let subject = if has_version { "readiness" } else { "version and readiness" };
+        let nodes = count_with_noun(group.items.len(), "node");
+        sentences.push(format!("{subject} on {nodes}: {reason}"));
+    }
+    sentences
+}
+
 /// Returns sentences about the nodes on which the driver does not work. A node is only a note
 /// during a rolling update of its pod, and otherwise a problem.
-fn describe_node_states(driver: &Driver, updating: bool) -> Vec<String> {
+fn describe_node_states(driver: &Driver, severity: Severity) -> Vec<String> {
     let mut sentences = Vec::new();
-    for (state, words) in [
+    for (state, label) in [
         (NodeState::NotReady, "not ready"),
         (NodeState::NotRegistered, "not registered"),
         (NodeState::Stale, "stale identity"),
         (NodeState::NodeDown, "unavailable"),
     ] {
-        let nodes = driver.nodes.iter().filter(|it| it.state == state && it.updating == updating);
-        for (reason, nodes) in group_by_reason(nodes, |it| &it.reason) {
-            let probes = nodes.iter().filter_map(|it| Some(&it.identity.as_ref()?.readiness));
-            let since = probes.filter(|it| it.reason == reason).map(|it| it.since).min();
-            let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
-            sentences.push(format!("{words} on {}{since}: {reason}", list_node_names(&nodes)));
+        let nodes = driver
+            .nodes
+            .iter()
+            .filter(|node| node.state == state && Severity::problem_if(!node.updating) == severity);
+        for Group { key: reason, items: nodes } in group_by_reason(nodes, |node| &node.reason) {
+            let earliest = nodes
+                .iter()
+                .filter_map(|node| node.identity.as_ref())
+                .filter(|identity| identity.readiness.reason == reason)
+                .map(|identity| identity.readiness.since)
+                .min();
+            let since = earliest.map(|time| format!(" since {time}")).unwrap_or_default();
+            sentences.push(format!("{label} on {}{since}: {reason}", list_node_names(&nodes)));
         }
     }
     sentences
 }
 
 /// Returns a sentence for each storage fault that the driver has published on some nodes.
-fn describe_storage_faults(driver: &Driver) -> impl Iterator<Item = String> {
-    let faulty = driver.nodes.iter().filter(|it| reported_faults(it).is_some());
-    let groups = group_by_reason(faulty, |it| reported_faults(it).unwrap_or_default()).into_iter();
-    groups.map(|(reason, nodes)| format!("storage fault on {}: {reason}", list_node_names(&nodes)))
+fn describe_storage_faults(driver: &Driver) -> Vec<String> {
+    let faulty_nodes = driver.nodes.iter().filter(|node| reported_faults(node).is_some());
+    let groups = group_by_reason(faulty_nodes, |node| reported_faults(node).unwrap_or_default());
+    groups
+        .iter()
+        .map(|group| format!("storage fault on {}: {}", list_node_names(&group.items), group.key))
+        .collect()
 }
 
 /// Returns a sentence that says why the pods of one of the driver's workloads do not run. For a
@@ -245,137 +305,166 @@ fn describe_workload_failure(failure: &WorkloadFailure) -> String {
 
 /// Returns one sentence for each CSI method that keeps failing. The reports of all controller
 /// instances are merged, because with local volumes many nodes may report the same outage.
-fn describe_outages(driver: &Driver) -> impl Iterator<Item = String> {
-    let methods = group_by(driver.outages.iter().flatten(), |outage| &outage.method);
-    methods.into_iter().map(|(_, outages)| {
-        let mut total = outages[0].clone();
-        total.instance = list_examples(outages.iter().map(|outage| &outage.instance));
+fn describe_outages(driver: &Driver) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for group in group_by(driver.outages.iter().flatten(), |outage| &outage.method) {
+        let outages = group.items;
+        let mut merged = outages[0].clone();
+        merged.instance = list_examples(outages.iter().map(|outage| &outage.instance));
         for outage in &outages[1..] {
-            total.objects = total.objects.saturating_add(outage.objects);
-            total.since = total.since.min(outage.since);
-            total.last_attempt = total.last_attempt.max(outage.last_attempt);
-            total.last_success = total.last_success.max(outage.last_success);
+            merged.objects = merged.objects.saturating_add(outage.objects);
+            merged.since = merged.since.min(outage.since);
+            merged.last_attempt = merged.last_attempt.max(outage.last_attempt);
+            merged.last_success = merged.last_success.max(outage.last_success);
         }
-        format!("outage: {total}")
-    })
+        sentences.push(format!("outage: {merged}"));
+    }
+    sentences
 }
 
 /// Returns sentences about the controllers that are paused because their driver is not ready. A
 /// pause is a problem if it stops the work, and otherwise a note.
-fn describe_pauses(driver: &Driver, are_problems: bool) -> impl Iterator<Item = String> {
-    let all = driver
-        .pauses
-        .iter()
-        .flatten()
-        .filter(|pause| pause_stops_work(driver, pause) == are_problems);
-    group_by_reason(all, |pause| &pause.reason).into_iter().map(|(reason, pauses)| {
-        let instances = BTreeSet::from_iter(pauses.iter().map(|pause| &pause.instance));
-        let controllers = pauses.iter().flat_map(|pause| &pause.controllers).map(String::as_str);
-        let controllers = Vec::from_iter(BTreeSet::from_iter(controllers)).join(", ");
+fn describe_pauses(driver: &Driver, severity: Severity) -> Vec<String> {
+    let pauses = driver.pauses.iter().flatten();
+    let pauses =
+        pauses.filter(|pause| Severity::problem_if(pause_stops_work(driver, pause)) == severity);
+    let mut sentences = Vec::new();
+    for Group { key: reason, items: pauses } in group_by_reason(pauses, |pause| &pause.reason) {
+        let instances: BTreeSet<_> = pauses.iter().map(|pause| &pause.instance).collect();
+        let instances = list_examples(instances.iter());
+        let controllers: BTreeSet<_> =
+            pauses.iter().flat_map(|pause| &pause.controllers).map(String::as_str).collect();
+        let controllers = Vec::from_iter(controllers).join(", ");
         let since = pauses.iter().map(|pause| pause.since).min().unwrap_or_default();
-        format!(
-            "paused in {} ({controllers}) since {since}: {reason}",
-            list_examples(instances.iter())
-        )
-    })
+        sentences.push(format!("paused in {instances} ({controllers}) since {since}: {reason}"));
+    }
+    sentences
 }
 
 /// Returns whether a paused replica leaves the work of some controller undone. A pause is harmless
 /// while another ready replica is the leader, or during a rolling update.
 pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
-    let leaders = driver.leaders.iter().flatten().filter(|leader| {
-        let is_other =
-            leader.holder.as_deref().is_some_and(|name| replica_name(name) != pause.instance);
-        leader.updating || (is_other && !leader.not_ready)
-    });
-    let working: Vec<_> = leaders.map(|leader| &leader.controller).collect();
-    pause.controllers.iter().any(|controller| !working.contains(&controller))
+    let mut working_controllers = Vec::new();
+    for leader in driver.leaders.iter().flatten() {
+        let is_other_replica =
+            leader.holder.as_deref().is_some_and(|holder| replica_name(holder) != pause.instance);
+        if leader.updating || (is_other_replica && !leader.not_ready) {
+            working_controllers.push(&leader.controller);
+        }
+    }
+    pause.controllers.iter().any(|controller| !working_controllers.contains(&controller))
 }
 
 /// Returns a sentence for each provisioner or attacher whose Lease has no holder.
 ///
 /// The resizer and the snapshotter are not reported, because they are often turned off, and their
 /// Leases then stay behind.
-fn describe_missing_leaders(driver: &Driver) -> impl Iterator<Item = String> {
-    // A paused controller has released its Lease, and the pause has the cause.
-    let paused = || driver.pauses.iter().flatten().flat_map(|pause| &pause.controllers);
-    let leaders = driver.leaders.iter().flatten();
-    let free = leaders
-        .filter(move |leader| leader.abandoned && paused().all(|name| *name != leader.controller));
-    free.filter(|it| ["provisioner", "attacher"].contains(&it.controller.as_str()))
-        .map(|it| format!("the {} has no leader: Lease {} is not held", it.controller, it.lease))
+fn describe_missing_leaders(driver: &Driver) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for leader in driver.leaders.iter().flatten() {
+        let Leader { controller, lease, .. } = leader;
+        let is_essential = ["provisioner", "attacher"].contains(&controller.as_str());
+        // A paused controller has released its Lease, and the report of the pause gives the cause.
+        let is_paused =
+            driver.pauses.iter().flatten().any(|pause| pause.controllers.contains(controller));
+        if leader.abandoned && is_essential && !is_paused {
+            sentences.push(format!("the {controller} has no leader: Lease {lease} is not held"));
+        }
+    }
+    sentences
 }
 
 /// Returns a sentence for each leader replica whose driver is not ready. A leader is only a note
 /// during a rolling update of its pod, and otherwise a problem.
-fn describe_unready_leaders(driver: &Driver, updating: bool) -> impl Iterator<Item = String> {
-    let unready =
-        driver.leaders.iter().flatten().filter(|it| it.not_ready && it.updating == updating);
-    let mut holders = group_by(unready, |it| it.holder.as_deref().map_or("", replica_name));
-    // The report of a pause also has the reason.
-    holders.retain(|(holder, _)| {
-        driver.pauses.iter().flatten().all(|pause| pause.instance != *holder)
-    });
-    holders.into_iter().map(|(holder, leases)| {
-        let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
-        format!("not ready in the leader {holder} ({}); see its log", controllers.join(", "))
-    })
+fn describe_unready_leaders(driver: &Driver, severity: Severity) -> Vec<String> {
+    let leaders = driver.leaders.iter().flatten();
+    let unready = leaders
+        .filter(|leader| leader.not_ready && Severity::problem_if(!leader.updating) == severity);
+    let mut sentences = Vec::new();
+    for group in group_by(unready, |leader| leader.holder.as_deref().map_or("", replica_name)) {
+        let replica = group.key;
+        // The sentence about a pause already names this replica, and also gives the reason.
+        if driver.pauses.iter().flatten().any(|pause| pause.instance == replica) {
+            continue;
+        }
+        let controllers = list_controllers(&group.items);
+        sentences.push(format!("not ready in the leader {replica} ({controllers}); see its log"));
+    }
+    sentences
+}
+
+/// Joins the names of the controllers that these Leases belong to, such as `provisioner, attacher`.
+pub(super) fn list_controllers(leaders: &[&Leader]) -> String {
+    let controllers: Vec<_> = leaders.iter().map(|leader| leader.controller.as_str()).collect();
+    controllers.join(", ")
 }
 
 /// Returns sentences about the waiting PVCs, volumes and snapshots, grouped by operation and
 /// reason. An object is a problem if it is stuck, and otherwise a note.
-fn describe_waiting_objects(driver: &Driver, stuck: bool) -> Vec<String> {
-    let all = waiting_by_kind(driver).into_iter().flat_map(|(_, all)| all.unwrap_or_default());
+fn describe_waiting_objects(driver: &Driver, severity: Severity) -> Vec<String> {
+    let objects = waiting_by_kind(driver)
+        .into_iter()
+        .flat_map(|kind| kind.objects.unwrap_or_default())
+        .filter(|waiting| Severity::problem_if(waiting.stuck) == severity);
     let mut sentences = Vec::new();
-    for (operation, all) in group_by(all.filter(|it| it.stuck == stuck), |it| it.operation) {
-        let (noun, goal) = match operation {
-            Operation::Schedule => ("PVC", "a node"),
-            Operation::Populate => ("PVC", "data"),
-            Operation::Expand => ("PVC", "expansion"),
-            Operation::Modify => ("PVC", "modification"),
-            Operation::Attach => ("volume", "attachment"),
-            Operation::Detach => ("volume", "detachment"),
-            Operation::Mount => ("volume", "mounting"),
-            Operation::Unmount => ("volume", "unmounting"),
-            Operation::Delete => ("volume", "deletion"),
-            Operation::Node => ("volume", "a node"),
-            Operation::Snapshot => ("snapshot", "completion"),
-            Operation::DeleteSnapshot => ("snapshot", "deletion"),
-            _ => ("PVC", "a volume"),
-        };
-        let name = |it: &&Waiting| {
-            let pod = it.pod.as_ref().map(|pod| format!(" of pod {pod}")).unwrap_or_default();
-            let node = it.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-            format!("{}{pod}{node}", it.name)
-        };
+    for Group { key: operation, items: objects } in group_by(objects, |waiting| waiting.operation) {
         let groups = match operation {
-            Operation::Mount => group_by_mount_error(all),
-            _ => group_by_reason(all, |waiting| &waiting.reason),
+            Operation::Mount => group_by_mount_error(objects),
+            _ => group_by_reason(objects, |waiting| &waiting.reason),
         };
-        for (reason, all) in groups {
-            let (plural, verb) = if all.len() == 1 { ("", "waits") } else { ("s", "wait") };
-            let names = list_examples(all.iter().map(name));
-            let since = all.iter().filter_map(|it| it.since).min();
-            let since = since.map(|time| format!(" since {time}")).unwrap_or_default();
-            let state = match operation {
-                Operation::Use => "cannot be used".to_owned(),
-                _ => format!("{verb} for {goal}"),
-            };
-            sentences.push(format!("{noun}{plural} {names} {state}{since}: {reason}"));
+        for group in groups {
+            sentences.push(describe_wait(operation, &group.items, &group.key));
         }
     }
     sentences
+}
+
+/// Returns one sentence about objects that wait for the same operation and for the same reason.
+fn describe_wait(operation: Operation, objects: &[&Waiting], reason: &str) -> String {
+    let (noun, goal) = match operation {
+        Operation::Schedule => ("PVC", "a node"),
+        Operation::Populate => ("PVC", "data"),
+        Operation::Expand => ("PVC", "expansion"),
+        Operation::Modify => ("PVC", "modification"),
+        Operation::Attach => ("volume", "attachment"),
+        Operation::Detach => ("volume", "detachment"),
+        Operation::Mount => ("volume", "mounting"),
+        Operation::Unmount => ("volume", "unmounting"),
+        Operation::Delete => ("volume", "deletion"),
+        Operation::Node => ("volume", "a node"),
+        Operation::Snapshot => ("snapshot", "completion"),
+        Operation::DeleteSnapshot => ("snapshot", "deletion"),
+        _ => ("PVC", "a volume"),
+    };
+    let (plural, verb) = if objects.len() == 1 { ("", "waits") } else { ("s", "wait") };
+    let names = list_examples(objects.iter().map(|waiting| name_with_pod_and_node(waiting)));
+    let earliest = objects.iter().filter_map(|waiting| waiting.since).min();
+    let since = earliest.map(|time| format!(" since {time}")).unwrap_or_default();
+    let state = match operation {
+        Operation::Use => "cannot be used".to_owned(),
+        _ => format!("{verb} for {goal}"),
+    };
+    format!("{noun}{plural} {names} {state}{since}: {reason}")
+}
+
+/// Returns the name of a waiting object with its pod and node, such as `shop/data of pod shop/web
+/// on node-1`.
+fn name_with_pod_and_node(waiting: &Waiting) -> String {
+    let pod = waiting.pod.as_ref().map(|pod| format!(" of pod {pod}")).unwrap_or_default();
+    let node = waiting.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    format!("{}{pod}{node}", waiting.name)
 }
 
 /// Returns notes about the nodes that differ from the majority: nodes with another version, with
 /// other capabilities, or without the driver.
 fn describe_node_differences(driver: &Driver) -> Vec<String> {
     let mut notes = Vec::new();
-    for (version, nodes) in nodes_by_version(driver).iter().skip(1).take(MAX_REASONS) {
-        notes.push(format!("version {version} on {}", list_node_names(nodes)));
+    for group in nodes_by_version(driver).iter().skip(1).take(MAX_REASONS) {
+        notes.push(format!("version {} on {}", group.key, list_node_names(&group.items)));
     }
-    for (list, nodes) in nodes_by_capabilities(driver).iter().skip(1).take(MAX_REASONS) {
-        notes.push(format!("other capabilities on {}: {list}", list_node_names(nodes)));
+    for group in nodes_by_capabilities(driver).iter().skip(1).take(MAX_REASONS) {
+        let nodes = list_node_names(&group.items);
+        notes.push(format!("other capabilities on {nodes}: {}", group.key));
     }
     if !driver.absent_from.is_empty() && !driver.nodes.is_empty() {
         notes.push(format!("absent from {}", list_examples(driver.absent_from.iter())));

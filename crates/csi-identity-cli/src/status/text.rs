@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use csi_controllers::status::{Driver, NodeState, Waiting};
+use csi_controllers::status::{Driver, NodeState};
 
 use super::summary::{
-    DriverSummary, count_with_noun, group_by, list_examples, nodes_by_capabilities,
-    nodes_by_version, pause_stops_work, replica_name, waiting_by_kind,
+    DriverSummary, Group, count_with_noun, group_by, list_controllers, list_examples,
+    nodes_by_capabilities, nodes_by_version, pause_stops_work, replica_name, waiting_by_kind,
 };
 use crate::output::printable;
 
 /// The placeholder for a value that could not be read from the cluster.
 const UNKNOWN: &str = "?";
+
 /// The number of problems that are listed below the table, for all drivers together.
 const MAX_PROBLEMS: usize = 10;
+
 /// The maximum length of a sentence below the table. The limit is generous, because the reason is
 /// at the end of the sentence.
 const MAX_LINE_CHARS: usize = 480;
@@ -31,12 +33,14 @@ pub(super) fn write_table(
         return write_section(out, "Unknown", unchecked);
     }
     let mut rows = vec![["DRIVER", "VERSIONS", "READY", "LEADER", "WAITING"].map(str::to_owned)];
-    let troubled = drivers.iter().filter(|it| !it.problems.is_empty()).count();
-    let share = (MAX_PROBLEMS / troubled.max(1)).max(1);
+    let drivers_with_problems =
+        drivers.iter().filter(|summary| !summary.problems.is_empty()).count();
+    let problems_per_driver = (MAX_PROBLEMS / drivers_with_problems.max(1)).max(1);
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     let mut unknown = Vec::new();
-    for summary @ DriverSummary { driver, .. } in drivers {
+    for summary in drivers {
+        let driver = summary.driver;
         let name = &driver.name;
         let ready = format!("{}/{}", format_count(summary.ready), format_count(driver.registered));
         rows.push([
@@ -46,15 +50,20 @@ pub(super) fn write_table(
             main_leader(driver),
             waiting_list(driver),
         ]);
-        let line = |text: &String| format!("{name}: {}", truncate_line(text));
-        // A last problem takes no more room than the line that would count it.
-        let shown = if summary.problems.len() == share + 1 { share + 1 } else { share };
-        problems.extend(summary.problems.iter().take(shown).map(line));
-        if let more @ 1.. = summary.problems.len().saturating_sub(shown) {
+        let format_line = |text: &String| format!("{name}: {}", truncate_line(text));
+        // One extra problem is shown in full, because the line "1 more" would take the same space.
+        let shown = if summary.problems.len() == problems_per_driver + 1 {
+            problems_per_driver + 1
+        } else {
+            problems_per_driver
+        };
+        problems.extend(summary.problems.iter().take(shown).map(format_line));
+        let more = summary.problems.len().saturating_sub(shown);
+        if more > 0 {
             problems.push(format!("{name}: {more} more; see `csi-identity status {name}`"));
         }
-        warnings.extend(summary.warnings.iter().map(line));
-        unknown.extend(summary.unknown.iter().map(line));
+        warnings.extend(summary.warnings.iter().map(format_line));
+        unknown.extend(summary.unknown.iter().map(format_line));
     }
     write_columns(out, &rows)?;
     write_section(out, "Problems", &problems)?;
@@ -68,11 +77,12 @@ pub(super) fn write_details(
     out: &mut dyn Write,
     summary: &DriverSummary,
     unchecked: &[String],
-    flags: &str,
+    kubectl_flags: &str,
 ) -> io::Result<()> {
     let driver = summary.driver;
-    let capabilities = nodes_by_capabilities(driver).into_iter().next().map(|(list, _)| list);
-    let (ready, registered) = (format_count(summary.ready), format_count(driver.registered));
+    let capabilities = nodes_by_capabilities(driver).into_iter().next().map(|group| group.key);
+    let ready = format_count(summary.ready);
+    let registered = format_count(driver.registered);
     let rows = [
         ("Driver:", driver.name.clone()),
         ("Versions:", version_list(driver)),
@@ -88,10 +98,20 @@ pub(super) fn write_details(
     write_section(out, "Good to know", &summary.notes)?;
     write_section(out, "Unknown", &[&summary.unknown, unchecked].concat())?;
 
-    let (node, name) = (node_to_examine(driver).unwrap_or("NODE"), &driver.name);
+    write_debug_command(out, driver, kubectl_flags)
+}
+
+/// Writes the `kubectl debug` command that runs `doctor` on the node with the worst state.
+fn write_debug_command(
+    out: &mut dyn Write,
+    driver: &Driver,
+    kubectl_flags: &str,
+) -> io::Result<()> {
+    let node = node_to_examine(driver).unwrap_or("NODE");
+    let name = &driver.name;
     let image = driver.image.as_deref().filter(|image| is_shell_safe(image)).unwrap_or("IMAGE");
     let command = format!(
-        "kubectl{flags} debug node/{node} -it --profile=sysadmin --image={image} \
+        "kubectl{kubectl_flags} debug node/{node} -it --profile=sysadmin --image={image} \
          --arguments-only -- doctor {name}"
     );
     let hint =
@@ -101,26 +121,33 @@ pub(super) fn write_details(
 
 /// Returns whether an image name can be put into a shell command without quotes.
 fn is_shell_safe(image: &str) -> bool {
-    image.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter))
+    image.chars().all(|character| character.is_ascii_alphanumeric() || "._-/:@".contains(character))
 }
 
 /// Chooses the node for the debug command: the node with the worst driver state that can still
 /// start a pod. Among equal nodes, a node with a stuck mount is preferred.
 fn node_to_examine(driver: &Driver) -> Option<&str> {
-    let running = driver.nodes.iter().filter(|it| it.state != NodeState::NodeDown);
-    let stuck = driver.mounts.iter().flatten().filter(|it| it.stuck);
-    let failing: BTreeSet<_> = stuck.filter_map(|it| it.node.as_ref()).collect();
-    let worst = running.min_by_key(|it| (it.state, !failing.contains(&it.name)));
-    worst.map(|it| &it.name).or(driver.absent_from.first()).map(String::as_str)
+    let stuck_mounts = driver.mounts.iter().flatten().filter(|mount| mount.stuck);
+    let nodes_with_stuck_mounts: BTreeSet<_> =
+        stuck_mounts.filter_map(|mount| mount.node.as_ref()).collect();
+    let worst_node = driver
+        .nodes
+        .iter()
+        .filter(|node| node.state != NodeState::NodeDown)
+        .min_by_key(|node| (node.state, !nodes_with_stuck_mounts.contains(&node.name)));
+    match worst_node {
+        Some(node) => Some(&node.name),
+        None => driver.absent_from.first().map(String::as_str),
+    }
 }
 
 /// Describes the state of the driver's controllers in a few words. The result is never "ready",
 /// because controllers report only failures.
 fn controller_state(driver: &Driver) -> &'static str {
+    if driver.pauses.iter().flatten().any(|pause| pause_stops_work(driver, pause)) {
+        return "paused";
+    }
     match driver.outages.as_deref() {
-        _ if driver.pauses.iter().flatten().any(|pause| pause_stops_work(driver, pause)) => {
-            "paused"
-        }
         Some([_, ..]) => "calls are failing",
         Some([]) => "unknown (no failing calls reported)",
         None => "unknown",
@@ -132,11 +159,10 @@ fn controller_state(driver: &Driver) -> &'static str {
 fn version_list(driver: &Driver) -> String {
     match &nodes_by_version(driver)[..] {
         [] => UNKNOWN.to_owned(),
-        [(version, nodes)] if nodes.len() == driver.nodes.len() => (*version).to_owned(),
-        all => list_examples(
-            all.iter()
-                .map(|(it, nodes)| format!("{it} ({})", count_with_noun(nodes.len(), "node"))),
-        ),
+        [group] if group.items.len() == driver.nodes.len() => group.key.to_owned(),
+        groups => list_examples(groups.iter().map(|Group { key: version, items: nodes }| {
+            format!("{version} ({})", count_with_noun(nodes.len(), "node"))
+        })),
     }
 }
 
@@ -144,40 +170,48 @@ fn version_list(driver: &Driver) -> String {
 /// other replicas that hold a Lease, such as `ctl-0 +1`.
 fn main_leader(driver: &Driver) -> String {
     let Some(leaders) = &driver.leaders else { return UNKNOWN.to_owned() };
-    match &group_by(leaders.iter().filter_map(|it| it.holder.as_deref()), replica_name)[..] {
-        [] if leaders.is_empty() => "-".to_owned(),
+    if leaders.is_empty() {
+        return "-".to_owned();
+    }
+    let holders = leaders.iter().filter_map(|leader| leader.holder.as_deref());
+    match &group_by(holders, replica_name)[..] {
         [] => "none".to_owned(),
-        [(only, _)] => (*only).to_owned(),
-        [(first, _), others @ ..] => format!("{first} +{}", others.len()),
+        [only] => only.key.to_owned(),
+        [first, others @ ..] => format!("{} +{}", first.key, others.len()),
     }
 }
 
 /// Formats each leader replica with its controllers, such as `ctl-0 (provisioner), none
 /// (attacher)`.
 fn leader_list(driver: &Driver) -> String {
-    let Some(leaders @ [_, ..]) = driver.leaders.as_deref() else { return main_leader(driver) };
-    let holders = group_by(leaders, |it| it.holder.as_deref().map_or("none", replica_name));
-    let holders = holders.iter().map(|(holder, leases)| {
-        let controllers: Vec<_> = leases.iter().map(|it| it.controller.as_str()).collect();
-        format!("{holder} ({})", controllers.join(", "))
-    });
-    holders.collect::<Vec<_>>().join(", ")
+    let leaders = driver.leaders.as_deref().unwrap_or_default();
+    if leaders.is_empty() {
+        return main_leader(driver);
+    }
+    let groups = group_by(leaders, |leader| leader.holder.as_deref().map_or("none", replica_name));
+    let replicas: Vec<_> = groups
+        .iter()
+        .map(|group| format!("{} ({})", group.key, list_controllers(&group.items)))
+        .collect();
+    replicas.join(", ")
 }
 
 /// Formats the number of waiting objects of each kind, such as `4 PVCs, 2 attachments`.
 fn waiting_list(driver: &Driver) -> String {
-    let part = |(noun, all): (_, Option<&[Waiting]>)| match all {
-        None => Some(format!("{UNKNOWN} {noun}s")),
-        Some([]) => None,
-        Some(all) => Some(count_with_noun(all.len(), noun)),
-    };
-    let parts: Vec<_> = waiting_by_kind(driver).into_iter().filter_map(part).collect();
-    if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
+    let mut counts = Vec::new();
+    for kind in waiting_by_kind(driver) {
+        match kind.objects {
+            None => counts.push(format!("{UNKNOWN} {}s", kind.noun)),
+            Some([]) => {}
+            Some(objects) => counts.push(count_with_noun(objects.len(), kind.noun)),
+        }
+    }
+    if counts.is_empty() { "-".to_owned() } else { counts.join(", ") }
 }
 
 /// Formats a count, or returns `?` if the count is unknown.
-fn format_count(number: Option<usize>) -> String {
-    number.map_or_else(|| UNKNOWN.to_owned(), |it| it.to_string())
+fn format_count(count: Option<usize>) -> String {
+    count.map_or_else(|| UNKNOWN.to_owned(), |count| count.to_string())
 }
 
 /// Cuts a text after [`MAX_LINE_CHARS`] characters, and marks the cut with `...`.
@@ -190,13 +224,15 @@ fn truncate_line(text: &str) -> String {
 
 /// Writes rows as a table with aligned columns, and escapes the control characters in each cell.
 fn write_columns<const N: usize>(out: &mut dyn Write, rows: &[[String; N]]) -> io::Result<()> {
-    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|it| printable(it))).collect();
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
     let length = |cell: &String| cell.chars().count();
     let width = |column: usize| rows.iter().map(|row| length(&row[column])).max().unwrap_or(0);
     for row in &rows {
-        let padded =
-            |(column, cell)| format!("{cell}{}", " ".repeat(width(column) + 2 - length(cell)));
-        let line: String = row.iter().enumerate().map(padded).collect();
+        let mut line = String::new();
+        for (column, cell) in row.iter().enumerate() {
+            let padding = " ".repeat(width(column) + 2 - length(cell));
+            line += &format!("{cell}{padding}");
+        }
         writeln!(out, "{}", line.trim_end())?;
     }
     Ok(())
@@ -204,8 +240,12 @@ fn write_columns<const N: usize>(out: &mut dyn Write, rows: &[[String; N]]) -> i
 
 /// Writes a title and a bulleted list, or nothing if the list is empty.
 fn write_section(out: &mut dyn Write, title: &str, lines: &[String]) -> io::Result<()> {
-    if !lines.is_empty() {
-        writeln!(out, "\n{title}:")?;
+    if lines.is_empty() {
+        return Ok(());
     }
-    lines.iter().try_for_each(|line| writeln!(out, "- {}", printable(line)))
+    writeln!(out, "\n{title}:")?;
+    for line in lines {
+        writeln!(out, "- {}", printable(line))?;
+    }
+    Ok(())
 }
