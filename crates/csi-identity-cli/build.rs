@@ -5,7 +5,7 @@ use std::process::Command;
 
 fn main() {
     let mut version = std::env::var("CARGO_PKG_VERSION").unwrap_or_default();
-    // A crate that was unpacked into somebody else's repository must not name a commit of that one.
+    // If the crate was unpacked inside another Git repository, that repository's commit is wrong.
     if Path::new("../../.git").exists() {
         if let Some(commit) = git(&["rev-parse", "--short", "HEAD"]) {
             version += &format!(" ({commit})");
@@ -20,6 +20,9 @@ fn main() {
 
 /// Runs git and returns its trimmed output, or `None` if git is missing or fails.
 fn git(args: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(args).output().ok().filter(|it| it.status.success())?;
+    let output = Command::new("git").args(args).output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }

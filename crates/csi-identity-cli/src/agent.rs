@@ -58,42 +58,57 @@ impl AgentCommand {
     /// Runs the agent and its controllers until a signal or an error stops the agent.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { endpoint, config, options, controllers: flags, .. } = self;
+        // Conflicting flags are reported before any file is read or any socket is bound.
         flags.resolve_mode()?;
-        let config =
-            config.map(AgentConfig::read_required).transpose()?.or_else(AgentConfig::discover);
-        let registers = options.register || options.kubelet_registration_path.is_some();
-        let controllers = match config.as_ref().and_then(AgentConfig::valid_file) {
-            Some(file) => flags.clone().merge_config_file(&file.settings, registers),
+        let config = match config {
+            Some(path) => Some(AgentConfig::read_required(path)?),
+            None => AgentConfig::discover(),
+        };
+        let is_registrar = options.register || options.kubelet_registration_path.is_some();
+        let initial_flags = match config.as_ref().and_then(AgentConfig::valid_file) {
+            Some(file) => flags.clone().merge_config_file(&file.settings, is_registrar),
             None => flags.clone(),
         };
         ensure!(
-            !options.is_idle() || !controllers.is_idle(),
+            !options.is_idle() || !initial_flags.is_idle(),
             "nothing to do: add --register, --http-endpoint or both"
         );
         let agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
-        let mut reload = config.map(|config| config.apply_and_watch(&agent)).transpose()?;
-        let (checks, monitor) = (agent.checks(), agent.monitor());
-        let start = |wanted: ControllerFlags| {
-            wanted.start(endpoint.clone(), options.clone(), monitor.clone())
+        let mut watcher = match config {
+            Some(config) => Some(config.apply_and_watch(&agent)?),
+            None => None,
         };
-        let mut running = start(controllers).await?;
-        let follow_file = async {
-            let Some(reload) = &mut reload else { return pending::<Infallible>().await };
+        let checks = agent.checks();
+        let monitor = agent.monitor();
+        let start_controllers = |flags: ControllerFlags| {
+            flags.start(endpoint.clone(), options.clone(), monitor.clone())
+        };
+        let mut controllers = start_controllers(initial_flags).await?;
+        let apply_config_changes = async {
+            let Some(watcher) = &mut watcher else { return pending::<Infallible>().await };
             loop {
-                let file = reload.next_valid_file().await;
+                let file = watcher.next_valid_file().await;
                 apply_checks(&file, &checks);
-                let wanted = flags.clone().merge_config_file(&file.settings, registers);
-                if !running.update(&wanted.settings) {
-                    reload.record_result(start(wanted).await.map(|started| running = started));
+                let new_flags = flags.clone().merge_config_file(&file.settings, is_registrar);
+                let is_running = controllers.update(&new_flags.settings);
+                if is_running {
+                    continue;
+                }
+                match start_controllers(new_flags).await {
+                    Ok(new_controllers) => {
+                        controllers = new_controllers;
+                        watcher.record_result(Ok(()));
+                    }
+                    Err(error) => watcher.record_result(Err(error)),
                 }
             }
         };
-        let ended = tokio::select! {
-            ended = agent.run() => ended,
-            never = follow_file => match never {},
+        let result = tokio::select! {
+            result = agent.run() => result,
+            never = apply_config_changes => match never {},
         };
-        running.stop().await;
-        crate::into_exit_code(ended)
+        controllers.stop().await;
+        crate::into_exit_code(result)
     }
 }
 

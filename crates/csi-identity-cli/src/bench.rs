@@ -93,11 +93,11 @@ impl RpcSelection {
 
 impl IdentityRpc {
     /// Calls this RPC once, and discards the response.
-    async fn call(self, plugin: &Client) -> Result<(), CallError> {
+    async fn call(self, client: &Client) -> Result<(), CallError> {
         match self {
-            Self::GetPluginInfo => plugin.plugin_info().await.map(drop),
-            Self::GetPluginCapabilities => plugin.capabilities().await.map(drop),
-            Self::Probe => plugin.probe().await.map(drop),
+            Self::GetPluginInfo => client.plugin_info().await.map(drop),
+            Self::GetPluginCapabilities => client.capabilities().await.map(drop),
+            Self::Probe => client.probe().await.map(drop),
         }
     }
 }
@@ -106,29 +106,30 @@ impl BenchCommand {
     /// Keeps the configured number of calls in flight until the time is over, and prints the
     /// report. Calls that start during the warm-up are not counted.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let connect = || Client::new(self.endpoint.clone(), self.timeout);
-        let plugins: Vec<_> = (0..self.connections).map(|_| connect()).collect();
-        match connect().probe().await {
+        let new_client = || Client::new(self.endpoint.clone(), self.timeout);
+        let clients: Vec<_> = (0..self.connections).map(|_| new_client()).collect();
+        // Any gRPC status shows that the driver can be reached.
+        match new_client().probe().await {
             Ok(_) | Err(CallError::Status(_)) => {}
             Err(error) => return Err(no_response_error(&self.endpoint, error)),
         }
         let rpcs = self.rpc.rpcs();
         let stats = rpcs.iter().map(|_| CallStats::new()).collect::<Result<Vec<_>, _>>()?;
         let stats = RefCell::new(stats);
-        let start = Instant::now() + self.warmup;
-        let callers = (0..usize::from(self.concurrency)).map(async |number| {
-            let plugin = &plugins[number % plugins.len()];
-            // They start with different calls, so that all are in flight all the time.
-            for (index, rpc) in rpcs.iter().enumerate().cycle().skip(number % rpcs.len()) {
-                let begin = Instant::now();
-                if begin >= start + self.duration {
+        let measurement_start = Instant::now() + self.warmup;
+        let callers = (0..usize::from(self.concurrency)).map(async |caller_index| {
+            let client = &clients[caller_index % clients.len()];
+            // The callers start with different RPCs, so that every RPC is in flight all the time.
+            for (index, rpc) in rpcs.iter().enumerate().cycle().skip(caller_index % rpcs.len()) {
+                let call_start = Instant::now();
+                if call_start >= measurement_start + self.duration {
                     return;
                 }
-                let answer = rpc.call(plugin).await;
-                if begin >= start {
-                    stats.borrow_mut()[index].record(&answer, begin.elapsed());
+                let result = rpc.call(client).await;
+                if call_start >= measurement_start {
+                    stats.borrow_mut()[index].record(&result, call_start.elapsed());
                 }
-                if let Err(CallError::Connect(_) | CallError::Lost(_)) = answer {
+                if let Err(CallError::Connect(_) | CallError::Lost(_)) = result {
                     sleep(Duration::from_millis(250)).await;
                 }
             }
@@ -137,28 +138,34 @@ impl BenchCommand {
             _ = join_all(callers) => {}
             _ = ctrl_c() => {}
         }
-        let seconds = start.elapsed().min(self.duration).as_secs_f64();
-        let mut total = CallStats::new()?;
-        let mut rows = BTreeMap::new();
-        for (rpc, stats) in rpcs.iter().zip(stats.into_inner()) {
-            total.add(&stats)?;
-            rows.insert(format!("{rpc:?}"), stats.summary(seconds));
-        }
-        ensure!(!total.outcomes.is_empty(), "no call was measured; try a longer --duration");
-        let report = BenchReport {
-            endpoint: self.endpoint.to_string(),
-            concurrency: self.concurrency,
-            connections: self.connections,
-            measured_seconds: seconds,
-            total: total.summary(seconds),
-            rpcs: rows,
-            first_error: total.first_error,
-        };
+        let seconds = measurement_start.elapsed().min(self.duration).as_secs_f64();
+        let report = self.build_report(stats.into_inner(), seconds)?;
         match self.output {
             OutputFormat::Text => report.write_text(out)?,
             OutputFormat::Json => write_json(out, &report)?,
         }
-        Ok(ExitCode::from(u8::from(report.total.failed_calls > 0)))
+        Ok(if report.total.failed_calls > 0 { ExitCode::from(1) } else { ExitCode::SUCCESS })
+    }
+
+    /// Builds the report from the statistics of each selected RPC and the measured time in seconds.
+    /// Fails if no call was measured.
+    fn build_report(&self, stats: Vec<CallStats>, seconds: f64) -> anyhow::Result<BenchReport> {
+        let mut total = CallStats::new()?;
+        let mut rows = BTreeMap::new();
+        for (rpc, stats) in self.rpc.rpcs().iter().zip(stats) {
+            total.merge(&stats)?;
+            rows.insert(format!("{rpc:?}"), stats.summarize(seconds));
+        }
+        ensure!(!total.outcomes.is_empty(), "no call was measured; try a longer --duration");
+        Ok(BenchReport {
+            endpoint: self.endpoint.to_string(),
+            concurrency: self.concurrency,
+            connections: self.connections,
+            measured_seconds: seconds,
+            total: total.summarize(seconds),
+            rpcs: rows,
+            first_error: total.first_error,
+        })
     }
 }
 
@@ -174,30 +181,33 @@ struct CallStats {
 
 impl CallStats {
     fn new() -> anyhow::Result<Self> {
-        let minute = 60_000_000_000;
-        let latencies = Histogram::new_with_bounds(1, minute, 3)?;
+        let minute_in_nanoseconds = 60_000_000_000;
+        let latencies = Histogram::new_with_bounds(1, minute_in_nanoseconds, 3)?;
         Ok(Self { outcomes: BTreeMap::new(), latencies, first_error: None })
     }
 
     /// Counts the outcome and the latency of one call.
-    fn record(&mut self, answer: &Result<(), CallError>, latency: Duration) {
-        let outcome = match answer {
+    fn record(&mut self, result: &Result<(), CallError>, latency: Duration) {
+        let outcome = match result {
             Ok(()) => "OK".to_owned(),
             Err(CallError::Status(status)) => code_name(status.code()),
             Err(CallError::Timeout(_)) => "timed_out".to_owned(),
             Err(CallError::Connect(_) | CallError::Lost(_)) => "connection_failed".to_owned(),
         };
         *self.outcomes.entry(outcome).or_default() += 1;
-        // How fast a connection fails says nothing about the plugin.
-        if !matches!(answer, Err(CallError::Connect(_) | CallError::Lost(_))) {
+        // The latency of a failed connection says nothing about the driver.
+        if !matches!(result, Err(CallError::Connect(_) | CallError::Lost(_))) {
             self.latencies.saturating_record(latency.as_nanos().try_into().unwrap_or(u64::MAX));
         }
-        if let (Err(error), None) = (answer, &self.first_error) {
+        if let Err(error) = result
+            && self.first_error.is_none()
+        {
             self.first_error = Some(error.to_string());
         }
     }
 
-    fn add(&mut self, other: &Self) -> anyhow::Result<()> {
+    /// Adds the calls of `other` to these statistics.
+    fn merge(&mut self, other: &Self) -> anyhow::Result<()> {
         for (outcome, calls) in &other.outcomes {
             *self.outcomes.entry(outcome.clone()).or_default() += calls;
         }
@@ -206,10 +216,11 @@ impl CallStats {
         Ok(())
     }
 
-    fn summary(&self, seconds: f64) -> CallSummary {
+    /// Computes the call rate and the latency percentiles for a measurement that took `seconds`.
+    fn summarize(&self, seconds: f64) -> CallSummary {
         let calls: u64 = self.outcomes.values().sum();
         let count = |outcome| self.outcomes.get(outcome).copied().unwrap_or(0);
-        let answered = calls - count("timed_out") - count("connection_failed");
+        let answered_calls = calls - count("timed_out") - count("connection_failed");
         let seconds_at = |quantile| {
             let nanoseconds = self.latencies.value_at_quantile(quantile) as f64;
             (!self.latencies.is_empty()).then_some(nanoseconds / 1e9)
@@ -217,7 +228,7 @@ impl CallStats {
         CallSummary {
             calls,
             failed_calls: calls - count("OK"),
-            answered_calls_per_second: answered as f64 / seconds,
+            answered_calls_per_second: answered_calls as f64 / seconds,
             p50_seconds: seconds_at(0.5),
             p90_seconds: seconds_at(0.9),
             p99_seconds: seconds_at(0.99),
@@ -263,9 +274,8 @@ impl BenchReport {
             "{:<21} {:>9} {:>11} {:>9} {:>9} {:>9} {:>9} {:>9}",
             "", "calls", "answered/s", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"
         )?;
-        let total = ("total", &self.total);
-        let rows: Vec<_> =
-            self.rpcs.iter().map(|(rpc, row)| (&**rpc, row)).chain([total]).collect();
+        let mut rows: Vec<_> = self.rpcs.iter().map(|(rpc, row)| (rpc.as_str(), row)).collect();
+        rows.push(("total", &self.total));
         for (name, row) in &rows {
             write!(out, "{name:<21} {:>9} {:>11.1}", row.calls, row.answered_calls_per_second)?;
             for seconds in [

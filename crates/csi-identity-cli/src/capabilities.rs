@@ -18,46 +18,66 @@ pub(crate) struct CapabilitiesCommand {
 
 impl CapabilitiesCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let answer = self.query.client().capabilities().await;
-        self.query.print(out, answer, to_text, to_json)
+        let response = self.query.client().capabilities().await;
+        self.query.print(out, response, to_text, to_json)
     }
+}
+
+/// The parts of a plugin capability that the command prints.
+struct CapabilityDescription {
+    /// The kind of the capability: `service` or `volume_expansion`.
+    kind: &'static str,
+    /// The number of the capability's type in the protobuf enum.
+    number: i32,
+    /// The name of the capability's type, or `None` if our version of CSI lacks this number.
+    name: Option<&'static str>,
 }
 
 /// Returns the kind, number and name of a capability, or `None` if the capability is empty.
-fn describe(capability: &PluginCapability) -> Option<(&'static str, i32, Option<&'static str>)> {
-    Some(match capability.r#type.as_ref()? {
-        Type::Service(it) => {
-            let known = service::Type::try_from(it.r#type).ok();
-            ("service", it.r#type, known.map(|known| known.as_str_name()))
+fn describe(capability: &PluginCapability) -> Option<CapabilityDescription> {
+    match capability.r#type.as_ref()? {
+        Type::Service(service) => {
+            let number = service.r#type;
+            let name = service::Type::try_from(number).ok().map(|known| known.as_str_name());
+            Some(CapabilityDescription { kind: "service", number, name })
         }
-        Type::VolumeExpansion(it) => {
-            let known = volume_expansion::Type::try_from(it.r#type).ok();
-            ("volume_expansion", it.r#type, known.map(|known| known.as_str_name()))
+        Type::VolumeExpansion(expansion) => {
+            let number = expansion.r#type;
+            let name =
+                volume_expansion::Type::try_from(number).ok().map(|known| known.as_str_name());
+            Some(CapabilityDescription { kind: "volume_expansion", number, name })
         }
-    })
+    }
 }
 
 /// Formats the capabilities as text, with one line for each capability.
-fn to_text(answer: &GetPluginCapabilitiesResponse) -> String {
-    if answer.capabilities.is_empty() {
+fn to_text(response: &GetPluginCapabilitiesResponse) -> String {
+    if response.capabilities.is_empty() {
         return "none\n".to_owned();
     }
-    let line = |capability| match describe(capability) {
-        Some((kind, _, Some(name))) => format!("{name:<32} {kind}\n"),
-        Some((kind, number, None)) => format!("{:<32} {kind}\n", format!("UNKNOWN({number})")),
-        None => format!("{:<32} neither service nor volume_expansion\n", "EMPTY"),
+    let format_line = |capability| {
+        let Some(CapabilityDescription { kind, number, name }) = describe(capability) else {
+            return format!("{:<32} neither service nor volume_expansion\n", "EMPTY");
+        };
+        let name = name.map_or_else(|| format!("UNKNOWN({number})"), str::to_owned);
+        format!("{name:<32} {kind}\n")
     };
-    answer.capabilities.iter().map(line).collect()
+    response.capabilities.iter().map(format_line).collect()
 }
 
 /// Converts the response to JSON by the rules of protobuf, with the field names of the .proto file.
-fn to_json(answer: &GetPluginCapabilitiesResponse) -> Value {
-    let capability = |capability| match describe(capability) {
-        Some((kind, _, Some(name))) => json!({ kind: { "type": name } }),
-        Some((kind, number, None)) => json!({ kind: { "type": number } }),
-        None => json!({}),
+fn to_json(response: &GetPluginCapabilitiesResponse) -> Value {
+    let capability_to_json = |capability| {
+        let Some(CapabilityDescription { kind, number, name }) = describe(capability) else {
+            return json!({});
+        };
+        match name {
+            Some(name) => json!({ kind: { "type": name } }),
+            None => json!({ kind: { "type": number } }),
+        }
     };
-    json!({ "capabilities": answer.capabilities.iter().map(capability).collect::<Vec<_>>() })
+    let capabilities: Vec<_> = response.capabilities.iter().map(capability_to_json).collect();
+    json!({ "capabilities": capabilities })
 }
 
 #[cfg(test)]
@@ -76,9 +96,9 @@ mod tests {
             None,
         ];
         let capabilities = types.map(|r#type| PluginCapability { r#type }).to_vec();
-        let answer = GetPluginCapabilitiesResponse { capabilities };
+        let response = GetPluginCapabilitiesResponse { capabilities };
         assert_eq!(
-            to_text(&answer),
+            to_text(&response),
             "CONTROLLER_SERVICE               service\n\
              UNKNOWN(7)                       service\n\
              OFFLINE                          volume_expansion\n\
@@ -90,6 +110,6 @@ mod tests {
             { "volume_expansion": { "type": "OFFLINE" } },
             {},
         ] });
-        assert_eq!(to_json(&answer), expected);
+        assert_eq!(to_json(&response), expected);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct CompletionsCommand {
 
 impl CompletionsCommand {
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        // `generate` panics when it cannot write.
+        // `generate` panics if a write fails, so the script goes to a buffer first.
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "csi-identity", &mut script);
         out.write_all(&script)?;

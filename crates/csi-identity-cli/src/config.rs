@@ -11,7 +11,7 @@ pub(crate) mod text_file;
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
@@ -55,29 +55,31 @@ enum ConfigSubcommand {
 impl ConfigCommand {
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         match self.command {
-            ConfigSubcommand::Check { file } => {
-                let mut settings = ConfigFile::read(&file)?.settings;
-                for ca_file in settings.ca_files() {
-                    match ca_file.exists() {
-                        true => Check::validate_ca_file(ca_file)?,
-                        false => writeln!(
-                            out,
-                            "note: {} does not exist here; the container needs it",
-                            ca_file.display()
-                        )?,
-                    }
-                }
-                // Flags may add the name and the version.
-                if settings.plugin_info.name.is_some() {
-                    let _ = settings.into_plugin()?;
-                }
-                writeln!(out, "{} is valid", file.display())?;
-            }
+            ConfigSubcommand::Check { file } => validate_file(&file, out)?,
             ConfigSubcommand::Schema => write_json(out, &schema_for!(Settings))?,
             ConfigSubcommand::Example => out.write_all(include_bytes!("example.yaml"))?,
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Validates a configuration file and the CA files that it names, for `csi-identity config check`.
+fn validate_file(path: &Path, out: &mut dyn Write) -> anyhow::Result<()> {
+    let mut settings = ConfigFile::read(path)?.settings;
+    for ca_file in settings.ca_files() {
+        if ca_file.exists() {
+            Check::validate_ca_file(ca_file)?;
+        } else {
+            let ca_file = ca_file.display();
+            writeln!(out, "note: {ca_file} does not exist here; the container needs it")?;
+        }
+    }
+    // A file without a driver name is valid too, because flags may add the name and the version.
+    if settings.plugin_info.name.is_some() {
+        let _ = settings.into_plugin()?;
+    }
+    writeln!(out, "{} is valid", path.display())?;
+    Ok(())
 }
 
 /// Settings of `csi-identity serve` and `csi-identity agent`
@@ -252,7 +254,7 @@ impl Settings {
 
     /// Returns the paths of the CA files of all checks, so that the caller can read or change them.
     pub(crate) fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        self.checks.iter_mut().flat_map(|named| named.check.ca_files())
+        self.checks.iter_mut().flat_map(|named_check| named_check.check.ca_files())
     }
 
     /// Returns whether both settings are equal apart from their lists of checks.

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, ensure};
+use anyhow::{bail, ensure};
 use csi_controllers::{ClusterFlags, ClusterOptions, Options, Settings};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
@@ -32,6 +32,12 @@ pub(crate) struct ControllerFlags {
     pub(crate) settings: Settings,
 }
 
+/// The controller flags after validation, in the form that `csi_controllers` takes.
+pub(crate) struct ControllerConfig {
+    pub(crate) options: Options,
+    pub(crate) settings: Settings,
+}
+
 impl ControllerFlags {
     /// Returns whether these flags request no work: no controller, no published identity and no
     /// startup taint.
@@ -41,14 +47,14 @@ impl ControllerFlags {
 
     /// Adds those settings of the configuration file that apply to this container. All containers
     /// of a driver share one file, so the other settings are only logged.
-    pub(crate) fn merge_config_file(mut self, file: &config::Settings, registers: bool) -> Self {
+    pub(crate) fn merge_config_file(mut self, file: &config::Settings, is_registrar: bool) -> Self {
         if !self.options.controllers.is_empty() {
             self.settings.gate_on_readiness |= file.gate_on_readiness;
         } else if file.gate_on_readiness {
             tracing::info!("gate_on_readiness applies only to containers that run controllers");
         }
         let identity = &mut self.settings.identity;
-        if registers {
+        if is_registrar {
             identity.publish_identity |= file.publish_identity;
             identity.startup_taint = identity.startup_taint.take().or(file.startup_taint.clone());
         } else if file.publish_identity || file.startup_taint.is_some() {
@@ -64,7 +70,7 @@ impl ControllerFlags {
         agent: AgentOptions,
         monitor: Monitor,
     ) -> anyhow::Result<csi_controllers::Controllers> {
-        let (mut options, settings) = self.resolve_mode()?;
+        let ControllerConfig { mut options, settings } = self.resolve_mode()?;
         if let Some(file) = self.kubeconfig {
             options.api_server = Some(csi_controllers::find_cluster(Some(&file), None)?);
         }
@@ -73,8 +79,8 @@ impl ControllerFlags {
             let config = options.api_server.get_or_insert_with(|| Config::new(url.clone()));
             config.cluster_url = url;
         }
-        let plugin = csi_identity::Options { endpoint, agent, ..Default::default() };
-        Ok(csi_controllers::start_with(monitor, &plugin, options, settings).await?)
+        let plugin_options = csi_identity::Options { endpoint, agent, ..Default::default() };
+        Ok(csi_controllers::start_with(monitor, &plugin_options, options, settings).await?)
     }
 
     /// Validates the flags, and decides whether the controllers manage the volumes of the whole
@@ -82,7 +88,7 @@ impl ControllerFlags {
     ///
     /// clap cannot check the relations between these flags, because clap would count
     /// `--leader-election=false` as set.
-    pub(crate) fn resolve_mode(&self) -> anyhow::Result<(Options, Settings)> {
+    pub(crate) fn resolve_mode(&self) -> anyhow::Result<ControllerConfig> {
         let mut options = self.options.clone();
         let mut settings = self.settings.clone();
         let cluster = self.cluster.apply(&mut settings);
@@ -91,7 +97,7 @@ impl ControllerFlags {
             modes.into_iter().filter(|is_set| *is_set).count() <= 1,
             "--leader-election, --single-replica and --state-dir cannot be used with each other"
         );
-        let is_central = cluster.leader_election || self.single_replica;
+        let manages_all_nodes = cluster.leader_election || self.single_replica;
         for (flag, is_set) in [
             ("leader-election-namespace", cluster.leader_election_namespace.is_some()),
             ("strict-topology", cluster.strict_topology),
@@ -100,22 +106,28 @@ impl ControllerFlags {
             ("extra-modify-metadata", cluster.extra_modify_metadata),
             ("reconcile-sync", cluster.reconcile_sync != ClusterOptions::default().reconcile_sync),
         ] {
-            ensure!(is_central || !is_set, "--{flag} needs --leader-election");
+            ensure!(manages_all_nodes || !is_set, "--{flag} needs --leader-election");
         }
-        options.cluster = is_central.then_some(cluster);
-        Ok((options, settings))
+        options.cluster = manages_all_nodes.then_some(cluster);
+        Ok(ControllerConfig { options, settings })
     }
 }
 
 /// Parses the URL of `--master`. The error hides everything before the last `@`, which may be a
 /// password.
 fn parse_master(master: &str) -> anyhow::Result<Uri> {
-    // The parser drops everything after #, and would keep the start of such a password as the port.
-    master.parse().ok().filter(|_| !master.contains('#')).with_context(|| {
-        let shown =
-            master.rsplit_once('@').map_or(master.to_owned(), |(_, host)| format!("***@{host}"));
-        format!("invalid --master {shown:?}: expected a URL such as https://HOST:PORT")
-    })
+    // The URI parser drops everything after `#`. For a password that contains `#`, the parser would
+    // take the start of the password as the port.
+    if let Ok(url) = master.parse()
+        && !master.contains('#')
+    {
+        return Ok(url);
+    }
+    let redacted = match master.rsplit_once('@') {
+        Some((_, host)) => format!("***@{host}"),
+        None => master.to_owned(),
+    };
+    bail!("invalid --master {redacted:?}: expected a URL such as https://HOST:PORT")
 }
 
 #[cfg(test)]
@@ -138,7 +150,7 @@ mod tests {
     fn extra_create_metadata_and_default_fstype_need_no_leader_election() {
         let flags = ["agent", "--extra-create-metadata", "--default-fstype=xfs"];
         let matches = ControllerFlags::augment_args(Command::new("")).try_get_matches_from(flags);
-        let (options, settings) =
+        let ControllerConfig { options, settings } =
             ControllerFlags::from_arg_matches(&matches.unwrap()).unwrap().resolve_mode().unwrap();
         assert!(options.cluster.is_none() && settings.extra_create_metadata);
         assert_eq!(settings.default_fstype, "xfs");

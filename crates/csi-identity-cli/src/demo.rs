@@ -35,14 +35,14 @@ pub(crate) struct DemoCommand {
 impl DemoCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let node = Node::start().await?;
-        let mut screen = DemoPrinter {
+        let mut printer = DemoPrinter {
             out,
             format: self.output,
             events: node.kubelet().events(),
-            seen: 0,
+            handled_events: 0,
             shows_calls: true,
         };
-        match run_steps(&node, &mut screen).await {
+        match run_steps(&node, &mut printer).await {
             Ok(()) => Ok(ExitCode::SUCCESS),
             Err(error) => {
                 tracing::error!("{error:#}");
@@ -54,48 +54,49 @@ impl DemoCommand {
 
 /// Runs the scenario of the demo, from the start of the kubelet to the deregistration of the
 /// driver.
-async fn run_steps(node: &Node, screen: &mut DemoPrinter<'_>) -> anyhow::Result<()> {
-    screen.print_step("A simulated kubelet starts. It watches a directory for driver sockets.")?;
-    screen.print_events_until("started").await?;
+async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result<()> {
+    printer.print_step("A simulated kubelet starts. It watches a directory for driver sockets.")?;
+    printer.print_events_until("started").await?;
 
-    screen.print_step(
+    printer.print_step(
         "A driver starts. Its backend is still down, so Probe reports that it is not ready.",
     )?;
     let address = TcpListener::bind("127.0.0.1:0").await?.local_addr()?;
     let check = Check::tcp(&address.to_string())?.interval(Duration::from_millis(50));
     let plugin = Plugin::new(DRIVER_NAME, env!("CARGO_PKG_VERSION"))?.check("backend", check);
     let (stop, stopped) = oneshot::channel::<()>();
-    let running =
+    let driver_task =
         tokio::spawn(plugin.run_until(node.options(DRIVER_NAME), async { _ = stopped.await }));
     let client = Client::new(node.endpoint(DRIVER_NAME), Duration::from_secs(1));
-    screen.probe_until(&client, "not ready").await?;
+    printer.probe_until(&client, "not ready").await?;
 
-    screen.print_step("The backend comes up. The driver registers with the kubelet.")?;
+    printer.print_step("The backend comes up. The driver registers with the kubelet.")?;
     let backend = TcpListener::bind(address).await?;
-    screen.probe_until(&client, "ready").await?;
-    screen.print_events_until("registered").await?;
+    printer.probe_until(&client, "ready").await?;
+    printer.print_events_until("registered").await?;
 
-    screen.print_step("The backend goes down and comes back. The driver stays registered.")?;
+    printer.print_step("The backend goes down and comes back. The driver stays registered.")?;
     drop(backend);
-    screen.probe_until(&client, "not ready").await?;
+    printer.probe_until(&client, "not ready").await?;
     let _backend = TcpListener::bind(address).await?;
-    screen.probe_until(&client, "ready").await?;
+    printer.probe_until(&client, "ready").await?;
 
-    screen.print_step("Somebody deletes the registration socket. The driver creates a new one.")?;
+    printer
+        .print_step("Somebody deletes the registration socket. The driver creates a new one.")?;
     let registry = node.options(DRIVER_NAME).agent.plugin_registration_path;
     remove_file(registry.join(format!("{DRIVER_NAME}-reg.sock")))?;
-    screen.print_events_until("registered").await?;
+    printer.print_events_until("registered").await?;
 
-    screen.print_step("The kubelet restarts and refuses the driver once. The driver retries.")?;
+    printer.print_step("The kubelet restarts and refuses the driver once. The driver retries.")?;
     node.kubelet().set_faults(vec![Fault::RefuseFirst(1)]);
     node.kubelet().restart();
-    screen.print_events_until("refused").await?;
-    screen.print_events_until("registered").await?;
+    printer.print_events_until("refused").await?;
+    printer.print_events_until("registered").await?;
 
-    screen.print_step("The driver stops. The kubelet deregisters it.")?;
+    printer.print_step("The driver stops. The kubelet deregisters it.")?;
     drop(stop);
-    screen.print_events_until("deregistered").await?;
-    running.await??;
+    printer.print_events_until("deregistered").await?;
+    driver_task.await??;
     Ok(())
 }
 
@@ -104,8 +105,8 @@ struct DemoPrinter<'a> {
     out: &'a mut dyn Write,
     format: OutputFormat,
     events: watch::Receiver<Vec<Event>>,
-    /// How many events have been handled.
-    seen: usize,
+    /// The number of kubelet events that have already been printed or skipped.
+    handled_events: usize,
     /// Whether GetInfo and NodeGetInfo calls are still printed. These calls are the same for each
     /// registration, so they are printed only for the first.
     shows_calls: bool,
@@ -114,7 +115,7 @@ struct DemoPrinter<'a> {
 impl DemoPrinter<'_> {
     /// Prints the sentence that introduces the next step of the demo.
     fn print_step(&mut self, text: &str) -> anyhow::Result<()> {
-        let blank_line = if self.seen == 0 { "" } else { "\n" };
+        let blank_line = if self.handled_events == 0 { "" } else { "\n" };
         match self.format {
             OutputFormat::Text => writeln!(self.out, "{blank_line}{text}")?,
             OutputFormat::Json => {
@@ -126,30 +127,30 @@ impl DemoPrinter<'_> {
 
     /// Calls Probe repeatedly, as the sidecars do, until the driver's state starts with `expected`.
     /// Then prints that state.
-    async fn probe_until(&mut self, plugin: &Client, expected: &str) -> anyhow::Result<()> {
-        let answer = async {
+    async fn probe_until(&mut self, client: &Client, expected: &str) -> anyhow::Result<()> {
+        let expected_state = async {
             loop {
-                let answer = match plugin.probe().await {
+                let state = match client.probe().await {
                     Ok(Some(false)) => "not ready yet".to_owned(),
                     Ok(_) => "ready".to_owned(),
                     Err(error) => error.to_string(),
                 };
-                if answer.starts_with(expected) {
-                    return answer;
+                if state.starts_with(expected) {
+                    return state;
                 }
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        let answer = timeout(STEP_TIMEOUT, answer)
+        let state = timeout(STEP_TIMEOUT, expected_state)
             .await
             .with_context(|| format!("Probe did not return {expected:?} in time"))?;
         let time = format_rfc3339_millis(SystemTime::now()).to_string();
         match self.format {
             OutputFormat::Text => {
-                writeln!(self.out, "  {} {:<12} {answer}", &time[11..23], "Probe")?;
+                writeln!(self.out, "  {} {:<12} {state}", &time[11..23], "Probe")?;
             }
             OutputFormat::Json => {
-                let event = json!({"time": time, "event": "Probe", "message": answer});
+                let event = json!({"time": time, "event": "Probe", "message": state});
                 writeln!(self.out, "{event}")?;
             }
         }
@@ -158,15 +159,10 @@ impl DemoPrinter<'_> {
 
     /// Prints the kubelet's events, up to and including the next event that has the name
     /// `last_event`.
-    async fn print_events_until(&mut self, last: &str) -> anyhow::Result<()> {
+    async fn print_events_until(&mut self, last_event: &str) -> anyhow::Result<()> {
         let is_verbose = tracing::enabled!(tracing::Level::DEBUG);
         loop {
-            let next = self.events.wait_for(|events| events.len() > self.seen);
-            let event = timeout(STEP_TIMEOUT, next)
-                .await
-                .with_context(|| format!("the driver was not {last} in time"))??[self.seen]
-                .clone();
-            self.seen += 1;
+            let event = self.next_event(last_event).await?;
             let is_shown = match event.name() {
                 "started" | "discovered" | "removed" | "registered" | "refused"
                 | "deregistered" => true,
@@ -182,10 +178,24 @@ impl DemoPrinter<'_> {
                 }
                 self.out.flush()?;
             }
-            self.shows_calls &= event.name() != "registered";
-            if event.name() == last {
+            if event.name() == "registered" {
+                self.shows_calls = false;
+            }
+            if event.name() == last_event {
                 return Ok(());
             }
         }
+    }
+
+    /// Waits for the next event of the kubelet. `awaited` names the goal of the current step, for
+    /// the error after a timeout.
+    async fn next_event(&mut self, awaited: &str) -> anyhow::Result<Event> {
+        let has_new_event = self.events.wait_for(|events| events.len() > self.handled_events);
+        let events = timeout(STEP_TIMEOUT, has_new_event)
+            .await
+            .with_context(|| format!("the driver was not {awaited} in time"))??;
+        let event = events[self.handled_events].clone();
+        self.handled_events += 1;
+        Ok(event)
     }
 }

@@ -9,7 +9,7 @@ use anyhow::bail;
 /// Find out why a kubelet does not find a driver (needs Linux)
 #[derive(Debug, clap::Args)]
 pub(crate) struct DoctorCommand {
-    // Any arguments, so that the error is about the system and not about a flag.
+    // All arguments are accepted, so that the error is about the system and not about a flag.
     #[arg(hide = true, allow_hyphen_values = true)]
     _arguments: Vec<OsString>,
 }

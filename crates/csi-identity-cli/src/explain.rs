@@ -46,14 +46,14 @@ impl ExplainCommand {
         }
         let endpoint = endpoint.context("expected a rule or --endpoint")?;
         let options = ObserveOptions { timeout, gentle: true, ..ObserveOptions::default() };
-        let plugin = observe(&endpoint, &options).await?.plugin;
-        if let Some(reason) = &plugin.unusable {
+        let driver = observe(&endpoint, &options).await?.plugin;
+        if let Some(reason) = &driver.unusable {
             bail!("{reason}");
         }
-        let callers = if self.one_socket { explain_complete(&plugin) } else { explain(&plugin) };
+        let callers = if self.one_socket { explain_complete(&driver) } else { explain(&driver) };
         match output {
             OutputFormat::Text => {
-                writeln!(out, "{plugin}\n")?;
+                writeln!(out, "{driver}\n")?;
                 for caller in &callers {
                     let text = printable(&caller.text);
                     let line = format!("{:<27} {:<11} {text}", caller.name, caller.outcome);
@@ -66,12 +66,14 @@ impl ExplainCommand {
                     json!({ "name": caller.name, "outcome": outcome, "text": caller.text })
                 });
                 let callers = callers.collect::<Value>();
-                write_json(out, &json!({ "plugin": plugin.to_string(), "callers": callers }))?;
+                write_json(out, &json!({ "plugin": driver.to_string(), "callers": callers }))?;
             }
         }
-        let fails = |outcome| !matches!(outcome, Outcome::Works | Outcome::NotNeeded);
-        let mut needed = callers.iter().filter(|caller| caller.name != "csc");
-        Ok(ExitCode::from(u8::from(needed.any(|caller| fails(caller.outcome)))))
+        // No cluster needs csc, so its failure does not affect the exit code.
+        let has_failure = callers.iter().any(|caller| {
+            caller.name != "csc" && !matches!(caller.outcome, Outcome::Works | Outcome::NotNeeded)
+        });
+        Ok(if has_failure { ExitCode::from(1) } else { ExitCode::SUCCESS })
     }
 }
 

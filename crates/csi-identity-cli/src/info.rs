@@ -20,11 +20,11 @@ pub(crate) struct InfoCommand {
 
 impl InfoCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let answer = self.query.client().plugin_info().await;
-        if let Ok(info) = &answer {
+        let response = self.query.client().plugin_info().await;
+        if let Ok(info) = &response {
             log_warnings(info);
         }
-        self.query.print(out, answer, to_text, |info| {
+        self.query.print(out, response, to_text, |info| {
             json!({
                 "name": info.name,
                 "vendor_version": info.vendor_version,
@@ -55,7 +55,11 @@ fn to_text(info: &GetPluginInfoResponse) -> String {
 fn log_warnings(info: &GetPluginInfoResponse) {
     let name = info.name.parse::<PluginName>();
     match name.and_then(|name| PluginInfo::new(name, &info.vendor_version)) {
-        Ok(info) => info.warnings().iter().for_each(|warning| tracing::warn!("{warning}")),
+        Ok(info) => {
+            for warning in info.warnings() {
+                tracing::warn!("{warning}");
+            }
+        }
         Err(error) => tracing::warn!("{error}"),
     }
 }

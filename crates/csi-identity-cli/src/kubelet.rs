@@ -77,54 +77,67 @@ impl KubeletCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let kubelet = self.start()?;
-        let mut log = kubelet.events();
-        let mut seen = 0;
-        let mut missing = self.expect.iter().cloned().collect();
+        let kubelet = self.start_kubelet()?;
+        let mut event_log = kubelet.events();
+        let mut printed_events = 0;
+        let mut awaited_drivers = self.expect.iter().cloned().collect();
         let timeout = sleep(self.timeout);
         tokio::pin!(timeout);
-        let registered = loop {
-            let new = tokio::select! {
-                events = log.wait_for(|events| events.len() > seen) => events?[seen..].to_vec(),
+        let is_success = loop {
+            let new_events = tokio::select! {
+                events = event_log.wait_for(|events| events.len() > printed_events) => {
+                    events?[printed_events..].to_vec()
+                }
                 () = &mut timeout, if self.once => {
-                    let plugins = Vec::from_iter(missing).join(", ");
-                    let plugins = if plugins.is_empty() { "a driver" } else { &plugins };
+                    let drivers = Vec::from_iter(awaited_drivers).join(", ");
+                    let drivers = if drivers.is_empty() { "a driver" } else { &drivers };
                     let timeout = format_duration(self.timeout);
-                    tracing::error!("gave up waiting for {plugins} after {timeout}");
+                    tracing::error!("gave up waiting for {drivers} after {timeout}");
                     break false;
                 }
+                // A signal is the normal way to stop, unless --once still waits for a driver.
                 _ = terminate.recv() => break !self.once,
                 _ = interrupt.recv() => break !self.once,
             };
-            seen += new.len();
-            for event in &new {
-                match self.output {
-                    OutputFormat::Text => {
-                        writeln!(out, "{}", format_for_terminal(&printable(&event.to_string())))?;
-                    }
-                    OutputFormat::Json => writeln!(out, "{}", event.to_json())?,
-                }
-            }
-            out.flush()?;
+            printed_events += new_events.len();
+            self.print_events(out, &new_events)?;
             if let Some(file) = &self.objects {
                 write_atomically(file, &to_yaml(&kubelet.node())?)?;
             }
-            let result = new.iter().find_map(|event| registration_outcome(event, &mut missing));
-            if let Some(registered) = result.filter(|_| self.once) {
-                break registered;
+            let outcome = new_events
+                .iter()
+                .find_map(|event| registration_outcome(event, &mut awaited_drivers));
+            if self.once
+                && let Some(is_registered) = outcome
+            {
+                break is_registered;
             }
         };
         if self.objects.is_none() && self.output == OutputFormat::Text {
             write!(out, "---\n{}", to_yaml(&kubelet.node())?)?;
         }
         if let Some(file) = &self.trace {
-            std::fs::write(file, trace(&log.borrow()))
+            std::fs::write(file, trace(&event_log.borrow()))
                 .with_context(|| format!("cannot write {}", file.display()))?;
         }
-        Ok(if registered { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    fn start(&self) -> anyhow::Result<SimulatedKubelet> {
+    /// Prints each event as a line of text or JSON, and flushes the output.
+    fn print_events(&self, out: &mut dyn Write, events: &[Event]) -> std::io::Result<()> {
+        for event in events {
+            match self.output {
+                OutputFormat::Text => {
+                    writeln!(out, "{}", format_for_terminal(&printable(&event.to_string())))?;
+                }
+                OutputFormat::Json => writeln!(out, "{}", event.to_json())?,
+            }
+        }
+        out.flush()
+    }
+
+    /// Starts the simulated kubelet with the options from the command line.
+    fn start_kubelet(&self) -> anyhow::Result<SimulatedKubelet> {
         let host_name = || rustix::system::uname().nodename().to_string_lossy().to_lowercase();
         let node_labels: BTreeMap<_, _> = self.node_label.iter().cloned().collect();
         let mut options = Options::new(std::path::absolute(&self.root_dir)?);
@@ -142,15 +155,15 @@ impl KubeletCommand {
 ///
 /// Returns `Some(true)` once all awaited drivers are registered, and `Some(false)` if an awaited
 /// driver was refused. If no driver is awaited by name, the first driver decides.
-fn registration_outcome(event: &Event, missing: &mut BTreeSet<String>) -> Option<bool> {
-    let plugin = event.driver.as_deref().unwrap_or_default();
-    let is_expected = missing.is_empty() || missing.contains(plugin);
+fn registration_outcome(event: &Event, awaited_drivers: &mut BTreeSet<String>) -> Option<bool> {
+    let driver = event.driver.as_deref().unwrap_or_default();
+    let is_expected = awaited_drivers.is_empty() || awaited_drivers.contains(driver);
     match event.kind {
         EventKind::Registered if is_expected => {
-            missing.remove(plugin);
-            missing.is_empty().then_some(true)
+            awaited_drivers.remove(driver);
+            awaited_drivers.is_empty().then_some(true)
         }
-        // These follow a refusal, once the registrar has been notified.
+        // These events follow a refusal, after the kubelet has notified the registrar.
         EventKind::NextRetry { .. } | EventKind::NoRetry if is_expected => Some(false),
         _ => None,
     }
@@ -163,10 +176,10 @@ fn to_yaml(node: &NodeObjects) -> anyhow::Result<String> {
 
 /// Replaces a file by renaming a temporary file, so that readers never see a half-written file.
 fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".tmp");
-    std::fs::write(&draft, text)
-        .and_then(|()| std::fs::rename(&draft, path))
+    let mut temporary_path = path.as_os_str().to_owned();
+    temporary_path.push(".tmp");
+    std::fs::write(&temporary_path, text)
+        .and_then(|()| std::fs::rename(&temporary_path, path))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

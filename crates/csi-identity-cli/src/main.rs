@@ -34,7 +34,7 @@ use std::process::ExitCode;
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-// With the allocator of musl, a busy controller spends a fifth of its time there.
+// With musl's own allocator, a busy controller spends a fifth of its time in the allocator.
 #[cfg(target_env = "musl")]
 #[global_allocator]
 static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
@@ -61,6 +61,7 @@ struct Cli {
         display_order = 901
     )]
     log_format: output::OutputFormat,
+    // This holds the ignored flags and the warnings of a sidecar's command line, for the log.
     #[arg(skip)]
     sidecar: csi_manifests::sidecars::Translation,
 }
@@ -96,8 +97,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    // The sidecars exit with 1 whatever failed.
-    let (cli, failure) = match sidecars::parse_as_sidecar(std::env::args_os()) {
+    // The upstream sidecars exit with 1 after any error, and our own commands exit with 2.
+    let (cli, failure_code) = match sidecars::parse_as_sidecar(std::env::args_os()) {
         Some(cli) => (cli, 1),
         None => (parse_args(std::env::args_os()), 2),
     };
@@ -111,9 +112,9 @@ fn main() -> ExitCode {
         Err(error) => Err(error.into()),
     };
     result.unwrap_or_else(|error| {
-        // If stderr is closed, the exit code still says it.
+        // If stderr is closed, the exit code still reports the failure.
         let _ = writeln!(std::io::stderr(), "error: {error:#}");
-        ExitCode::from(failure)
+        ExitCode::from(failure_code)
     })
 }
 
@@ -122,10 +123,13 @@ fn main() -> ExitCode {
 fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
     let matches = Cli::command().get_matches_from(args);
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    if let (Command::Agent(agent), Some((_, flags))) = (&mut cli.command, matches.subcommand()) {
-        cli.verbose = cli.verbose.max(u8::from(agent.v >= 4) + u8::from(agent.v >= 6));
+    if let Command::Agent(agent) = &mut cli.command
+        && let Some((_, flags)) = matches.subcommand()
+    {
+        cli.verbose = cli.verbose.max(verbosity_for_klog_level(agent.v));
         agent.options.metrics_endpoint = agent.metrics_address.take();
-        // Some controllers have another default, so `--timeout=10s` is a change.
+        // Some controllers have another default timeout, so an explicit --timeout must be passed on
+        // even if it equals the default of the agent.
         if flags.value_source("timeout") == Some(ValueSource::CommandLine) {
             agent.controllers.settings.timeout = Some(agent.options.timeout);
         }
@@ -133,10 +137,15 @@ fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cl
     cli
 }
 
+/// Converts a klog level, as in `--v=4`, to the equivalent number of `--verbose` flags.
+fn verbosity_for_klog_level(level: u32) -> u8 {
+    u8::from(level >= 4) + u8::from(level >= 6)
+}
+
 /// Runs a command and returns its exit code. Results are written to `out`, and logs to stderr.
 async fn run_command(command: Command, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
     if matches!(command, Command::Demo(_) | Command::Verify(_)) {
-        // A minimal image may lack /tmp. If it cannot be made, the command says so.
+        // A minimal image may lack /tmp. If this fails, the command reports its own error later.
         let _ = std::fs::create_dir_all(std::env::temp_dir());
     }
     match command {
@@ -162,9 +171,9 @@ async fn run_command(command: Command, out: &mut dyn Write) -> anyhow::Result<Ex
 
 /// Converts the result of running a driver or an agent into an exit code: 1 if the kubelet refused
 /// the driver, and 130 if a signal aborted the shutdown. Other errors are returned.
-fn into_exit_code(ended: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
+fn into_exit_code(result: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
     use csi_identity::Error::{Aborted, Refused};
-    match ended {
+    match result {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error @ Refused(_)) => {
             tracing::error!("{error}");

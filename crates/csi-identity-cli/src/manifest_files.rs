@@ -18,11 +18,11 @@ pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
     mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut add = |path: Option<&Path>, bytes| anyhow::Ok(add(path, &decode(bytes)?)?);
+    let mut decode_and_add = |path: Option<&Path>, bytes| anyhow::Ok(add(path, &decode(bytes)?)?);
     for path in paths {
         if path == Path::new("-") {
             read_pipe(io::stdin())
-                .and_then(|bytes| add(None, bytes))
+                .and_then(|bytes| decode_and_add(None, bytes))
                 .context("cannot use the standard input")?;
             continue;
         }
@@ -31,7 +31,7 @@ pub(crate) fn read_manifest_files(
         {
             let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
             bytes
-                .and_then(|bytes| add(Some(&file), bytes))
+                .and_then(|bytes| decode_and_add(Some(&file), bytes))
                 .with_context(|| format!("cannot use {}", file.display()))?;
         }
     }
@@ -42,11 +42,12 @@ pub(crate) fn read_manifest_files(
 ///
 /// This function takes a reader, because opening /dev/stdin fails if standard input is a socket.
 fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
-    let limit = u64::from(MAX_FILE_MIB) << 20;
+    let max_bytes = u64::from(MAX_FILE_MIB) << 20;
     let mut bytes = Vec::new();
-    io::copy(&mut input.take(limit + 1), &mut bytes)?;
-    ensure!(bytes.len() as u64 <= limit, "expected at most {MAX_FILE_MIB} MiB");
-    // If `helm template` fails, the other files alone must not pass.
+    io::copy(&mut input.take(max_bytes + 1), &mut bytes)?;
+    ensure!(bytes.len() as u64 <= max_bytes, "expected at most {MAX_FILE_MIB} MiB");
+    // A failed `helm template` gives empty input. The command must then fail, instead of
+    // succeeding with only the other files.
     ensure!(
         !bytes.trim_ascii().is_empty(),
         "expected a CSIDriver or other Kubernetes objects, got no input"

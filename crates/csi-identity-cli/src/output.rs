@@ -23,22 +23,23 @@ pub(crate) enum OutputFormat {
 
 /// Sets up the log on stderr. `verbose` is the number of `--verbose` flags.
 pub(crate) fn init_logging(verbose: u8, quiet: bool, format: OutputFormat) {
-    let (ours, others) = match verbose {
+    let (own_level, dependency_level) = match verbose {
         0 if quiet => (Level::ERROR, Level::ERROR),
         0 => (Level::INFO, Level::WARN),
         1 => (Level::DEBUG, Level::WARN),
         _ => (Level::TRACE, Level::DEBUG),
     };
+    let noisy_level = if verbose < 2 { Level::ERROR } else { dependency_level };
     let filter = Targets::new()
-        .with_target("csi_controllers", ours)
-        .with_target("csi_identity", ours)
-        .with_target("csi_testkit", ours)
-        .with_target("grpc_socket", ours)
-        // It repeats at each retry what the controllers say once.
-        .with_target("kube_runtime", if verbose < 2 { Level::ERROR } else { others })
-        // With insecure-skip-tls-verify, it warns at each connection.
-        .with_target("kube_client::client::tls", if verbose < 2 { Level::ERROR } else { others })
-        .with_default(others);
+        .with_target("csi_controllers", own_level)
+        .with_target("csi_identity", own_level)
+        .with_target("csi_testkit", own_level)
+        .with_target("grpc_socket", own_level)
+        // kube_runtime repeats at each retry the error that the controllers log once.
+        .with_target("kube_runtime", noisy_level)
+        // With insecure-skip-tls-verify, kube_client warns at each connection.
+        .with_target("kube_client::client::tls", noisy_level)
+        .with_default(dependency_level);
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let layer = match format {
         OutputFormat::Text => layer.with_ansi(has_colors(&io::stderr())).boxed(),
@@ -59,13 +60,13 @@ struct DiscardOnBrokenPipe<W>(Option<W>);
 
 impl<W: Write> Write for DiscardOnBrokenPipe<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self.0.as_mut().map(|out| out.write(bytes)) {
-            Some(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+        let Some(out) = &mut self.0 else { return Ok(bytes.len()) };
+        match out.write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 self.0 = None;
                 Ok(bytes.len())
             }
-            Some(result) => result,
-            None => Ok(bytes.len()),
+            result => result,
         }
     }
 
@@ -103,17 +104,23 @@ pub(crate) fn format_for_terminal(text: &str) -> Cow<'_, str> {
     let stdout = io::stdout();
     let Ok(size) = tcgetwinsize(&stdout) else { return text.into() };
     let has_colors = has_colors(&stdout);
-    let fit = |line: &str| {
+    let format_line = |line: &str| {
         let line = wrap_line(line, size.ws_col.into());
-        let words = line.split(|c: char| !c.is_alphanumeric());
-        let found =
-            words.filter_map(|word| OUTCOME_COLORS.iter().find(|(known, _)| *known == word)).next();
-        match found.filter(|_| has_colors && !line.starts_with(' ')) {
-            Some((word, code)) => line.replacen(word, &format!("\x1b[{code}m{word}\x1b[0m"), 1),
-            None => line,
-        }
+        let is_detail = line.starts_with(' ');
+        if has_colors && !is_detail { color_outcome(line) } else { line }
     };
-    text.split_inclusive('\n').map(fit).collect()
+    text.split_inclusive('\n').map(format_line).collect()
+}
+
+/// Colours the first word of the line that is listed in [`OUTCOME_COLORS`].
+fn color_outcome(line: String) -> String {
+    let outcome = line
+        .split(|character: char| !character.is_alphanumeric())
+        .find_map(|word| OUTCOME_COLORS.iter().find(|(outcome, _)| *outcome == word));
+    match outcome {
+        Some((word, code)) => line.replacen(word, &format!("\x1b[{code}m{word}\x1b[0m"), 1),
+        None => line,
+    }
 }
 
 /// Wraps a line between words to fit `width`. If the line is a table row, with columns separated by
@@ -121,9 +128,11 @@ pub(crate) fn format_for_terminal(text: &str) -> Cow<'_, str> {
 fn wrap_line(line: &str, width: usize) -> String {
     let last_column = line.rfind("  ").map_or(0, |gap| gap + 2);
     let indent = if last_column * 2 < width { last_column } else { 0 };
-    let (mut wrapped, mut column) = (String::new(), 0);
+    let mut wrapped = String::new();
+    let mut column = 0;
     for word in line.split_inclusive(' ') {
-        if width > 0 && column > last_column && column + word.trim_end().chars().count() > width {
+        let is_too_long = column + word.trim_end().chars().count() > width;
+        if width > 0 && column > last_column && is_too_long {
             wrapped.truncate(wrapped.trim_end().len());
             wrapped += "\n";
             wrapped += &" ".repeat(indent);
@@ -138,7 +147,7 @@ fn wrap_line(line: &str, width: usize) -> String {
 /// Writes a value as indented JSON, with all control characters escaped.
 pub(crate) fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
     let mut json = serde_json::to_string_pretty(value)?;
-    // JSON allows these as they are, but terminals obey some of them.
+    // JSON allows these control characters unescaped, but terminals interpret some of them.
     for control in '\u{7f}'..='\u{9f}' {
         if json.contains(control) {
             json = json.replace(control, &format!("\\u{:04x}", u32::from(control)));

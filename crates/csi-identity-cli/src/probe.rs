@@ -4,8 +4,8 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use csi_identity::CallError;
-use serde_json::json;
+use csi_identity::{CallError, Client};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::query::QueryFlags;
@@ -25,64 +25,84 @@ pub(crate) struct ProbeCommand {
     wait: bool,
 }
 
+/// A driver's successful response to Probe.
+struct ProbeResponse {
+    /// The field `ready` of the response. An unset field means that the driver is ready.
+    ready: Option<bool>,
+    /// The storage faults that the driver reports in the metadata of the response.
+    faults: Option<String>,
+}
+
 impl ProbeCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let answer = if self.wait {
+        let result = if self.wait {
             wait_until_ready(&self.query).await
         } else {
-            self.query.client().probe_with_faults().await
+            call_probe(&self.query.client()).await
         };
-        let not_ready = matches!(answer, Ok((Some(false), _)));
-        let code = self.query.print(
-            out,
-            answer,
-            |(ready, faults)| {
-                let state = match ready {
-                    Some(true) => "ready",
-                    Some(false) => "not ready: starting, or waiting for a dependency",
-                    None => "ready (unset, which means ready)",
-                };
-                let faults = faults.as_ref().map(|faults| format!("faults: {faults}\n"));
-                format!("{state}\n{}", faults.unwrap_or_default())
-            },
-            |(ready, faults)| match faults {
-                Some(faults) => json!({ "ready": ready, "faults": faults }),
-                None => json!({ "ready": ready }),
-            },
-        )?;
-        Ok(if not_ready { ExitCode::from(1) } else { code })
+        let is_not_ready = result.as_ref().is_ok_and(ProbeResponse::is_not_ready);
+        let code = self.query.print(out, result, ProbeResponse::to_text, ProbeResponse::to_json)?;
+        Ok(if is_not_ready { ExitCode::from(1) } else { code })
     }
+}
+
+impl ProbeResponse {
+    fn is_not_ready(&self) -> bool {
+        self.ready == Some(false)
+    }
+
+    fn to_text(&self) -> String {
+        let state = match self.ready {
+            Some(true) => "ready",
+            Some(false) => "not ready: starting, or waiting for a dependency",
+            None => "ready (unset, which means ready)",
+        };
+        let faults = self.faults.as_ref().map(|faults| format!("faults: {faults}\n"));
+        format!("{state}\n{}", faults.unwrap_or_default())
+    }
+
+    fn to_json(&self) -> Value {
+        match &self.faults {
+            Some(faults) => json!({ "ready": self.ready, "faults": faults }),
+            None => json!({ "ready": self.ready }),
+        }
+    }
+}
+
+async fn call_probe(client: &Client) -> Result<ProbeResponse, CallError> {
+    let (ready, faults) = client.probe_with_faults().await?;
+    Ok(ProbeResponse { ready, faults })
 }
 
 /// Calls Probe until the driver is ready or returns a gRPC error. After the timeout, returns the
 /// driver's last response, or the last connection error if the driver never responded.
-async fn wait_until_ready(query: &QueryFlags) -> Result<(Option<bool>, Option<String>), CallError> {
+async fn wait_until_ready(query: &QueryFlags) -> Result<ProbeResponse, CallError> {
     let client = query.client();
-    let mut last = Err(CallError::Timeout(query.timeout));
-    let waiting = async {
+    let mut last_result = Err(CallError::Timeout(query.timeout));
+    let final_result = async {
         loop {
-            let pause = match client.probe_with_faults().await {
-                answer @ Ok((Some(false), _)) => {
-                    last = answer;
+            let retry_delay = match call_probe(&client).await {
+                Ok(response) if response.is_not_ready() => {
+                    last_result = Ok(response);
                     Duration::from_secs(1)
                 }
-                answer @ (Ok(_) | Err(CallError::Status(_))) => return answer,
+                result @ (Ok(_) | Err(CallError::Status(_))) => return result,
                 Err(error) => {
                     tracing::debug!("{error}");
-                    if last.is_err() {
-                        last = Err(error);
+                    if last_result.is_err() {
+                        last_result = Err(error);
                     }
                     Duration::from_millis(100)
                 }
             };
-            sleep(pause).await;
+            sleep(retry_delay).await;
         }
     };
-    match timeout(query.timeout, waiting).await {
-        Ok(answer) => answer,
+    match timeout(query.timeout, final_result).await {
+        Ok(result) => result,
         Err(_) => {
             tracing::warn!("gave up after {}", humantime::format_duration(query.timeout));
-            last
+            last_result
         }
     }
 }

@@ -34,13 +34,13 @@ impl QueryFlags {
     pub(crate) fn print<T>(
         &self,
         out: &mut dyn Write,
-        answer: Result<T, CallError>,
-        text: impl FnOnce(&T) -> String,
-        json: impl FnOnce(&T) -> Value,
+        result: Result<T, CallError>,
+        to_text: impl FnOnce(&T) -> String,
+        to_json: impl FnOnce(&T) -> Value,
     ) -> anyhow::Result<ExitCode> {
-        match (answer, self.output) {
-            (Ok(answer), OutputFormat::Text) => out.write_all(text(&answer).as_bytes())?,
-            (Ok(answer), OutputFormat::Json) => write_json(out, &json(&answer))?,
+        match (result, self.output) {
+            (Ok(response), OutputFormat::Text) => out.write_all(to_text(&response).as_bytes())?,
+            (Ok(response), OutputFormat::Json) => write_json(out, &to_json(&response))?,
             (Err(CallError::Status(status)), format) => {
                 self.print_status(out, &status, format)?;
                 return Ok(ExitCode::from(1));
@@ -58,7 +58,8 @@ impl QueryFlags {
         status: &Status,
         format: OutputFormat,
     ) -> std::io::Result<()> {
-        let (code, message) = (code_name(status.code()), status.message());
+        let code = code_name(status.code());
+        let message = status.message();
         match format {
             OutputFormat::Text if message.is_empty() => writeln!(out, "{code}")?,
             OutputFormat::Text => writeln!(out, "{code}: {}", printable(message))?,
@@ -75,7 +76,7 @@ impl QueryFlags {
 /// Converts the error of a call that got no response into an error that names the driver's socket.
 pub(crate) fn no_response_error(endpoint: &Endpoint, error: CallError) -> anyhow::Error {
     match error {
-        // Names the socket itself.
+        // A connection error already names the socket.
         CallError::Connect(error) => error.into(),
         error => anyhow::Error::new(error).context(endpoint.to_string()),
     }

@@ -97,58 +97,75 @@ pub(crate) struct ServeCommand {
     agent: AgentOptions,
 }
 
+/// A driver that is ready to run, with the options for its socket and its agent.
+struct ConfiguredDriver {
+    plugin: Plugin,
+    options: Options,
+}
+
+/// The driver that replaces the running driver after an edit, with the file that describes it.
+struct Replacement {
+    driver: ConfiguredDriver,
+    file: ConfigFile,
+}
+
 impl ServeCommand {
     /// Serves the driver until a signal or an error stops it.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let file = self.config.as_deref().map(ConfigFile::read).transpose()?;
-        let driver = self.clone().build_driver(file.as_ref())?;
-        let Some((path, file)) = self.config.clone().zip(file) else {
-            return crate::into_exit_code(driver.0.run(driver.1).await);
+        let Some(path) = self.config.clone() else {
+            let ConfiguredDriver { plugin, options } = self.build_driver(None)?;
+            return crate::into_exit_code(plugin.run(options).await);
         };
-        let reload = ConfigWatcher::start(path, Some(&file))?;
-        crate::into_exit_code(
-            until_signal(|shutdown| self.serve_with_reload(driver, file, reload, shutdown)).await,
-        )
+        let file = ConfigFile::read(&path)?;
+        let driver = self.clone().build_driver(Some(&file))?;
+        let watcher = ConfigWatcher::start(path, Some(&file))?;
+        let serving =
+            until_signal(|shutdown| self.serve_with_reload(driver, file, watcher, shutdown));
+        crate::into_exit_code(serving.await)
     }
 
     /// Serves the driver until `shutdown` completes, and restarts the driver whenever a setting
     /// other than the checks changes in the configuration file.
     async fn serve_with_reload(
         &self,
-        mut driver: (Plugin, Options),
+        mut driver: ConfiguredDriver,
         mut file: ConfigFile,
-        mut reload: ConfigWatcher,
+        mut watcher: ConfigWatcher,
         mut shutdown: impl Future<Output = ()> + Send + Unpin,
     ) -> Result<(), Error> {
-        let mut previous = None;
+        // This is the file to return to if a new driver cannot bind its socket.
+        let mut previous_file = None;
         loop {
-            let (plugin, options) = driver;
-            reload.register_metric(&plugin.metrics());
+            let ConfiguredDriver { plugin, options } = driver;
+            watcher.register_metric(&plugin.metrics());
             let checks = plugin.checks();
-            let mut next = None;
-            let end = async {
+            let mut replacement = None;
+            let shutdown_or_edit = async {
                 tokio::select! {
                     () = &mut shutdown => {}
-                    new = self.wait_for_new_driver(&mut reload, &mut file, &checks) => next = Some(new),
+                    new = self.wait_for_new_driver(&mut watcher, &mut file, &checks) => {
+                        replacement = Some(new);
+                    }
                 }
             };
-            let result = plugin.run_until(options, end).await;
-            match (result, next, previous.take()) {
-                (Ok(()), Some((new_driver, new_file)), _) => {
-                    driver = new_driver;
-                    previous = Some(std::mem::replace(&mut file, new_file));
+            let result = plugin.run_until(options, shutdown_or_edit).await;
+            match (result, replacement, previous_file.take()) {
+                (Ok(()), Some(replacement), _) => {
+                    driver = replacement.driver;
+                    previous_file = Some(std::mem::replace(&mut file, replacement.file));
                 }
                 (Err(error @ Error::Bind(_)), _, Some(old_file)) => {
                     let Ok(old_driver) = self.clone().build_driver(Some(&old_file)) else {
                         return Err(error);
                     };
-                    reload.record_result(Err(error.into()));
-                    (driver, file) = (old_driver, old_file);
+                    watcher.record_result(Err(error.into()));
+                    driver = old_driver;
+                    file = old_file;
                 }
                 (result, ..) => return result,
             }
             // An edit during an outage must not leave the driver unregistered.
-            driver.0 = driver.0.wait_for_readiness(Duration::ZERO);
+            driver.plugin = driver.plugin.wait_for_readiness(Duration::ZERO);
         }
     }
 
@@ -156,26 +173,26 @@ impl ServeCommand {
     /// driver. Edits that change only the checks are applied to `checks` in the meantime.
     async fn wait_for_new_driver(
         &self,
-        reload: &mut ConfigWatcher,
-        current: &mut ConfigFile,
+        watcher: &mut ConfigWatcher,
+        current_file: &mut ConfigFile,
         checks: &Checks,
-    ) -> ((Plugin, Options), ConfigFile) {
+    ) -> Replacement {
         loop {
-            let file = reload.next_valid_file().await;
-            if file.settings.differs_only_in_checks(&current.settings) {
+            let file = watcher.next_valid_file().await;
+            if file.settings.differs_only_in_checks(&current_file.settings) {
                 checks.replace(file.checks());
-                *current = file;
+                *current_file = file;
                 continue;
             }
             match self.clone().build_driver(Some(&file)) {
-                Ok(driver) => return (driver, file),
-                Err(error) => reload.record_result(Err(error)),
+                Ok(driver) => return Replacement { driver, file },
+                Err(error) => watcher.record_result(Err(error)),
             }
         }
     }
 
     /// Builds the driver from the configuration file and the flags. Flags override the file.
-    fn build_driver(self, file: Option<&ConfigFile>) -> anyhow::Result<(Plugin, Options)> {
+    fn build_driver(self, file: Option<&ConfigFile>) -> anyhow::Result<ConfiguredDriver> {
         let mut settings = file.map(|file| file.settings.clone()).unwrap_or_default();
         if settings.publish_identity || settings.startup_taint.is_some() {
             tracing::warn!(
@@ -186,7 +203,8 @@ impl ServeCommand {
         override_with_flag(&mut settings.plugin_info.name, self.name);
         override_with_flag(&mut settings.plugin_info.vendor_version, self.vendor_version);
         let info = &mut settings.plugin_info;
-        // Without a node ID, the placeholder can never be registered.
+        // A file with only one response may lack the name. The placeholder is safe only without a
+        // node ID, because the driver can then never be registered.
         if file.is_some_and(|file| file.is_response)
             && info.name.is_none()
             && self.node_id.is_none()
@@ -198,10 +216,11 @@ impl ServeCommand {
         settings.plugin_info.manifest.extend(self.manifest);
         let capabilities = &mut settings.plugin_capabilities.capabilities;
         if !self.capabilities.is_empty() {
-            capabilities.retain(|it| matches!(it, Capability::VolumeExpansion { .. }));
+            capabilities
+                .retain(|capability| matches!(capability, Capability::VolumeExpansion { .. }));
             capabilities.extend(self.capabilities);
         }
-        // The last one counts.
+        // If the list has several expansion modes, the last entry wins, so the flag goes last.
         capabilities.extend(self.expansion.map(|r#type| Capability::VolumeExpansion { r#type }));
         override_with_flag(&mut settings.node.node_id, self.node_id);
         override_with_flag(&mut settings.node.max_volumes_per_node, self.max_volumes);
@@ -211,8 +230,9 @@ impl ServeCommand {
         settings.gate_on_readiness |= self.gate_on_readiness;
         override_with_flag(&mut settings.socket.mode, self.socket_mode);
         override_with_flag(&mut settings.socket.group, self.socket_group);
-        let allow_uids = Some(self.allow_uids).filter(|uids| !uids.is_empty());
-        override_with_flag(&mut settings.socket.allow_uids, allow_uids);
+        if !self.allow_uids.is_empty() {
+            settings.socket.allow_uids = Some(self.allow_uids);
+        }
 
         let endpoint = settings.endpoint.take();
         let endpoint = endpoint.context(
@@ -221,7 +241,7 @@ impl ServeCommand {
         )?;
         let mut allow_uids = settings.socket.allow_uids.take();
         if let Some(uids) = &mut allow_uids {
-            // The agent in this process connects too.
+            // The agent in this process must be able to connect too.
             uids.push(rustix::process::geteuid().as_raw());
         }
         let options = Options {
@@ -242,7 +262,7 @@ impl ServeCommand {
         if self.grpc_health {
             plugin = plugin.grpc_health();
         }
-        Ok((plugin, options))
+        Ok(ConfiguredDriver { plugin, options })
     }
 }
 

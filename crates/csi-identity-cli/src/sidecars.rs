@@ -26,30 +26,32 @@ pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Opti
         name => Job::all().find(|job| job.binary() == name)?,
     };
     let args: Vec<_> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let error = |reason: &str| help_command(job).error(ErrorKind::InvalidValue, reason);
-    let sidecar = Translation::new(job, &args, &variable, &agent_argument_validator());
-    let mut sidecar = sidecar.unwrap_or_else(|reason| error(&reason).exit());
+    let read_variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let usage_error = |reason: &str| help_command(job).error(ErrorKind::InvalidValue, reason);
+    let translation = Translation::new(job, &args, &read_variable, &agent_argument_validator());
+    let mut translation = translation.unwrap_or_else(|reason| usage_error(&reason).exit());
     for (name, flag) in [("h", "--help"), ("help", "--help"), ("version", "--version")] {
-        if sidecar.flags.remove(name).is_some_and(|value| value != "false") {
+        if translation.flags.remove(name).is_some_and(|value| value != "false") {
+            // clap prints the help or the version, and exits.
             help_command(job).get_matches_from([job.binary(), flag]);
         }
     }
-    if job == Job::Registrar && !sidecar.flags.contains_key("kubelet-registration-path") {
-        // If the output is closed, the exit code still says it.
-        let _ = error("--kubelet-registration-path is required").print();
+    if job == Job::Registrar && !translation.flags.contains_key("kubelet-registration-path") {
+        // If stderr is closed, the exit code still reports the failure.
+        let _ = usage_error("--kubelet-registration-path is required").print();
         exit(1);
     }
-    // Charts for releases before 2.9 run this as an exec probe, and it has done nothing since.
-    if sidecar.flags.get("mode").is_some_and(|mode| mode == "kubelet-registration-probe") {
+    // Charts for node-driver-registrar before 2.9 run this mode as an exec probe. Since 2.9, the
+    // mode does nothing and succeeds.
+    if translation.flags.get("mode").is_some_and(|mode| mode == "kubelet-registration-probe") {
         exit(0);
     }
-    let mut cli =
-        crate::parse_args([job.binary().to_owned()].into_iter().chain(sidecar.arguments()));
+    let agent_args = [job.binary().to_owned()].into_iter().chain(translation.arguments());
+    let mut cli = crate::parse_args(agent_args);
     if let Command::Agent(agent) = &mut cli.command {
         agent.options.healthz_of_registration = job == Job::Registrar;
     }
-    Some(Cli { sidecar, ..cli })
+    Some(Cli { sidecar: translation, ..cli })
 }
 
 /// Returns a function that checks whether the `agent` command accepts one argument, such as
@@ -65,24 +67,21 @@ pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> 
 
 /// Logs the flags of a sidecar's command line that have no effect, and the warnings about its
 /// arguments.
-pub(crate) fn log_ignored_flags(sidecar: Translation) {
-    if !sidecar.ignored.is_empty() {
-        tracing::info!("flags without an effect: --{}", sidecar.ignored.join(" --"));
+pub(crate) fn log_ignored_flags(translation: Translation) {
+    if !translation.ignored.is_empty() {
+        tracing::info!("flags without an effect: --{}", translation.ignored.join(" --"));
     }
-    sidecar.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in &translation.warnings {
+        tracing::warn!("{warning}");
+    }
 }
 
 /// Builds the clap command that prints the help, the version and the usage errors of one sidecar.
 fn help_command(job: Job) -> clap::Command {
     let cli = Cli::command();
     let flags = Flag::of(job).filter_map(|flag| {
-        let mut ours = cli.find_subcommand("agent")?.get_arguments().chain(cli.get_arguments());
-        let help = match flag.name {
-            "health-port" => "Serve /healthz on this port unless --http-endpoint is set".into(),
-            "mode" => "Exit with 0 at once if the value is kubelet-registration-probe".into(),
-            _ => ours.find(|ours| ours.get_long() == Some(flag.agent))?.get_help()?.to_string(),
-        };
-        let default = flag.default.filter(|_| !help.contains("[default"));
+        let help = flag_help(&cli, flag)?;
+        let default = if help.contains("[default") { None } else { flag.default };
         let arg = Arg::new(flag.name).long(flag.name).value_name("VALUE").require_equals(true);
         Some(arg.help(help).default_values(default))
     });
@@ -90,6 +89,20 @@ fn help_command(job: Job) -> clap::Command {
         "Flags of klog and of the Go runtime are accepted and ignored. Checks are read from \
          $CSI_IDENTITY_CONFIG or /etc/csi-identity/config.yaml.",
     )
+}
+
+/// Returns the help text for a sidecar's flag, which is usually the help of the equivalent flag of
+/// `agent`. Returns `None` if the flag has no equivalent.
+fn flag_help(cli: &clap::Command, flag: &Flag) -> Option<String> {
+    let mut agent_flags = cli.find_subcommand("agent")?.get_arguments().chain(cli.get_arguments());
+    match flag.name {
+        "health-port" => Some("Serve /healthz on this port unless --http-endpoint is set".into()),
+        "mode" => Some("Exit with 0 at once if the value is kubelet-registration-probe".into()),
+        _ => {
+            let equivalent = agent_flags.find(|arg| arg.get_long() == Some(flag.agent))?;
+            Some(equivalent.get_help()?.to_string())
+        }
+    }
 }
 
 #[cfg(test)]
@@ -128,7 +141,7 @@ mod tests {
     fn sidecar_flags_are_parsed_with_the_syntax_of_go() {
         let default = parse_agent_command("livenessprobe").options;
         assert_eq!(default.http_endpoint.as_deref(), Some(":9808"));
-        for same in [
+        for command in [
             "livenessprobe -probe-timeout=1m30s",
             "livenessprobe --probe-timeout 1.5m",
             "livenessprobe --probe-timeout=1s -probe-timeout 90s",
@@ -138,7 +151,7 @@ mod tests {
         ] {
             let expected =
                 AgentOptions { probe_timeout: Duration::from_secs(90), ..default.clone() };
-            assert_eq!(parse_agent_command(same).options, expected, "{same}");
+            assert_eq!(parse_agent_command(command).options, expected, "{command}");
         }
     }
 
@@ -160,13 +173,18 @@ mod tests {
         cli.build();
         let agent = cli.find_subcommand("agent").unwrap();
         let flags = Job::all().flat_map(Flag::of);
+        // Feature gates, and flags that are marked with `-`, `*` or `!`, have no equivalent flag.
         for flag in flags.filter(|flag| flag.kind != "gate" && !"-*!".contains(flag.agent)) {
-            let ours = agent.get_arguments().find(|ours| ours.get_long() == Some(flag.agent));
-            let ours = ours.expect(flag.name);
-            let is_boolean = ours.get_value_parser().type_id() == std::any::TypeId::of::<bool>();
+            let agent_flag =
+                agent.get_arguments().find(|agent_flag| agent_flag.get_long() == Some(flag.agent));
+            let agent_flag = agent_flag.expect(flag.name);
+            let is_boolean =
+                agent_flag.get_value_parser().type_id() == std::any::TypeId::of::<bool>();
             assert_eq!(is_boolean, flag.kind == "bool", "{flag:?}");
-            if let (Some(default), [ours]) = (flag.default, ours.get_default_values()) {
-                assert!(*ours == default || flag.name == "timeout", "{flag:?}");
+            if let Some(default) = flag.default
+                && let [agent_default] = agent_flag.get_default_values()
+            {
+                assert!(*agent_default == default || flag.name == "timeout", "{flag:?}");
             }
         }
     }
@@ -186,15 +204,25 @@ mod tests {
         }
     }
 
-    fn parse_controller_line(command: &str) -> (ClusterOptions, Settings, Translation) {
-        let (options, settings) = parse_agent_command(command).controllers.resolve_mode().unwrap();
-        (options.cluster.unwrap(), settings, parse_line(command).unwrap().sidecar)
+    /// The result of parsing the command line of a controller sidecar.
+    struct ParsedController {
+        cluster: ClusterOptions,
+        settings: Settings,
+        translation: Translation,
     }
 
-    /// The arguments come from public charts.
+    fn parse_controller_line(command: &str) -> ParsedController {
+        let config = parse_agent_command(command).controllers.resolve_mode().unwrap();
+        ParsedController {
+            cluster: config.options.cluster.unwrap(),
+            settings: config.settings,
+            translation: parse_line(command).unwrap().sidecar,
+        }
+    }
+
     #[test]
     fn sidecar_flags_from_public_helm_charts_become_controller_settings() {
-        let (cluster, settings, notes) = parse_controller_line(
+        let ParsedController { cluster, settings, translation } = parse_controller_line(
             "csi-provisioner --timeout=60s --v=2 --feature-gates=Topology=true --feature-gates A=1 \
              --extra-create-metadata --leader-election=True --strict-topology=0 --logtostderr \
              --worker-threads=1 --immediate-topology --capacity-ownerref-level -1",
@@ -209,9 +237,12 @@ mod tests {
             (settings.immediate_topology, settings.capacity_ownerref_level),
             (Some(true), Some(-1))
         );
-        assert_eq!((notes.ignored.concat(), notes.warnings.len()), ("logtostderr".into(), 0));
+        assert_eq!(
+            (translation.ignored.concat(), translation.warnings.len()),
+            ("logtostderr".into(), 0)
+        );
 
-        let (cluster, settings, _) =
+        let ParsedController { cluster, settings, .. } =
             parse_controller_line("csi-resizer -workers 25 -handle-volume-inuse-error=false");
         assert!(!cluster.leader_election && !settings.handle_volume_inuse_error);
         assert_eq!(settings.worker_threads.unwrap().get(), 25);
@@ -219,21 +250,24 @@ mod tests {
 
     #[test]
     fn invalid_flags_that_an_earlier_release_ignored_only_cause_warnings() {
-        let (_, settings, notes) = parse_controller_line(
+        let ParsedController { settings, translation, .. } = parse_controller_line(
             "csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m",
         );
         assert_eq!((settings.worker_threads, settings.modify_timeout), (None, None));
-        assert_eq!((notes.warnings.len(), notes.ignored.concat()), (2, "modify-timeout".into()));
-        assert!(notes.warnings[0].contains("--worker-threads"), "{notes:?}");
+        assert_eq!(
+            (translation.warnings.len(), translation.ignored.concat()),
+            (2, "modify-timeout".into())
+        );
+        assert!(translation.warnings[0].contains("--worker-threads"), "{translation:?}");
     }
 
     #[test]
     fn only_the_provisioner_reads_flags_after_a_positional_argument() {
         for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
-            let (_, settings, notes) = parse_controller_line(&format!(
+            let ParsedController { settings, translation, .. } = parse_controller_line(&format!(
                 "{name} --leader-election true --default-fstype=xfs"
             ));
-            assert_eq!((&*settings.default_fstype, notes.warnings.len()), (expected, 1));
+            assert_eq!((&*settings.default_fstype, translation.warnings.len()), (expected, 1));
         }
     }
 }

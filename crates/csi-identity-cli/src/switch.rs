@@ -9,7 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, ensure};
+use anyhow::{bail, ensure};
 use csi_identity::printable;
 use csi_identity::{Check, read_limited};
 use csi_manifests::sidecars::{Job, Version};
@@ -98,12 +98,13 @@ impl SwitchCommand {
 
     /// Replaces the sidecars in `documents`, and returns the lines of the summary for the user.
     fn apply(self, documents: &mut Documents) -> anyhow::Result<Vec<String>> {
-        let mut notes = Vec::new();
+        let mut warnings = Vec::new();
         let mut options = Options::default();
         options.image = self.image;
         options.nodes = self.nodes;
-        options.config =
-            self.config.map(|path| read_config_with_ca_files(&path, &mut notes)).transpose()?;
+        if let Some(path) = &self.config {
+            options.config = Some(read_config_with_ca_files(path, &mut warnings)?);
+        }
         options.namespace = self.namespace;
         options.versions = self.sidecar_version.into_iter().collect();
         options.keep = self.keep;
@@ -114,33 +115,36 @@ impl SwitchCommand {
             SwitchFormat::Manifests => switch::Format::Manifests,
             SwitchFormat::Kustomize => switch::Format::Kustomize,
         };
-        Ok([notes, switch::switch(documents, &options, &agent_argument_validator())?].concat())
+        let summary = switch::switch(documents, &options, &agent_argument_validator())?;
+        Ok([warnings, summary].concat())
     }
 }
 
 /// Reads the configuration file and the CA files next to it, as the content of a ConfigMap. A CA
 /// file with an absolute path is not read, and gets an entry in `warnings`.
-fn read_config_with_ca_files(path: &Path, notes: &mut Vec<String>) -> anyhow::Result<Config> {
+fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow::Result<Config> {
     let ConfigFile { mut settings, bytes, .. } = ConfigFile::read(path)?;
     let mut config = Config::default();
     config.publishes_identity = settings.publish_identity;
     config.removes_taint = settings.startup_taint.is_some();
     config.files.insert("config.yaml".to_owned(), text_file::decode(bytes)?);
     for file in settings.ca_files() {
-        let shown = file.display();
-        if file.is_absolute() && config.files["config.yaml"].contains(&shown.to_string()) {
-            notes.push(format!("warning: the image or a mount must provide the ca_file {shown}"));
+        let ca_path = file.display();
+        if file.is_absolute() && config.files["config.yaml"].contains(&ca_path.to_string()) {
+            warnings
+                .push(format!("warning: the image or a mount must provide the ca_file {ca_path}"));
             continue;
         }
-        let name = file.file_name().filter(|_| file.parent() == path.parent());
-        let name = name.with_context(|| {
-            format!("expected a ca_file next to {}, got {shown}", path.display())
-        })?;
+        let is_next_to_config = file.parent() == path.parent();
+        let name = match file.file_name() {
+            Some(name) if is_next_to_config => name,
+            _ => bail!("expected a ca_file next to {}, got {ca_path}", path.display()),
+        };
         Check::validate_ca_file(&*file)?;
         let certificates = text_file::decode(read_limited(&*file, 1)?)?;
         ensure!(
             !certificates.contains("PRIVATE KEY"),
-            "{shown} has a private key, which a ConfigMap would reveal"
+            "{ca_path} has a private key, which a ConfigMap would reveal"
         );
         config.files.insert(name.display().to_string(), certificates);
     }
@@ -149,18 +153,23 @@ fn read_config_with_ca_files(path: &Path, notes: &mut Vec<String>) -> anyhow::Re
 
 /// Validates the value of `--image`, which must look like a container image reference.
 fn parse_image(text: &str) -> Result<String, &'static str> {
-    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-/:@[]".contains(letter);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "._-/:@[]".contains(character);
     let has_all_parts = !text.split(['/', '@']).any(|part| part.is_empty() || part.ends_with(':'));
     let is_valid = text.chars().all(is_allowed) && has_all_parts;
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or("expected an image such as REGISTRY/csi-identity:VERSION")
+    if !is_valid {
+        return Err("expected an image such as REGISTRY/csi-identity:VERSION");
+    }
+    Ok(text.to_owned())
 }
 
 /// Validates the value of `--namespace`, which must have 1 to 63 lower-case letters, digits or
 /// dashes.
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
-    let is_allowed = |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-');
+    let is_allowed = |character| matches!(character, 'a'..='z' | '0'..='9' | '-');
     let is_valid = (1..64).contains(&text.len()) && text.chars().all(is_allowed);
-    is_valid.then(|| text.to_owned()).ok_or("expected lower-case letters, digits and dashes")
+    if !is_valid {
+        return Err("expected lower-case letters, digits and dashes");
+    }
+    Ok(text.to_owned())
 }

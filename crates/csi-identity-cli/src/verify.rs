@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use csi_identity::{Endpoint, parse_duration};
-use csi_testkit::verify::manifests::{self as with_manifests, Manifests};
-use csi_testkit::verify::volumes::{self as with_volumes, Run};
+use csi_testkit::verify::manifests::{self as manifest_rules, Manifests};
+use csi_testkit::verify::volumes::{self as volume_rules, Run};
 use csi_testkit::verify::{Incomplete, Notes, Problem, Profile, Verdict};
 use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, observe_with};
 use tokio::net::UnixStream;
@@ -125,7 +125,7 @@ struct VerifyInputs {
     /// The objects from `--manifests`, or `None` without that flag.
     manifests: Option<Manifests>,
     /// The options of the rules that create volumes, or `None` without `--volumes`.
-    volumes: Option<with_volumes::Options>,
+    volumes: Option<volume_rules::Options>,
     /// The settings for starting the driver with `--command`, including the file for the driver's
     /// log.
     launch: Launch,
@@ -144,9 +144,11 @@ impl VerifyCommand {
     /// Runs the selected rules, writes the reports, and returns the exit code for the verdict.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         if self.list {
-            return self.list_rules(out).map(|()| ExitCode::SUCCESS);
+            self.list_rules(out)?;
+            return Ok(ExitCode::SUCCESS);
         }
-        // An input may also be an output, so it is read first.
+        // An input file may also be an output file, so the inputs are read before the outputs are
+        // truncated.
         let inputs = self.read_inputs();
         let mut reports = ReportWriter::open(&self.formats, out)?;
         let report = Report {
@@ -155,27 +157,30 @@ impl VerifyCommand {
             strict: self.strict,
             took: Duration::ZERO,
         };
-        let mut plain = BasicResults { report, notes: Notes::default() };
-        let checked = match &inputs {
-            Ok(inputs) => self.run_rules(inputs, &mut plain, &mut reports).await,
+        let mut basic = BasicResults { report, notes: Notes::default() };
+        let outcome = match &inputs {
+            Ok(inputs) => self.run_rules(inputs, &mut basic, &mut reports).await,
             Err(error) => Err(anyhow::anyhow!("{error:#}")),
         };
-        let has_rows = !plain.report.rows.is_empty();
-        let (mut results, error) = match checked {
+        let inputs = inputs.as_ref().ok();
+        let has_rows = !basic.report.rows.is_empty();
+        let (mut results, error) = match outcome {
             Ok(results) => (results, None),
             Err(error) => {
-                let reason = inputs
-                    .iter()
-                    .fold(format!("{error:#}"), |text, inputs| inputs.hide_secrets(&text));
-                (plain.incomplete(Incomplete::NotChecked(reason.clone())), Some(reason))
+                let mut reason = format!("{error:#}");
+                if let Some(inputs) = inputs {
+                    reason = inputs.hide_secrets(&reason);
+                }
+                (basic.incomplete(Incomplete::NotChecked(reason.clone())), Some(reason))
             }
         };
         let verdict = results.verdict();
         if verdict != Verdict::Passed {
-            results.notes_mut().log =
-                inputs.iter().find_map(|inputs| inputs.launch.log.as_ref()?.keep());
+            let driver_log = inputs.and_then(|inputs| inputs.launch.log.as_ref());
+            results.notes_mut().log = driver_log.and_then(DriverLog::keep);
         }
         if error.is_some() && !has_rows {
+            // No rule has a result, so stdout gets no report, and the user sees only the error.
             reports.write_regular_files(&results);
             if let Some(log) = &results.notes_mut().log {
                 let _ = writeln!(stderr(), "the driver's log is in {}", log.display());
@@ -194,10 +199,10 @@ impl VerifyCommand {
 
     /// Prints the selected rules for `--list`, as text or Markdown.
     fn list_rules(&self, out: &mut dyn Write) -> anyhow::Result<()> {
-        let is_readable = |output: &ReportOutput| {
+        let is_supported = |output: &ReportOutput| {
             matches!(output.format, ReportFormat::Text | ReportFormat::Markdown)
         };
-        ensure!(self.formats.iter().all(is_readable), "--list writes text or markdown");
+        ensure!(self.formats.iter().all(is_supported), "--list writes text or markdown");
         let rules = self.selection.listing();
         let render =
             |format| if format == ReportFormat::Text { rules.text() } else { rules.markdown() };
@@ -233,7 +238,8 @@ impl VerifyCommand {
                 DriverLog::create(path)
                     .with_context(|| format!("cannot write {}", path.display()))?,
             ),
-            None => self.command.as_ref().map(|_| DriverLog::temporary()).transpose()?,
+            None if self.command.is_some() => Some(DriverLog::temporary()?),
+            None => None,
         };
         if let Some(options) = &mut volumes {
             options.command = self.command.clone();
@@ -251,51 +257,64 @@ impl VerifyCommand {
     async fn run_rules(
         &self,
         inputs: &VerifyInputs,
-        plain: &mut BasicResults,
+        basic: &mut BasicResults,
         reports: &mut ReportWriter<'_>,
     ) -> anyhow::Result<VerifyResults> {
         if !self.has_driver() {
-            self.evaluate_basic_rules(None, inputs, plain)?;
-            return Ok(plain.results());
+            self.evaluate_basic_rules(None, inputs, basic)?;
+            return Ok(basic.results());
         }
         let directory = tempfile::tempdir()?;
         let endpoint = match &self.endpoint {
             Some(endpoint) => endpoint.clone(),
             None => Endpoint::from_path(directory.path().join("csi.sock"))?,
         };
-        plain.report.plugin = endpoint.path().display().to_string();
+        basic.report.plugin = endpoint.path().display().to_string();
         let mut signals = StopSignals::new()?;
-        let seen = tokio::select! {
-            seen = self.observe(&endpoint, inputs) => seen?,
-            // Dropping the observation stops the driver.
-            () = signals.next() => return Ok(plain.incomplete(Incomplete::Stopped)),
+        let observation = tokio::select! {
+            observation = self.observe(&endpoint, inputs) => observation?,
+            // Returning drops the future of `observe`, which stops the driver from --command.
+            () = signals.next() => return Ok(basic.incomplete(Incomplete::Stopped)),
         };
-        self.evaluate_basic_rules(seen.as_ref(), inputs, plain)?;
+        self.evaluate_basic_rules(observation.as_ref(), inputs, basic)?;
         let Some(options) = inputs.volumes.clone() else {
-            return Ok(plain.results());
+            return Ok(basic.results());
         };
-        if let Some(reason) = seen.and_then(|seen| seen.plugin.unusable) {
+        if let Some(reason) = observation.and_then(|observation| observation.plugin.unusable) {
             let reason = format!("no volume could be tested: {}", inputs.hide_secrets(&reason));
-            return Ok(plain.incomplete(Incomplete::NotChecked(reason)));
+            return Ok(basic.incomplete(Incomplete::NotChecked(reason)));
         }
 
-        let with_plain = |mut report: with_volumes::Report| {
-            report.rules.rows.extend(plain.report.rows.iter().cloned());
+        self.run_volume_rules(endpoint, options, basic, &mut signals, reports).await
+    }
+
+    /// Runs the rules that create volumes, and returns their results together with the results of
+    /// the basic rules. After a signal, waits until the test volumes are deleted.
+    async fn run_volume_rules(
+        &self,
+        endpoint: Endpoint,
+        options: volume_rules::Options,
+        basic: &BasicResults,
+        signals: &mut StopSignals,
+        reports: &mut ReportWriter<'_>,
+    ) -> anyhow::Result<VerifyResults> {
+        let add_basic_results = |mut report: volume_rules::Report| {
+            report.rules.rows.extend(basic.report.rows.iter().cloned());
             report.rules.rows.sort_by_key(|row| row.rule.id);
-            report.notes.add(plain.notes.findings.clone());
-            report.notes.gaps.extend(plain.notes.gaps.clone());
+            report.notes.add(basic.notes.findings.clone());
+            report.notes.gaps.extend(basic.notes.gaps.clone());
             report.rules.strict = self.strict;
-            report.rules.took += plain.report.took;
+            report.rules.took += basic.report.took;
             VerifyResults::WithVolumes(report)
         };
         let mut run = Run::start(endpoint, options)?;
         tokio::select! {
-            report = run.wait() => return Ok(with_plain(report?)),
+            report = run.wait() => return Ok(add_basic_results(report?)),
             () = signals.next() => run.stop(),
         }
-        // SIGKILL may follow.
-        reports.write_regular_files(&with_plain(run.report()));
-        // Ctrl-C may have terminated the reader of a pipe.
+        // SIGKILL may follow the signal, so the results so far are saved now.
+        reports.write_regular_files(&add_basic_results(run.report()));
+        // Ctrl-C may also have terminated the process that reads stderr, so errors are ignored.
         let _ = writeln!(
             stderr(),
             "stopping: deleting the test volumes. A second signal lists them and exits"
@@ -307,7 +326,7 @@ impl VerifyCommand {
             },
             () = signals.next() => {}
         }
-        Ok(with_plain(run.report()))
+        Ok(add_basic_results(run.report()))
     }
 
     /// Waits for the driver or starts it, and records the driver's responses for the basic rules.
@@ -317,10 +336,14 @@ impl VerifyCommand {
         endpoint: &Endpoint,
         inputs: &VerifyInputs,
     ) -> io::Result<Option<Observation>> {
-        if let (None, Some(limit)) = (&self.command, self.start_timeout) {
+        if self.command.is_none()
+            && let Some(start_timeout) = self.start_timeout
+        {
             let start = Instant::now();
             for socket in [endpoint].into_iter().chain(&self.controller_endpoint) {
-                while UnixStream::connect(socket.path()).await.is_err() && start.elapsed() < limit {
+                while UnixStream::connect(socket.path()).await.is_err()
+                    && start.elapsed() < start_timeout
+                {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
@@ -332,9 +355,10 @@ impl VerifyCommand {
             return Ok(None);
         }
         let options = ObserveOptions {
-            controller: match self.one_socket {
-                true => Some(endpoint.clone()),
-                false => self.controller_endpoint.clone(),
+            controller: if self.one_socket {
+                Some(endpoint.clone())
+            } else {
+                self.controller_endpoint.clone()
             },
             command: self.command.clone(),
             timeout: self.timeout,
@@ -348,37 +372,38 @@ impl VerifyCommand {
     /// and stores the results in `basic`.
     fn evaluate_basic_rules(
         &self,
-        seen: Option<&Observation>,
+        observation: Option<&Observation>,
         inputs: &VerifyInputs,
-        plain: &mut BasicResults,
+        basic: &mut BasicResults,
     ) -> anyhow::Result<()> {
-        let mut add = |report: Report| {
-            if plain.report.rows.is_empty() {
-                plain.report.plugin = report.plugin;
+        let mut add_rows = |report: Report| {
+            if basic.report.rows.is_empty() {
+                basic.report.plugin = report.plugin;
             }
-            plain.report.took += report.took;
+            basic.report.took += report.took;
             for mut row in report.rows.into_iter().filter(|row| self.selection.includes(row.rule)) {
                 if let Err(Problem::Failed(text) | Problem::NotTested(text)) = &mut row.result {
                     *text = inputs.hide_secrets(text);
                 }
-                plain.report.rows.push(row);
+                basic.report.rows.push(row);
             }
         };
-        if let Some(seen) = seen {
-            add(Report::new(seen, self.profile.into()));
+        if let Some(observation) = observation {
+            add_rows(Report::new(observation, self.profile.into()));
         }
         if let Some(manifests) = &inputs.manifests {
-            let mut options = with_manifests::Options::default();
+            let mut options = manifest_rules::Options::default();
             options.profile = self.profile.into();
             options.skip = self.selection.skip.clone();
             options.parser = Some(manifests::validate_agent_arguments);
-            let (report, mut notes) = with_manifests::check_with_notes(manifests, seen, &options)?;
-            add(report);
+            let (report, mut notes) =
+                manifest_rules::check_with_notes(manifests, observation, &options)?;
+            add_rows(report);
             let messages = notes.findings.iter_mut().map(|finding| &mut finding.message);
             for text in messages.chain(notes.gaps.iter_mut().map(|(_, reason)| reason)) {
                 *text = inputs.hide_secrets(text);
             }
-            plain.notes = notes;
+            basic.notes = notes;
         }
         Ok(())
     }
@@ -387,9 +412,10 @@ impl VerifyCommand {
 impl VerifyInputs {
     /// Replaces each secret from the user's class and secret files with `***`.
     fn hide_secrets(&self, text: &str) -> String {
-        self.volumes
-            .iter()
-            .fold(text.to_owned(), |text, options| options.classes.hide_secrets(&text))
+        match &self.volumes {
+            Some(options) => options.classes.hide_secrets(text),
+            None => text.to_owned(),
+        }
     }
 }
 
@@ -431,9 +457,9 @@ impl BasicResults {
 
     /// Returns a copy of these results, marked as the results of a run that ended early for this
     /// cause.
-    fn incomplete(&self, why: Incomplete) -> VerifyResults {
+    fn incomplete(&self, cause: Incomplete) -> VerifyResults {
         let mut results = self.results();
-        results.notes_mut().incomplete = Some(why);
+        results.notes_mut().incomplete = Some(cause);
         results
     }
 }

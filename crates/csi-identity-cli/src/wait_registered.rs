@@ -42,55 +42,54 @@ impl WaitRegisteredCommand {
     /// Polls the agent until the driver is registered or the timeout has passed, and logs each
     /// change of the state.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
-        let mut last = Err(anyhow!("the agent did not answer"));
-        let mut logged = String::new();
-        let registered = async {
+        let mut last_result = Err(anyhow!("the agent did not answer"));
+        let mut last_logged = String::new();
+        let registration = async {
             loop {
-                let answer = self.query_agent().await;
-                let news = match &answer {
+                let report = self.query_agent().await;
+                let message = match &report {
                     Ok(RegistrationReport { registered: true, text }) => return text.clone(),
                     Ok(RegistrationReport { text, .. }) => text.clone(),
                     Err(error) => format!("{error:#}"),
                 };
-                if news != logged {
-                    tracing::info!("not registered yet: {news}");
-                    logged = news;
+                if message != last_logged {
+                    tracing::info!("not registered yet: {message}");
+                    last_logged = message;
                 }
-                if answer.is_ok() || last.is_err() {
-                    last = answer;
+                // A report from the agent is more useful than a later connection error.
+                if report.is_ok() || last_result.is_err() {
+                    last_result = report;
                 }
                 sleep(Duration::from_millis(250)).await;
             }
         };
-        let limit = self.timeout.unwrap_or(Duration::MAX);
-        if let Ok(text) = timeout(limit, registered).await {
+        let max_wait = self.timeout.unwrap_or(Duration::MAX);
+        if let Ok(text) = timeout(max_wait, registration).await {
             writeln!(out, "{text}")?;
             return Ok(ExitCode::SUCCESS);
         }
-        let limit = format_duration(limit);
-        let answer = last.with_context(|| format!("no answer within {limit}"))?;
-        writeln!(out, "not registered within {limit}: {}", answer.text)?;
+        let max_wait = format_duration(max_wait);
+        let report = last_result.with_context(|| format!("no answer within {max_wait}"))?;
+        writeln!(out, "not registered within {max_wait}: {}", report.text)?;
         Ok(ExitCode::from(1))
     }
 
     /// Gets the current state of the registration from the agent's state file or HTTP endpoint.
     async fn query_agent(&self) -> anyhow::Result<RegistrationReport> {
-        match (&self.http_endpoint, &self.state_file) {
-            (_, Some(file)) => {
-                let status = Status::read(file);
-                let status = status.with_context(|| format!("cannot read {}", file.display()))?;
-                let registered = status.state == State::Registered;
-                Ok(RegistrationReport { registered, text: status.to_string() })
-            }
-            (Some(address), _) => {
-                let answer = timeout(Duration::from_secs(5), query_over_http(address)).await;
-                answer
-                    .map_err(Into::into)
-                    .flatten()
-                    .with_context(|| format!("cannot query {address}"))
-            }
-            (None, None) => bail!("expected --http-endpoint or --state-file"),
+        if let Some(file) = &self.state_file {
+            let status =
+                Status::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let registered = status.state == State::Registered;
+            return Ok(RegistrationReport { registered, text: status.to_string() });
         }
+        let Some(address) = &self.http_endpoint else {
+            bail!("expected --http-endpoint or --state-file")
+        };
+        let report = match timeout(Duration::from_secs(5), query_over_http(address)).await {
+            Ok(report) => report,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        report.with_context(|| format!("cannot query {address}"))
     }
 }
 
@@ -113,7 +112,7 @@ async fn query_over_http(address: &str) -> anyhow::Result<RegistrationReport> {
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let text = body.trim().to_owned();
     match head.split(' ').nth(1) {
-        // Not every server that answers 200 to everything is an agent.
+        // Another server may return 200 for every path, so the body is checked too.
         Some("200") if text.starts_with("registered") => {
             Ok(RegistrationReport { registered: true, text })
         }

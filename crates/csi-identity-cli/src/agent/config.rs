@@ -29,7 +29,8 @@ pub(super) struct AgentConfig {
 impl AgentConfig {
     /// Reads the file that `--config` names. Fails if the file is missing or invalid.
     pub(super) fn read_required(path: PathBuf) -> anyhow::Result<Self> {
-        Ok(Self { file: Some(Ok(ConfigFile::read(&path)?)), path })
+        let file = ConfigFile::read(&path)?;
+        Ok(Self { path, file: Some(Ok(file)) })
     }
 
     /// Reads the file that `$CSI_IDENTITY_CONFIG` names, or else the file at the default path.
@@ -39,17 +40,23 @@ impl AgentConfig {
     /// a bad edit would get the driver restarted or unregistered.
     pub(super) fn discover() -> Option<Self> {
         if let Some(path) = env::var_os(CONFIG_PATH_VARIABLE).filter(|path| !path.is_empty()) {
-            return Some(Self { file: Some(ConfigFile::read(path.as_ref())), path: path.into() });
+            let path = PathBuf::from(path);
+            let file = ConfigFile::read(&path);
+            return Some(Self { path, file: Some(file) });
         }
-        let directory = Some(Path::new(DEFAULT_DIRECTORY)).filter(|path| path.exists())?;
+        let directory = Path::new(DEFAULT_DIRECTORY);
+        if !directory.exists() {
+            return None;
+        }
         let path = directory.join(DEFAULT_FILE_NAME);
-        let file = path.exists().then(|| ConfigFile::read(&path));
-        if file.is_none() {
+        if !path.exists() {
             tracing::warn!(
                 "{DEFAULT_DIRECTORY} has no {DEFAULT_FILE_NAME}; no checks run until that file exists"
             );
+            return Some(Self { path, file: None });
         }
-        Some(Self { path, file })
+        let file = ConfigFile::read(&path);
+        Some(Self { path, file: Some(file) })
     }
 
     /// Returns the configuration file, if the file exists and is valid.
@@ -63,19 +70,19 @@ impl AgentConfig {
         self,
         agent: &csi_identity::Agent,
     ) -> anyhow::Result<ConfigWatcher> {
-        let reload = ConfigWatcher::start(self.path.clone(), self.valid_file())?
+        let watcher = ConfigWatcher::start(self.path.clone(), self.valid_file())?
             .report_faults_to(agent.readiness());
-        reload.register_metric(&agent.metrics());
+        watcher.register_metric(&agent.metrics());
         match self.file {
             Some(Ok(file)) => {
                 let name = self.path.display();
                 tracing::info!(file = %name, checks = file.checks().count(), "configuration loaded");
                 apply_checks(&file, &agent.checks());
             }
-            Some(Err(error)) => reload.record_result(Err(error)),
+            Some(Err(error)) => watcher.record_result(Err(error)),
             None => {}
         }
-        Ok(reload)
+        Ok(watcher)
     }
 }
 

@@ -70,8 +70,9 @@ macro_rules! with_check_keys {
             /// Returns a check for each of the keys `tcp`, `http`, `exec`, `path`, `mount` and
             /// `grpc` that is set.
             fn configured_checks(&self) -> Vec<Check> {
-                let kinds = [&self.tcp, &self.http, &self.exec, &self.path, &self.mount, &self.grpc];
-                kinds.into_iter().flatten().cloned().collect()
+                let checks =
+                    [&self.tcp, &self.http, &self.exec, &self.path, &self.mount, &self.grpc];
+                checks.into_iter().flatten().cloned().collect()
             }
         }
     };
@@ -161,9 +162,11 @@ impl TryFrom<CheckSettings> for NamedCheck {
     type Error = anyhow::Error;
 
     fn try_from(settings: CheckSettings) -> anyhow::Result<Self> {
-        let mut kinds = settings.configured_checks();
-        kinds.extend(settings.any_of.as_deref().map(combine_alternatives).transpose()?);
-        let Ok([mut check]) = <[Check; 1]>::try_from(kinds) else {
+        let mut checks = settings.configured_checks();
+        if let Some(alternatives) = &settings.any_of {
+            checks.push(combine_alternatives(alternatives)?);
+        }
+        let Ok([mut check]) = <[Check; 1]>::try_from(checks) else {
             bail!("expected one of tcp, http, exec, path, mount and grpc, or any_of");
         };
         if let Some(interval) = settings.interval {
@@ -210,6 +213,7 @@ trait CheckTarget: Sized {
     fn into_check(self) -> anyhow::Result<Check>;
 }
 
+// A plain string is the `host:port` of a TCP check.
 impl CheckTarget for String {
     fn from_text(text: String) -> Self {
         text
@@ -246,10 +250,10 @@ impl CheckTarget for Http {
             );
             check = check.body(body);
         }
-        let verifies = self.ca_file.is_some() || self.server_name.is_some();
+        let has_verification_settings = self.ca_file.is_some() || self.server_name.is_some();
         let is_https = url.to_ascii_lowercase().starts_with("https:");
         ensure!(
-            is_https || !(verifies || self.insecure_skip_verify),
+            is_https || !(has_verification_settings || self.insecure_skip_verify),
             "ca_file, server_name and insecure_skip_verify need an https:// URL"
         );
         ensure!(
@@ -308,19 +312,29 @@ impl CheckTarget for Grpc {
 fn validate_host_and_port(address: &str) -> anyhow::Result<()> {
     let uri: Uri = address.parse()?;
     let host = uri.host().unwrap_or_default();
-    let is_valid = match host.strip_prefix('[') {
-        Some(rest) => rest.split([']', '%']).next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok()),
-        None if host.split('.').all(|part| part.parse::<u32>().is_ok()) => {
-            host.split('.').count() <= 4 && host.split('.').all(|part| part.parse::<u8>().is_ok())
-        }
-        None => {
-            !host.contains("..")
-                && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
-        }
-    };
-    ensure!(is_valid, "expected a host name, an IP address or $(VARIABLE), got {host:?}");
+    ensure!(
+        is_valid_host(host),
+        "expected a host name, an IP address or $(VARIABLE), got {host:?}"
+    );
     ensure!(uri.port_u16() != Some(0), "expected a port from 1 to 65535, got 0");
     Ok(())
+}
+
+/// Returns whether the host of a URI is a valid IPv6 address, IPv4 address or host name.
+fn is_valid_host(host: &str) -> bool {
+    if let Some(after_bracket) = host.strip_prefix('[') {
+        // An IPv6 address may have a zone, as in `[fe80::1%eth0]`.
+        let address = after_bracket.split([']', '%']).next();
+        return address.is_some_and(|address| address.parse::<IpAddr>().is_ok());
+    }
+    let parts: Vec<_> = host.split('.').collect();
+    let is_numeric = parts.iter().all(|part| part.parse::<u32>().is_ok());
+    if is_numeric {
+        return parts.len() <= 4 && parts.iter().all(|part| part.parse::<u8>().is_ok());
+    }
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);
+    !host.contains("..") && host.chars().all(is_allowed)
 }
 
 /// Expands the environment variables in a path, and rejects an empty path.
@@ -330,9 +344,13 @@ fn expand_path(text: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Deserializes the value of the key `path` into a check that the file exists.
-fn deserialize_path_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
-    let text = Option::<String>::deserialize(from)?;
-    text.map(|text| expand_path(&text).map(Check::path).map_err(D::Error::custom)).transpose()
+fn deserialize_path_check<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Check>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
+    let Some(text) = text else { return Ok(None) };
+    let path = expand_path(&text).map_err(D::Error::custom)?;
+    Ok(Some(Check::path(path)))
 }
 
 /// For the schema: text, or the form with more keys
@@ -347,7 +365,7 @@ enum Short<T> {
 /// Deserializes a check from a string or a mapping. The check is validated during deserialization,
 /// so that an error has the right line number.
 fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<Check>, D::Error> {
     struct TargetVisitor<T>(PhantomData<T>);
     impl<'de, T: CheckTarget + Deserialize<'de>> Visitor<'de> for TargetVisitor<T> {
@@ -372,13 +390,15 @@ fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de
             T::deserialize(MapAccessDeserializer::new(map))
         }
     }
-    let kind = from.deserialize_any(TargetVisitor::<T>(PhantomData))?;
-    kind.into_check().map(Some).map_err(D::Error::custom)
+    let target = deserializer.deserialize_any(TargetVisitor::<T>(PhantomData))?;
+    target.into_check().map(Some).map_err(D::Error::custom)
 }
 
 /// Deserializes the command of an `exec` check from a list or a string. A string with shell syntax
 /// is rejected, because no shell runs the command.
-fn deserialize_exec_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
+fn deserialize_exec_check<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Check>, D::Error> {
     struct CommandVisitor;
     impl<'de> Visitor<'de> for CommandVisitor {
         type Value = Vec<String>;
@@ -388,7 +408,8 @@ fn deserialize_exec_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<C
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
-            if text.contains(|c| "'\"\\|&;<>()$`*?~".contains(c)) {
+            let is_shell_syntax = |character| "'\"\\|&;<>()$`*?~".contains(character);
+            if text.contains(is_shell_syntax) {
                 let reason =
                     format!("expected a list such as [sh, -c, {text:?}]: there is no shell");
                 return Err(E::custom(reason));
@@ -400,7 +421,7 @@ fn deserialize_exec_check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<C
             Vec::deserialize(SeqAccessDeserializer::new(list))
         }
     }
-    let command = from.deserialize_any(CommandVisitor)?;
+    let command = deserializer.deserialize_any(CommandVisitor)?;
     if command.first().is_none_or(String::is_empty) {
         return Err(D::Error::custom("expected a command such as [pg_isready, -q]"));
     }

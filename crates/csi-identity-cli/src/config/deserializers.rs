@@ -10,28 +10,28 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
 
 /// Deserializes an optional string, and parses the string with `FromStr`.
-pub(super) fn deserialize_from_str<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+pub(super) fn deserialize_from_str<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: FromStr<Err: Display>,
 {
-    let text = Option::<String>::deserialize(from)?;
-    text.map(|text| text.parse().map_err(D::Error::custom)).transpose()
+    let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    text.parse().map(Some).map_err(D::Error::custom)
 }
 
 /// Deserializes an optional duration, such as `1m30s`.
 pub(super) fn deserialize_duration<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<Duration>, D::Error> {
-    let text = Option::<String>::deserialize(from)?;
-    text.map(|text| csi_identity::parse_duration(&text).map_err(D::Error::custom)).transpose()
+    let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    csi_identity::parse_duration(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// Deserializes a number or a boolean, which may be written in quotes.
 pub(super) fn deserialize_scalar<'de, D: Deserializer<'de>, T: DeserializeOwned>(
-    from: D,
+    deserializer: D,
 ) -> Result<T, D::Error> {
-    parse_scalar(Option::<String>::deserialize(from)?.as_deref())
+    parse_scalar(Option::<String>::deserialize(deserializer)?.as_deref())
 }
 
 /// Parses text as a YAML number or boolean. Absent text is parsed as `null`.
@@ -46,11 +46,10 @@ fn parse_scalar<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, 
 /// Deserializes an optional string, and replaces `$NAME`, `${NAME}` and `$(NAME)` with the values
 /// of environment variables.
 pub(super) fn deserialize_with_variables<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<String>, D::Error> {
-    let text = Option::<String>::deserialize(from)?;
-    text.map(|text| replace_variables(&text, |name| env::var(name).ok()).map_err(D::Error::custom))
-        .transpose()
+    let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    replace_variables(&text, read_env_variable).map(Some).map_err(D::Error::custom)
 }
 
 /// Replaces `${NAME}` and `$(NAME)` in an address, URL or path with the values of environment
@@ -59,13 +58,13 @@ pub(super) fn expand_bracketed_variables(text: &str) -> anyhow::Result<String> {
     let mut parts = text.split('$');
     let mut expanded = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let whole = format!("${part}");
-        expanded += &match part.starts_with(['(', '{']) {
-            true => {
-                replace_variables(&whole, |name| env::var(name).ok()).map_err(anyhow::Error::msg)?
-            }
-            false => whole,
-        };
+        let with_dollar = format!("${part}");
+        if part.starts_with(['(', '{']) {
+            expanded +=
+                &replace_variables(&with_dollar, read_env_variable).map_err(anyhow::Error::msg)?;
+        } else {
+            expanded += &with_dollar;
+        }
     }
     Ok(expanded)
 }
@@ -73,9 +72,9 @@ pub(super) fn expand_bracketed_variables(text: &str) -> anyhow::Result<String> {
 /// Deserializes the node ID and expands its variables. A blank ID is an error, because the driver
 /// would then silently have no Node service.
 pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<String>, D::Error> {
-    match deserialize_with_variables(from)? {
+    match deserialize_with_variables(deserializer)? {
         Some(name) if !name.is_empty() => Ok(Some(name)),
         _ => {
             Err(D::Error::custom("node_id is blank: expected the name of the node, or no such key"))
@@ -86,18 +85,18 @@ pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
 /// Deserializes a list, and treats a blank value as an empty list. The value is blank when all
 /// entries are commented out.
 pub(super) fn deserialize_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 /// Deserializes the key of the startup taint. The key must be a valid label key outside of
 /// `node.kubernetes.io/`.
 pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<String>, D::Error> {
-    let Some(key) = Option::<String>::deserialize(from)? else { return Ok(None) };
-    // The same rules as for --startup-taint
+    let Some(key) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    // These are the same rules as for the flag --startup-taint.
     if key.starts_with("node.kubernetes.io/") || csi_identity::check_label_syntax(&key, "").is_err()
     {
         let example = "disk.acme.io/not-ready";
@@ -108,11 +107,11 @@ pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
 
 /// Deserializes the topology segments, and expands the environment variables in their values.
 pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<BTreeMap<String, String>, D::Error> {
-    let mut segments = BTreeMap::<String, String>::deserialize(from)?;
+    let mut segments = BTreeMap::<String, String>::deserialize(deserializer)?;
     for value in segments.values_mut() {
-        *value = replace_variables(value, |name| env::var(name).ok()).map_err(D::Error::custom)?;
+        *value = replace_variables(value, read_env_variable).map_err(D::Error::custom)?;
     }
     Ok(segments)
 }
@@ -120,44 +119,49 @@ pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
 /// Deserializes the IDs of the users that may connect. A blank value is an error, because it looks
 /// like "nobody" but would allow every user.
 pub(super) fn deserialize_uids<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<Vec<u32>>, D::Error> {
-    let Some(uids) = Option::<Vec<String>>::deserialize(from)? else {
+    let Some(uids) = Option::<Vec<String>>::deserialize(deserializer)? else {
         return Err(D::Error::custom("allow_uids is blank: expected a list, or no such key"));
     };
-    uids.iter().map(|uid| parse_scalar(Some(uid))).collect::<Result<_, _>>().map(Some)
+    let uids: Result<Vec<u32>, _> = uids.iter().map(|uid| parse_scalar(Some(uid))).collect();
+    uids.map(Some)
+}
+
+fn read_env_variable(name: &str) -> Option<String> {
+    env::var(name).ok()
 }
 
 /// Replaces `$NAME`, `${NAME}` and `$(NAME)` with the value that `lookup` returns for the name. A
 /// `$` without a name is kept. Fails if a variable is not set, or a closing bracket is missing.
 fn replace_variables(
     text: &str,
-    variable: impl Fn(&str) -> Option<String>,
+    lookup: impl Fn(&str) -> Option<String>,
 ) -> Result<String, String> {
+    let is_name_character = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let mut replaced = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         replaced.push_str(before);
-        let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let (name, end) = match after.chars().next() {
+        let (name, after_variable) = match after.chars().next() {
             Some(open @ ('{' | '(')) => {
                 let close = if open == '{' { '}' } else { ')' };
-                let end = after.find(close).ok_or_else(|| format!("{text:?} has no {close:?}"))?;
-                (&after[1..end], end + 1)
+                after[1..].split_once(close).ok_or_else(|| format!("{text:?} has no {close:?}"))?
             }
             _ => {
-                let end = after.find(|c| !is_name(c)).unwrap_or(after.len());
-                (&after[..end], end)
+                let name_end = after.find(|character| !is_name_character(character));
+                after.split_at(name_end.unwrap_or(after.len()))
             }
         };
         if name.is_empty() {
             replaced.push('$');
         } else {
-            let value = variable(name);
-            replaced +=
-                &value.ok_or_else(|| format!("the environment variable {name} is not set"))?;
+            let Some(value) = lookup(name) else {
+                return Err(format!("the environment variable {name} is not set"));
+            };
+            replaced.push_str(&value);
         }
-        rest = &after[end..];
+        rest = after_variable;
     }
     Ok(replaced + rest)
 }

@@ -38,38 +38,32 @@ impl ConfigFile {
         let name = path.display().to_string();
         let text = text_file::decode(bytes.clone()).with_context(|| name.clone())?;
         let text = text_file::without_json_comments(text);
-        let explain = |error: serde_saphyr::Error| {
-            if let Some(place) = text_file::find_non_ascii_space(&text) {
-                return anyhow!("{name}: {place}");
-            }
-            let options = render_options! {
-                formatter: &UserMessageFormatter,
-                source_name: Some(&name),
-            };
-            anyhow!("{}", error.render_with_options(options).trim_start_matches("error: "))
-        };
+        let explain = |error| explain_yaml_error(&error, &name, &text);
+
+        // A syntax error is ignored here, because parsing the settings reports the same error.
         let keys: BTreeMap<String, IgnoredAny> = serde_saphyr::from_str(&text).unwrap_or_default();
         let keys: BTreeSet<_> = keys.into_keys().collect();
-        let has_setting = ["plugin_info", "checks"].iter().any(|key| keys.contains(*key));
-        let is_like =
-            |fields: &[&str]| !has_setting && fields.iter().any(|field| keys.contains(*field));
+        let has_any_key = |wanted: &[&str]| wanted.iter().any(|key| keys.contains(*key));
+        let may_be_response = !has_any_key(&["plugin_info", "checks"]);
         let mut settings = Settings::default();
         let mut is_response = true;
-        if is_like(&["name", "vendor_version", "manifest"]) {
+        if may_be_response && has_any_key(&["name", "vendor_version", "manifest"]) {
             settings.plugin_info = serde_saphyr::from_str(&text).map_err(explain)?;
-        } else if is_like(&["capabilities"]) {
+        } else if may_be_response && has_any_key(&["capabilities"]) {
             settings.plugin_capabilities = serde_saphyr::from_str(&text).map_err(explain)?;
-        } else if is_like(&["ready"]) {
+        } else if may_be_response && has_any_key(&["ready"]) {
             settings.probe = serde_saphyr::from_str(&text).map_err(explain)?;
         } else {
             settings = serde_saphyr::from_str(&text).map_err(explain)?;
             is_response = false;
         }
+
         for ca_file in settings.ca_files() {
-            // Earlier releases looked only in the working directory.
-            let beside = path.parent().unwrap_or(path).join(&ca_file);
-            if beside.exists() || !ca_file.exists() {
-                *ca_file = beside;
+            // Earlier releases resolved a relative path only against the working directory, so a
+            // file that exists only there is still used.
+            let next_to_config = path.parent().unwrap_or(path).join(&ca_file);
+            if next_to_config.exists() || !ca_file.exists() {
+                *ca_file = next_to_config;
             }
         }
         Ok(Self { settings, keys, is_response, bytes })
@@ -77,11 +71,27 @@ impl ConfigFile {
 
     /// Returns the readiness checks in the file, each with its name.
     pub(crate) fn checks(&self) -> impl Iterator<Item = (String, Check)> {
-        self.settings.checks.iter().map(|named| (named.name.clone(), named.check.clone()))
+        self.settings
+            .checks
+            .iter()
+            .map(|named_check| (named_check.name.clone(), named_check.check.clone()))
     }
 }
 
 /// Reads the content of a configuration file, and fails if the file exceeds [`MAX_FILE_MIB`].
 pub(super) fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
     read_limited(path, MAX_FILE_MIB).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Turns a YAML error into a message for the user. If the text has a non-ASCII space, the message
+/// points to that space instead, because the parser would report a misleading position.
+fn explain_yaml_error(error: &serde_saphyr::Error, file_name: &str, text: &str) -> anyhow::Error {
+    if let Some(message) = text_file::find_non_ascii_space(text) {
+        return anyhow!("{file_name}: {message}");
+    }
+    let options = render_options! {
+        formatter: &UserMessageFormatter,
+        source_name: Some(file_name),
+    };
+    anyhow!("{}", error.render_with_options(options).trim_start_matches("error: "))
 }

@@ -43,27 +43,31 @@ pub(crate) struct ConfigWatcher {
 impl ConfigWatcher {
     /// Starts a thread that watches the file at `path`. `initial` is the version that the process
     /// already uses, or `None` if the file was missing or invalid at the start.
-    pub(crate) fn start(path: PathBuf, first: Option<&ConfigFile>) -> io::Result<Self> {
+    pub(crate) fn start(path: PathBuf, initial: Option<&ConfigFile>) -> io::Result<Self> {
         let (sender, changes) = mpsc::channel(1);
-        // A pipe, as from `--config <(...)`, can be read only once.
-        if path.metadata().ok().is_none_or(|file| file.is_file()) {
-            let followed = path.clone();
-            let known = first.map_or_else(|| read_content(&path), |file| Ok(file.bytes.clone()));
-            // A thread, because reading may hang.
+        // A pipe, as from `--config <(...)`, can be read only once, so it is not watched.
+        let is_special_file = path.metadata().is_ok_and(|metadata| !metadata.is_file());
+        if !is_special_file {
+            let watched_path = path.clone();
+            let initial_content = match initial {
+                Some(file) => Ok(file.bytes.clone()),
+                None => read_content(&path),
+            };
+            // Reading a file may hang, so the polling gets its own thread.
             thread::Builder::new()
                 .name("config".into())
-                .spawn(move || poll_for_changes(&followed, known, &sender))?;
+                .spawn(move || poll_for_changes(&watched_path, initial_content, &sender))?;
         }
         Ok(Self { path, changes, faults: None, is_valid: Arc::new(AtomicBool::new(true)) })
     }
 
     /// Adds the gauge `csi_identity_config_valid` to the metrics.
     pub(crate) fn register_metric(&self, metrics: &Metrics) {
-        let shown = Arc::clone(&self.is_valid);
+        let is_valid = Arc::clone(&self.is_valid);
         metrics.add_text(move |text| {
             let name = "csi_identity_config_valid";
             let help = "Whether the configuration file could be used when it last changed";
-            let value = u8::from(shown.load(Ordering::Relaxed));
+            let value = u8::from(is_valid.load(Ordering::Relaxed));
             _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
         });
     }
@@ -97,7 +101,8 @@ impl ConfigWatcher {
         self.is_valid.store(result.is_ok(), Ordering::Relaxed);
         let fault = result.err().map(|error| {
             tracing::error!("invalid configuration, keeping the previous settings: {error:#}");
-            // The error quotes the file, which not every reader of the CSINode may see.
+            // The fault is published in the CSINode. The error stays out of the fault, because it
+            // quotes the file, which readers of the CSINode may not be allowed to see.
             Fault::Degraded(format!("{} is invalid; see the log for details", self.path.display()))
         });
         if let Some(faults) = &self.faults {
@@ -110,19 +115,19 @@ impl ConfigWatcher {
 /// dropped.
 fn poll_for_changes(
     path: &Path,
-    mut known: ReadResult,
+    mut last_reported: ReadResult,
     changes: &mpsc::Sender<anyhow::Result<ConfigFile>>,
 ) {
-    let mut previous = known.clone();
+    let mut last_read = last_reported.clone();
     while !changes.is_closed() {
         thread::sleep(POLL_INTERVAL);
         let content = read_content(path);
-        // A file that is being written may look valid and lack some checks.
-        if content == previous && content != known {
+        // A half-written file may look valid but lack some checks, so two reads must agree.
+        if content == last_read && content != last_reported {
             _ = changes.blocking_send(parse_content(path, content.clone()));
-            known = content.clone();
+            last_reported = content.clone();
         }
-        previous = content;
+        last_read = content;
     }
 }
 
@@ -133,7 +138,8 @@ fn read_content(path: &Path) -> ReadResult {
 /// Parses a new version of the file. An empty file is an error, so that an accident does not remove
 /// all checks.
 fn parse_content(path: &Path, content: ReadResult) -> anyhow::Result<ConfigFile> {
-    let file = ConfigFile::parse(path, content.map_err(|error| anyhow!(error))?)?;
+    let bytes = content.map_err(|error| anyhow!(error))?;
+    let file = ConfigFile::parse(path, bytes)?;
     let name = path.display();
     ensure!(!file.keys.is_empty(), "{name} is empty; to remove all checks, write `checks: []`");
     Ok(file)

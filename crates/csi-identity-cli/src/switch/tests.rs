@@ -92,20 +92,26 @@ fn switch(input: &str, flags: &str) -> SwitchOutput {
 /// Returns the manifests of a driver: RBAC objects, a CSIDriver, and a Deployment with one
 /// container for each entry of `sidecars`. An entry has the form `IMAGE FLAGS | YAML FIELDS`.
 fn chart(sidecars: &[impl AsRef<str>]) -> String {
-    let containers = sidecars.iter().enumerate().map(|(index, sidecar)| {
-        let (line, fields) = sidecar.as_ref().split_once('|').unwrap_or((sidecar.as_ref(), ""));
-        let mut args: Vec<_> = line.split_whitespace().collect();
-        let image = std::mem::replace(&mut args[0], "--csi-address=/csi/csi.sock");
-        let mounts = json!([{"name": "socket", "mountPath": "/csi"}]);
-        let mut container = json!({"name": format!("c{index}"), "image": image, "args": args, "volumeMounts": mounts});
-        container.as_object_mut().unwrap().extend(parse_yaml(&format!("{{{fields}}}")).as_object().cloned().unwrap());
-        container
-    });
+    let containers =
+        sidecars.iter().enumerate().map(|(index, sidecar)| container(index, sidecar.as_ref()));
     format!(
         "{RBAC_MANIFESTS}{CSI_DRIVER}kind: Deployment\nmetadata: {{name: acme}}\nspec:\n template:\n  spec:\n   serviceAccountName: acme\n   \
          volumes: [{{name: socket, emptyDir: {{}}}}]\n   containers: {}\n",
         Value::from_iter(containers)
     )
+}
+
+/// Builds the container `c<index>` from a description of the form `IMAGE FLAGS | YAML FIELDS`.
+fn container(index: usize, description: &str) -> Value {
+    let (image_and_flags, fields) = description.split_once('|').unwrap_or((description, ""));
+    let mut args: Vec<_> = image_and_flags.split_whitespace().collect();
+    let image = std::mem::replace(&mut args[0], "--csi-address=/csi/csi.sock");
+    let mounts = json!([{"name": "socket", "mountPath": "/csi"}]);
+    let mut container =
+        json!({"name": format!("c{index}"), "image": image, "args": args, "volumeMounts": mounts});
+    let fields = parse_yaml(&format!("{{{fields}}}")).as_object().cloned().unwrap();
+    container.as_object_mut().unwrap().extend(fields);
+    container
 }
 
 fn parse_yaml(text: &str) -> Value {
@@ -159,7 +165,7 @@ fn container_args_override_the_old_defaults_that_switch_adds_to_the_command() {
     let cli = crate::sidecars::parse_as_sidecar(command_line(attacher).into_iter().map(Into::into))
         .unwrap();
     let Command::Agent(agent) = cli.command else { unreachable!() };
-    assert_eq!(agent.controllers.resolve_mode().unwrap().1.default_fstype, "xfs");
+    assert_eq!(agent.controllers.resolve_mode().unwrap().settings.default_fstype, "xfs");
 }
 
 /// A container as release fb71e54 wrote it, which merged a provisioner and an attacher into one
@@ -232,17 +238,21 @@ fn missing_permissions_are_added_for_an_aggregated_cluster_role() {
 
 #[test]
 fn an_unsupported_sidecar_is_left_unchanged_and_the_summary_says_why() {
-    let with = |rest| chart(&[format!("{PROVISIONER} {rest}")]);
+    let provisioner_with = |rest| chart(&[format!("{PROVISIONER} {rest}")]);
     for (input, flags, reason) in [
-        (with("--turbo"), "", "unknown flag --turbo"),
-        (with("--timeout=60"), "", r#"invalid value "60" for --timeout"#),
-        (with("--feature-gates=Turbo=true"), "", "unknown feature gate Turbo"),
-        (with("--feature-gates=CrossNamespaceVolumeDataSource=1"), "", "is not supported"),
-        (with("| command: [/wait, /csi-provisioner]"), "", "another command starts it"),
-        (with("| livenessProbe: {exec: {command: [ls]}}"), "", "runs ls"),
-        (with("| securityContext: {runAsNonRoot: true}"), "", "runAsUser"),
-        (with(""), "--keep=c0", "--keep"),
-        (with("") + "   os: {name: windows}", "--nodes", "Windows"),
+        (provisioner_with("--turbo"), "", "unknown flag --turbo"),
+        (provisioner_with("--timeout=60"), "", r#"invalid value "60" for --timeout"#),
+        (provisioner_with("--feature-gates=Turbo=true"), "", "unknown feature gate Turbo"),
+        (
+            provisioner_with("--feature-gates=CrossNamespaceVolumeDataSource=1"),
+            "",
+            "is not supported",
+        ),
+        (provisioner_with("| command: [/wait, /csi-provisioner]"), "", "another command starts it"),
+        (provisioner_with("| livenessProbe: {exec: {command: [ls]}}"), "", "runs ls"),
+        (provisioner_with("| securityContext: {runAsNonRoot: true}"), "", "runAsUser"),
+        (provisioner_with(""), "--keep=c0", "--keep"),
+        (provisioner_with("") + "   os: {name: windows}", "--nodes", "Windows"),
         (chart(&["csi-attacher:v2.2.0"]), "", "before v3.0"),
         (chart(&["volume-group-provisioner:v3.0.0"]), "", "not a known upstream sidecar"),
         (chart(&[REGISTRAR, PROVISIONER]), "", "--nodes"),
@@ -276,22 +286,22 @@ fn the_summary_names_an_old_sidecar_default_that_cannot_be_kept() {
 
 #[test]
 fn a_switched_sidecar_gets_flags_for_the_defaults_of_its_upstream_version() {
-    let before_5 =
+    let gates_before_v5 =
         "--feature-gates=Topology=false,HonorPVReclaimPolicy=false,VolumeAttributesClass=false";
-    let given = "--sidecar-version=csi-provisioner=v4.0.0";
-    for (sidecar, flags, first) in [
-        ("csi-provisioner:v4.0.0", "", before_5),
-        ("csi-identity/csi-provisioner:v4.0.0", "", before_5),
-        ("google_containers_csi-provisioner-arm64:v4.0.0", "", before_5),
-        ("csi-provisioner@sha256:12", given, before_5),
-        ("csi-provisioner:v4.0", "--sidecar-version=csi-provisioner=v4.0", before_5),
-        ("ose-csi-external-provisioner-rhel9:v5.18.0", given, before_5),
-        ("release@sha256:12 | name: csi-provisioner", given, before_5),
+    let version_flag = "--sidecar-version=csi-provisioner=v4.0.0";
+    for (sidecar, flags, first_argument) in [
+        ("csi-provisioner:v4.0.0", "", gates_before_v5),
+        ("csi-identity/csi-provisioner:v4.0.0", "", gates_before_v5),
+        ("google_containers_csi-provisioner-arm64:v4.0.0", "", gates_before_v5),
+        ("csi-provisioner@sha256:12", version_flag, gates_before_v5),
+        ("csi-provisioner:v4.0", "--sidecar-version=csi-provisioner=v4.0", gates_before_v5),
+        ("ose-csi-external-provisioner-rhel9:v5.18.0", version_flag, gates_before_v5),
+        ("release@sha256:12 | name: csi-provisioner", version_flag, gates_before_v5),
         ("csi-provisioner:v5.0.0", "", "--feature-gates=VolumeAttributesClass=false"),
-        ("csi-provisioner:v5.0.0", given, before_5),
-        ("csi-provisioner:24.10.1", given, before_5),
-        ("csi-provisioner:1.2.0", given, before_5),
-        ("csi-provisioner:0.1.0", given, before_5),
+        ("csi-provisioner:v5.0.0", version_flag, gates_before_v5),
+        ("csi-provisioner:24.10.1", version_flag, gates_before_v5),
+        ("csi-provisioner:1.2.0", version_flag, gates_before_v5),
+        ("csi-provisioner:0.1.0", version_flag, gates_before_v5),
         ("csi-provisioner:v6.99.0", "", "--csi-address=/csi/csi.sock"),
         ("csi-provisioner:0.2.0", "", "--csi-address=/csi/csi.sock"),
         ("csi-attacher:v3.4.0", "", "--default-fstype=ext4"),
@@ -301,7 +311,7 @@ fn a_switched_sidecar_gets_flags_for_the_defaults_of_its_upstream_version() {
     ] {
         assert_eq!(
             command_line(&switch(&chart(&[sidecar]), flags).containers()[0])[1],
-            first,
+            first_argument,
             "{sidecar}"
         );
     }
@@ -309,13 +319,13 @@ fn a_switched_sidecar_gets_flags_for_the_defaults_of_its_upstream_version() {
 
 #[test]
 fn invalid_manifests_or_flags_give_an_error_that_explains_the_mistake() {
-    let good = chart(&[PROVISIONER]);
+    let valid_chart = chart(&[PROVISIONER]);
     for (input, flags, expected) in [
         (&*chart(&["csi-provisioner@sha256:12"]), "", "--sidecar-version=csi-provisioner=vX.Y.Z"),
-        (&good.replace(", namespace: storage", ""), "", "add --namespace"),
-        (&good, "--keep=c7", r#"got "c7""#),
-        (&good, "--sidecar-version=csi-resizer=2", "expected a version"),
-        (&good, "--config=/none.yaml", "cannot read /none.yaml"),
+        (&valid_chart.replace(", namespace: storage", ""), "", "add --namespace"),
+        (&valid_chart, "--keep=c7", r#"got "c7""#),
+        (&valid_chart, "--sidecar-version=csi-resizer=2", "expected a version"),
+        (&valid_chart, "--config=/none.yaml", "cannot read /none.yaml"),
         ("kind: A\n---\nkind: B\na: b: c\n", "", "invalid YAML in line 4"),
         ("{{- if .Values.a }}\nkind: A", "", "Helm template"),
         ("some words", "", "expected Kubernetes objects"),
@@ -347,7 +357,7 @@ fn the_config_flag_adds_a_config_map_and_rbac_permissions_for_a_node_pod() {
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
     let mut input =
         chart(&[&format!("{REGISTRAR} | {hook}"), LIVENESS]).replace(RBAC_MANIFESTS, "");
-    // The second file changes manifests that are already switched.
+    // The second iteration changes manifests that are already switched.
     for (text, resource) in
         [("publish_identity: true\n", "csinodes"), ("startup_taint: a.io/b", "nodes")]
     {
@@ -409,12 +419,14 @@ fn concatenated_json_objects_give_the_same_containers_as_yaml() {
 /// Generates a provisioner, an attacher, a resizer and a snapshotter with random versions and
 /// flags, as input for [`chart`].
 fn random_controller_sidecars() -> impl Strategy<Value = Vec<String>> {
-    let some = |flags: &'static str, most| {
-        subsequence(Vec::from_iter(flags.split(' ')), 0..=most).prop_map(|flags| flags.join(" "))
+    let random_flags = |flags: &'static str, max_count| {
+        subsequence(Vec::from_iter(flags.split(' ')), 0..=max_count)
+            .prop_map(|flags| flags.join(" "))
     };
     let shared = "--leader-election -leader-election=F --leader-election-namespace=a --resync=1h \
         --retry-interval-max=300s --retry-interval-max=.5h --feature-gates=ReleaseLeaderElectionOnExit=0";
-    let limits = "--timeout=10s -timeout=1.5m --timeout=60s --workers=0x10 --worker-threads=10";
+    let limit_flags =
+        "--timeout=10s -timeout=1.5m --timeout=60s --workers=0x10 --worker-threads=10";
     let sidecars = [
         (
             "csi-provisioner",
@@ -438,15 +450,19 @@ fn random_controller_sidecars() -> impl Strategy<Value = Vec<String>> {
             "--extra-create-metadata=t --snapshot-name-prefix=s --snapshot-timeout=9s",
         ),
     ];
-    let sidecars = sidecars.map(|(name, versions, own)| {
-        let rare = prop_oneof![2 => Just(String::new()), 1 => some(shared, 1)];
-        (select(Vec::from_iter(versions.split(' '))), some(own, 3), some(limits, 2), rare).prop_map(
-            move |(version, own, limits, rare)| {
-                format!("{name}:v{version} SHARED {own} {limits} {rare}")
-            },
+    let sidecars = sidecars.map(|(name, versions, own_flags)| {
+        let rare = prop_oneof![2 => Just(String::new()), 1 => random_flags(shared, 1)];
+        (
+            select(Vec::from_iter(versions.split(' '))),
+            random_flags(own_flags, 3),
+            random_flags(limit_flags, 2),
+            rare,
         )
+            .prop_map(move |(version, own, limit_flags, rare)| {
+                format!("{name}:v{version} SHARED {own} {limit_flags} {rare}")
+            })
     });
-    (sidecars, some(shared, 3))
+    (sidecars, random_flags(shared, 3))
         .prop_map(|(lines, shared)| lines.map(|line| line.replace("SHARED", &shared)).to_vec())
 }
 

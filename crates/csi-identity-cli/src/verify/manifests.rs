@@ -42,16 +42,17 @@ impl ManifestFlags {
 /// flags are checked only if the manifests show all arguments.
 pub(super) fn validate_agent_arguments(
     arguments: &[String],
-    is_complete: bool,
+    has_all_arguments: bool,
 ) -> Result<(), String> {
     thread_local!(static PARSER: RefCell<clap::Command> = RefCell::new(Cli::command()));
     let line = ["csi-identity"].into_iter().chain(arguments.iter().map(String::as_str));
     let matches = PARSER.with_borrow_mut(|parser| parser.try_get_matches_from_mut(line));
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(Cli { command: Command::Agent(agent), .. }) if is_complete => {
+        Ok(Cli { command: Command::Agent(agent), .. }) if has_all_arguments => {
             agent.controllers.resolve_mode().map(drop).map_err(|error| error.to_string())
         }
-        // A variable of the container can supply a required value.
+        // A missing argument is no error, because an environment variable of the container can
+        // supply the value.
         Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
             let text = error.to_string();
             Err(text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())

@@ -39,8 +39,15 @@ pub(super) enum VerifyResults {
 
 /// Writes the report of a run to all outputs that the user has requested.
 pub(super) struct ReportWriter<'a> {
-    outputs: Vec<(&'a ReportOutput, Option<File>)>,
+    outputs: Vec<OpenOutput<'a>>,
     stdout: &'a mut dyn Write,
+}
+
+/// A requested output of the report, with its open file.
+struct OpenOutput<'a> {
+    output: &'a ReportOutput,
+    /// The file for the report, or `None` if the report goes to standard output.
+    file: Option<File>,
 }
 
 impl<'a> ReportWriter<'a> {
@@ -50,44 +57,47 @@ impl<'a> ReportWriter<'a> {
         outputs: &'a [ReportOutput],
         stdout: &'a mut dyn Write,
     ) -> anyhow::Result<Self> {
-        let mut opened: Vec<(&ReportOutput, _)> = Vec::new();
+        let mut opened: Vec<OpenOutput<'a>> = Vec::new();
         for output in outputs {
-            let file = output.path.as_ref().map(|path| {
-                let is_taken = opened.iter().any(|(other, _)| other.path == output.path);
-                ensure!(
-                    !(is_taken && path.is_file()),
-                    "two formats cannot share {}",
-                    path.display()
-                );
-                File::create(path).with_context(|| format!("cannot write {}", path.display()))
-            });
-            opened.push((output, file.transpose()?));
+            let Some(path) = &output.path else {
+                opened.push(OpenOutput { output, file: None });
+                continue;
+            };
+            // Several formats may share a device or a pipe, but not a regular file.
+            let is_taken = opened.iter().any(|other| other.output.path == output.path);
+            ensure!(!(is_taken && path.is_file()), "two formats cannot share {}", path.display());
+            let file =
+                File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
+            opened.push(OpenOutput { output, file: Some(file) });
         }
         Ok(Self { outputs: opened, stdout })
     }
 
     /// Writes the report to every output, even if one output fails, and returns the first error.
     pub(super) fn write(&mut self, render: impl Fn(ReportFormat) -> String) -> anyhow::Result<()> {
-        let mut result = Ok(());
-        for (output, file) in &mut self.outputs {
+        let mut first_error = Ok(());
+        for OpenOutput { output, file } in &mut self.outputs {
             let text = render(output.format);
-            result = result.and(match file {
+            let result = match file {
                 Some(file) => output.overwrite(file, &text),
                 None if output.format == ReportFormat::Text => {
                     write!(self.stdout, "{}", format_for_terminal(&text)).map_err(Into::into)
                 }
                 None => write!(self.stdout, "{text}").map_err(Into::into),
-            });
+            };
+            first_error = first_error.and(result);
         }
-        result
+        first_error
     }
 
     /// Writes the report only to the outputs that are regular files, because only there can a
     /// later report replace this report.
     pub(super) fn write_regular_files(&mut self, results: &VerifyResults) {
-        for (output, file) in &mut self.outputs {
-            if let Some(file) = file.as_mut().filter(|file| is_regular_file(file)) {
-                // The final report will run into the same error, and report it.
+        for OpenOutput { output, file } in &mut self.outputs {
+            if let Some(file) = file
+                && is_regular_file(file)
+            {
+                // Writing the final report will hit the same error, and return it.
                 let _ = output.overwrite(file, &results.render(output.format));
             }
         }
@@ -111,7 +121,7 @@ impl VerifyResults {
 
     /// Returns the text of the report in the given format.
     pub(super) fn render(&self, format: ReportFormat) -> String {
-        let json = |value| {
+        let json_text = |value| {
             let mut text = Vec::new();
             // Writing to memory does not fail.
             let _ = write_json(&mut text, &value);
@@ -119,13 +129,15 @@ impl VerifyResults {
         };
         match (self, format) {
             (Self::Basic(report, notes), ReportFormat::Text) => report.with(notes).to_string(),
-            (Self::Basic(report, notes), ReportFormat::Json) => json(report.with(notes).json()),
+            (Self::Basic(report, notes), ReportFormat::Json) => {
+                json_text(report.with(notes).json())
+            }
             (Self::Basic(report, notes), ReportFormat::Junit) => report.with(notes).junit(),
             (Self::Basic(report, notes), ReportFormat::Markdown) => report.with(notes).markdown(),
             (Self::Basic(report, notes), ReportFormat::Github) => report.with(notes).github(),
             (Self::WithVolumes(report), ReportFormat::Github) => report.github(),
             (Self::WithVolumes(report), ReportFormat::Text) => report.to_string(),
-            (Self::WithVolumes(report), ReportFormat::Json) => json(report.json()),
+            (Self::WithVolumes(report), ReportFormat::Json) => json_text(report.json()),
             (Self::WithVolumes(report), ReportFormat::Junit) => report.junit(),
             (Self::WithVolumes(report), ReportFormat::Markdown) => report.markdown(),
         }
@@ -136,13 +148,13 @@ impl ReportOutput {
     /// Replaces the content of the report file with `text`. A pipe or device is written without
     /// truncation.
     fn overwrite(&self, file: &mut File, text: &str) -> anyhow::Result<()> {
-        let emptied = if is_regular_file(file) {
+        let truncation = if is_regular_file(file) {
             file.set_len(0).and_then(|()| file.rewind())
         } else {
             Ok(())
         };
         let path = self.path.clone().unwrap_or_default();
-        emptied
+        truncation
             .and_then(|()| file.write_all(text.as_bytes()))
             .with_context(|| format!("cannot write {}", path.display()))
     }

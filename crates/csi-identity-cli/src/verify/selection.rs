@@ -25,8 +25,8 @@ impl RuleSelection {
     /// Returns whether `--only` and `--skip` select this rule as a whole. Selectors for single
     /// cases are ignored.
     pub(super) fn includes(&self, rule: &Rule) -> bool {
-        let is_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
-        (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
+        let is_listed_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
+        (self.only.is_empty() || is_listed_in(&self.only)) && !is_listed_in(&self.skip)
     }
 
     /// Returns the rules that `--list` shows: each rule that is selected as a whole, or of which
@@ -34,11 +34,11 @@ impl RuleSelection {
     pub(super) fn listing(&self) -> Listing {
         Listing::new(|rule| {
             let cases = volumes::cases(Some(rule.id));
-            let is_case = |selector: &String| match selector.split_once(':') {
+            let selects_a_case = |selector: &String| match selector.split_once(':') {
                 Some((id, _)) => id == rule.id,
                 None => cases.iter().any(|case| case.contains(selector)),
             };
-            self.includes(rule) || self.only.iter().any(is_case)
+            self.includes(rule) || self.only.iter().any(selects_a_case)
         })
     }
 
@@ -61,10 +61,10 @@ impl RuleSelection {
                 tracing::warn!("--only: the rule {id} is retired, and is not tested");
                 continue;
             }
-            let is_it = |rule: &Rule| rule.id == id;
-            let (is_given, flag) = if basic_rules().any(is_it) {
+            let has_id = |rule: &Rule| rule.id == id;
+            let (has_required_flag, required_flag) = if basic_rules().any(has_id) {
                 (has_driver, "--endpoint or --command")
-            } else if manifests::rules().any(is_it) {
+            } else if manifests::rules().any(has_id) {
                 if id != selector {
                     bail!("--only takes {id} without a case; --skip takes its cases");
                 }
@@ -72,8 +72,8 @@ impl RuleSelection {
             } else {
                 (has_volumes, "--volumes")
             };
-            if !is_given {
-                bail!("{selector} needs {flag}");
+            if !has_required_flag {
+                bail!("{selector} needs {required_flag}");
             }
         }
         Ok(())
@@ -106,17 +106,23 @@ fn parse_selector(text: &str) -> Result<String, String> {
     if volumes::cases(None).contains(&text) {
         return Ok(text.to_owned());
     }
-    let (id, case) = text.split_once(':').map_or((text, None), |(id, case)| (id, Some(case)));
+    let (id, case) = match text.split_once(':') {
+        Some((id, case)) => (id, Some(case)),
+        None => (text, None),
+    };
     if let Some(retired) = RETIRED_RULES.iter().find(|retired| refers_to_rule(id, retired)) {
         return Ok((*retired).to_owned());
     }
     let id = parse_rule(id)?.id;
     let Some(case) = case else { return Ok(id.to_owned()) };
-    // The cases of a rule about manifests are the user's objects.
+    // The cases of a rule about manifests are the user's objects, so any case is accepted.
     let is_about_manifests = manifests::rules().any(|rule| rule.id == id);
-    match &*volumes::cases(Some(id)) {
-        cases if is_about_manifests || cases.contains(&case) => Ok(format!("{id}:{case}")),
-        [] => Err(format!("{id} has no cases")),
-        cases => Err(format!("expected one of these cases of {id}: {}", cases.join(", "))),
+    let cases = volumes::cases(Some(id));
+    if is_about_manifests || cases.contains(&case) {
+        return Ok(format!("{id}:{case}"));
     }
+    if cases.is_empty() {
+        return Err(format!("{id} has no cases"));
+    }
+    Err(format!("expected one of these cases of {id}: {}", cases.join(", ")))
 }

@@ -83,17 +83,13 @@ impl VolumeFlags {
         }
         ensure!(cfg!(target_os = "linux"), "--volumes needs Linux");
         let mut options = Options::default();
-        let mut read = |files: &[PathBuf], add: fn(&mut Classes, &str) -> io::Result<()>| {
-            files.iter().try_for_each(|file| {
-                let text = read_limited(file, MAX_FILE_MIB).map_err(Into::into).and_then(decode);
-                let added = text.and_then(|text| Ok(add(&mut options.classes, &text)?));
-                added.with_context(|| format!("cannot use {}", file.display()))
-            })
-        };
-        read(&self.classes, Classes::read_parameters)?;
-        read(self.snapshot_class.as_slice(), Classes::read_snapshot_parameters)?;
-        read(&self.secrets, Classes::read)?;
-        self.class_name.iter().for_each(|name| options.classes.choose(name));
+        let classes = &mut options.classes;
+        read_files(&self.classes, classes, Classes::read_parameters)?;
+        read_files(self.snapshot_class.as_slice(), classes, Classes::read_snapshot_parameters)?;
+        read_files(&self.secrets, classes, Classes::read)?;
+        for name in &self.class_name {
+            classes.choose(name);
+        }
         options.restart_command = self.restart_command.clone();
         options.list_command = self.list_command.clone();
         options.other_node_id = self.other_node_id.clone();
@@ -108,6 +104,22 @@ impl VolumeFlags {
     }
 }
 
+/// Reads each file, and adds its text to `classes` with the function `add`.
+fn read_files(
+    files: &[PathBuf],
+    classes: &mut Classes,
+    add: fn(&mut Classes, &str) -> io::Result<()>,
+) -> anyhow::Result<()> {
+    let mut read_file = |file: &PathBuf| -> anyhow::Result<()> {
+        let text = decode(read_limited(file, MAX_FILE_MIB)?)?;
+        Ok(add(classes, &text)?)
+    };
+    for file in files {
+        read_file(file).with_context(|| format!("cannot use {}", file.display()))?;
+    }
+    Ok(())
+}
+
 /// Parses an attribute of an inline volume, which has the form `KEY=VALUE`.
 fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
@@ -117,27 +129,33 @@ fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
 /// Parses the value of `--volume-size`, such as `1Gi` or `20G`, into bytes. A plain number is in
 /// MiB. The size must be between 16Mi and 1024Ti.
 fn parse_size(text: &str) -> Result<u64, &'static str> {
+    const INVALID_SIZE: &str = "expected a size such as 512Mi or 1Gi";
     let number = text.trim_end_matches(char::is_alphabetic);
+    let is_plain_number = number == text;
     let unit: u64 = match text[number.len()..].trim_end_matches('B') {
-        "" if number == text => MIB,
+        "" if is_plain_number => MIB,
         "Mi" => MIB,
         "Gi" => 1 << 30,
         "Ti" => 1 << 40,
         "M" => 1_000_000,
         "G" => 1_000_000_000,
         "T" => 1_000_000_000_000,
-        _ => 0,
+        _ => return Err(INVALID_SIZE),
     };
-    let bytes = number.parse::<f64>().ok().filter(|_| unit > 0).map(|number| number * unit as f64);
-    match bytes.ok_or("expected a size such as 512Mi or 1Gi")? {
-        bytes if bytes < (16 * MIB) as f64 => Err("expected at least 16Mi"),
-        // csi-sanity takes bytes, and each size that it could be given is this large in MiB.
-        bytes if number == text && bytes >= (16 * MIB * MIB) as f64 => {
-            Err("a plain number is in MiB, not in bytes; add a unit, as in 1Gi")
-        }
-        bytes if bytes > (1_u64 << 50) as f64 => Err("expected at most 1024Ti"),
-        bytes => Ok(bytes.ceil() as u64),
+    let number: f64 = number.parse().map_err(|_| INVALID_SIZE)?;
+    let bytes = number * unit as f64;
+    if bytes < (16 * MIB) as f64 {
+        return Err("expected at least 16Mi");
     }
+    // csi-sanity takes its size in bytes. Any usable byte count is at least this large when it is
+    // read as MiB.
+    if is_plain_number && bytes >= (16 * MIB * MIB) as f64 {
+        return Err("a plain number is in MiB, not in bytes; add a unit, as in 1Gi");
+    }
+    if bytes > (1_u64 << 50) as f64 {
+        return Err("expected at most 1024Ti");
+    }
+    Ok(bytes.ceil() as u64)
 }
 
 #[cfg(test)]
