@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use crate::cli_process::{CliProcess, free_port, run_cli, wait_for};
+use crate::cli_process::{CliProcess, HttpResponse, free_port, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 /// The YAML settings that make a check run often and fail after one failure.
@@ -19,9 +19,9 @@ const FAST_TIMING: &str = "interval: 50ms, failure_threshold: 1";
 /// Replaces the node's configuration file by swapping a symlink, as the kubelet does for a
 /// ConfigMap. Returns the path of the file.
 fn write_config(node: &TestNode, text: &str) -> String {
-    let version = tempfile::tempdir_in(node.path("")).unwrap().keep();
-    fs::write(version.join("config.yaml"), text).unwrap();
-    symlink(version, node.path("..data_tmp")).unwrap();
+    let version_directory = tempfile::tempdir_in(node.path("")).unwrap().keep();
+    fs::write(version_directory.join("config.yaml"), text).unwrap();
+    symlink(version_directory, node.path("..data_tmp")).unwrap();
     fs::rename(node.path("..data_tmp"), node.path("..data")).unwrap();
     _ = symlink("..data/config.yaml", node.path("config.yaml"));
     node.path("config.yaml")
@@ -39,36 +39,35 @@ fn start_sidecar(name: &str, flags: &str, config: &str) -> CliProcess {
 
 /// Waits until a GET request for `path` returns this status code and a body that contains `text`.
 #[track_caller]
-fn wait_for_response(program: &CliProcess, path: &str, code: u16, text: &str) {
+fn wait_for_response(process: &CliProcess, path: &str, code: u16, text: &str) {
     wait_for(|| {
-        let response = program.http_get(path);
-        response.0 == code && response.1.contains(text)
+        let response = process.http_get(path);
+        response.status == code && response.body.contains(text)
     });
 }
 
 #[test]
 fn a_failing_check_fails_readyz_but_not_healthz_or_livez() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let port = free_port();
     let check = format!("name: array, tcp: \"127.0.0.1:{port}\", on_failure: error, {FAST_TIMING}");
     let agent = start_agent_with_config(&node, &format!("checks: [{{{check}}}]"));
-    // Pods need a registered plugin to terminate.
+    // The driver must be registered despite the failing check, or its pods could not terminate.
     let _kubelet = node.start_kubelet_for(&agent, "");
     wait_for_registration_state(&agent, "registered");
     for is_open in [false, true, false] {
         let _array = is_open.then(|| TcpListener::bind(("127.0.0.1", port)).unwrap());
-        match is_open {
-            true => wait_for_response(&agent, "/readyz", 200, "ok"),
-            false => {
-                wait_for_response(&agent, "/readyz", 503, "array: cannot connect to 127.0.0.1");
-            }
+        if is_open {
+            wait_for_response(&agent, "/readyz", 200, "ok");
+        } else {
+            wait_for_response(&agent, "/readyz", 503, "array: cannot connect to 127.0.0.1");
         }
         let value = u8::from(is_open);
         wait_for_response(&agent, "/metrics", 200, &format!("csi_plugin_ready {value}"));
         wait_for_response(&agent, "/metrics", 200, &format!("passing{{check=\"array\"}} {value}"));
         for path in ["/healthz", "/livez", "/registrationz"] {
-            assert_eq!(agent.http_get(path).0, 200, "{path}");
+            assert_eq!(agent.http_get(path).status, 200, "{path}");
         }
     }
     assert!(agent.stderr().contains("on_failure: error restarts nothing"));
@@ -77,23 +76,27 @@ fn a_failing_check_fails_readyz_but_not_healthz_or_livez() {
 #[test]
 fn readyz_fails_if_the_driver_is_not_ready_although_all_checks_pass() {
     let node = TestNode::new();
-    let _plugin = node.start_unready_driver();
+    let _driver = node.start_unready_driver();
     let agent = start_agent_with_config(&node, "checks: [{name: root, path: /}]");
     wait_for_response(&agent, "/metrics", 200, "csi_check_passing{check=\"root\"} 1");
-    assert_eq!(agent.http_get("/readyz"), (503, "driver responded but is not ready".into()));
+    assert_eq!(
+        agent.http_get("/readyz"),
+        HttpResponse { status: 503, body: "driver responded but is not ready".into() }
+    );
     wait_for_response(&agent, "/metrics", 200, "csi_plugin_ready 0");
 }
 
 #[test]
 fn an_any_of_check_passes_if_one_alternative_passes() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
-    // It accepts connections and never responds.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let hangs = silent.local_addr().unwrap();
-    let [first, second] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let _driver = node.start_driver();
+    // This server accepts connections and never responds.
+    let unresponsive_server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let unresponsive = unresponsive_server.local_addr().unwrap();
+    let first = format!("127.0.0.1:{}", free_port());
+    let second = format!("127.0.0.1:{}", free_port());
     let any_of =
-        format!(r#"[{{http: "http://{hangs}"}}, {{tcp: "{first}"}}, {{tcp: "{second}"}}]"#);
+        format!(r#"[{{http: "http://{unresponsive}"}}, {{tcp: "{first}"}}, {{tcp: "{second}"}}]"#);
     let agent = start_agent_with_config(
         &node,
         &format!("checks: [{{name: monitors, any_of: {any_of}, timeout: 1s, {FAST_TIMING}}}]"),
@@ -103,7 +106,7 @@ fn an_any_of_check_passes_if_one_alternative_passes() {
             &agent,
             "/readyz",
             503,
-            &format!("within 1s from {hangs}, and cannot connect"),
+            &format!("within 1s from {unresponsive}, and cannot connect"),
         );
         let _monitor = TcpListener::bind(address).unwrap();
         wait_for_response(&agent, "/readyz", 200, "ok");
@@ -113,7 +116,7 @@ fn an_any_of_check_passes_if_one_alternative_passes() {
 #[test]
 fn a_failing_check_with_on_failure_degraded_leaves_the_driver_ready() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let pool = node.path("pool");
     let check = format!("name: archive, path: {pool}, on_failure: degraded, {FAST_TIMING}");
     let agent = start_agent_with_config(&node, &format!("checks: [{{{check}}}]"));
@@ -121,13 +124,13 @@ fn a_failing_check_with_on_failure_degraded_leaves_the_driver_ready() {
     wait_for_response(&agent, "/metrics", 200, "csi_check_passing{check=\"archive\"} 0");
     wait_for_response(&agent, "/metrics", 200, "csi_plugin_ready 1");
     fs::create_dir(pool).unwrap();
-    wait_for(|| !agent.http_get("/readyz?verbose").1.contains("faults"));
+    wait_for(|| !agent.http_get("/readyz?verbose").body.contains("faults"));
 }
 
 #[test]
 fn two_checks_with_the_same_name_both_affect_readiness() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = start_agent_with_config(
         &node,
         "checks: [{name: pool, path: /}, {name: pool, path: /no/pool}]",
@@ -139,7 +142,7 @@ fn two_checks_with_the_same_name_both_affect_readiness() {
 #[test]
 fn the_agent_reloads_a_valid_config_file_and_ignores_an_invalid_edit() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let runs = node.path("runs");
     let kept = format!("{{name: kept, exec: [sh, -c, echo >>{runs}], interval: 1h, timeout: 20s}}");
     let agent = start_agent_with_config(&node, &format!("checks: [{kept}]"));
@@ -151,14 +154,14 @@ fn the_agent_reloads_a_valid_config_file_and_ignores_an_invalid_edit() {
         write_config(&node, invalid);
         wait_for(|| agent.stderr().contains(error));
         wait_for_response(&agent, "/readyz?verbose", 503, "config.yaml is invalid");
-        assert!(agent.http_get("/readyz").1.starts_with("pool: /no/pool"));
-        assert!(agent.http_get("/metrics").1.contains("csi_identity_config_valid 0"));
+        assert!(agent.http_get("/readyz").body.starts_with("pool: /no/pool"));
+        assert!(agent.http_get("/metrics").body.contains("csi_identity_config_valid 0"));
     }
 
     write_config(&node, &format!("checks: [{kept}]\ngate_on_readiness: true"));
     wait_for_response(&agent, "/metrics", 200, "csi_identity_config_valid 1");
     wait_for_response(&agent, "/readyz", 200, "ok");
-    assert!(!agent.http_get("/metrics").1.contains("pool"));
+    assert!(!agent.http_get("/metrics").body.contains("pool"));
     assert_eq!(fs::read_to_string(runs).unwrap(), "\n", "the unchanged check was started again");
 }
 
@@ -166,7 +169,7 @@ fn the_agent_reloads_a_valid_config_file_and_ignores_an_invalid_edit() {
 fn serve_reloads_its_config_file_after_an_edit() {
     let node = TestNode::new();
     let file = write_config(&node, "checks: [{name: pool, path: /no/pool}]");
-    let _plugin = node.start_driver_with(&format!("--config {file}"));
+    let _driver = node.start_driver_with(&format!("--config {file}"));
     let probe = format!("probe -e {}", node.socket());
     assert_eq!(run_cli(&probe).code, 1);
     write_config(&node, "checks: [{name: pool, path: /}]");
@@ -178,18 +181,18 @@ fn serve_reloads_its_config_file_after_an_edit() {
 #[test]
 fn an_invalid_config_file_stops_the_agent_only_if_given_with_the_config_flag() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let file = write_config(&node, "checks: [{name: pool, pth: /}]");
     node.start_agent(&format!("--config {file}")).wait().assert_exit(2, &["pth"]);
 
-    // The address is as Huawei's chart writes it.
+    // Huawei's chart writes the IPv4 address in brackets like this.
     let flags = format!("--csi-address={} --http-endpoint=[127.0.0.1]:PORT", node.socket());
     let livenessprobe = start_sidecar("livenessprobe", &flags, &file);
     wait_for_response(&livenessprobe, "/healthz?verbose", 200, "config.yaml is invalid");
     assert!(livenessprobe.stderr().contains("pth"));
     write_config(&node, "checks: [{name: pool, path: /no/pool}]");
     wait_for_response(&livenessprobe, "/readyz", 503, "pool: /no/pool");
-    assert_eq!(livenessprobe.http_get("/healthz"), (200, "ok".into()));
+    assert_eq!(livenessprobe.http_get("/healthz"), HttpResponse { status: 200, body: "ok".into() });
 }
 
 #[test]
@@ -233,7 +236,7 @@ fn config_check_rejects_an_invalid_check_and_says_what_is_expected() {
 #[test]
 fn a_failing_check_is_reported_while_another_check_has_no_result_yet() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let slow = "{name: slow, path: /, interval: 1h, success_threshold: 2}";
     let agent = start_agent_with_config(
         &node,
@@ -245,7 +248,7 @@ fn a_failing_check_is_reported_while_another_check_has_no_result_yet() {
 #[test]
 fn renaming_a_failing_check_does_not_make_the_driver_ready() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = start_agent_with_config(&node, "checks: [{name: old, path: /no/pool}]");
     wait_for_response(&agent, "/readyz", 503, "old: /no/pool");
     write_config(&node, "checks: [{name: new, exec: [sleep, '30'], timeout: 1m}]");
@@ -265,7 +268,7 @@ fn a_manifest_value_that_looks_like_a_huge_float_is_valid() {
 #[test]
 fn an_http_check_accepts_a_slow_redirect_and_waits_between_requests() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let array = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/redfish/v1/$metadata", array.local_addr().unwrap());
     let (sender, requests) = mpsc::channel();
@@ -282,22 +285,23 @@ fn an_http_check_accepts_a_slow_redirect_and_waits_between_requests() {
         &format!("checks: [{{name: array, http: '{url}', interval: 0s}}]"),
     );
     wait_for_response(&agent, "/readyz", 200, "ok");
-    let [first, second] = [(); 2].map(|()| requests.recv_timeout(Duration::from_secs(30)).unwrap());
+    let first = requests.recv_timeout(Duration::from_secs(30)).unwrap();
+    let second = requests.recv_timeout(Duration::from_secs(30)).unwrap();
     assert!(second - first > Duration::from_secs(3));
 }
 
 #[test]
 fn all_health_endpoints_fail_after_the_driver_socket_is_deleted() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
-    // `serve` would restore its own path.
+    let _driver = node.start_driver();
+    // The test uses a hard link, because `serve` would recreate the socket at its own path.
     let socket = node.path("second-name.sock");
     fs::hard_link(node.socket(), &socket).unwrap();
     let agent = CliProcess::start(&format!("agent -e {socket} --http-endpoint 127.0.0.1:PORT"));
     wait_for_response(&agent, "/healthz", 200, "ok");
     fs::remove_file(socket).unwrap();
     assert_eq!(
-        ["/healthz", "/livez", "/readyz"].map(|path| agent.http_get(path).0),
+        ["/healthz", "/livez", "/readyz"].map(|path| agent.http_get(path).status),
         [500, 503, 503]
     );
 }
@@ -305,9 +309,10 @@ fn all_health_endpoints_fail_after_the_driver_socket_is_deleted() {
 #[test]
 fn serve_registers_without_waiting_for_readiness_after_a_config_edit() {
     let node = TestNode::new();
-    let (file, flags) = (write_config(&node, "checks: []"), node.registration_flags());
-    let plugin = node.start_driver_with(&format!("--config {file} --node-id a {flags}"));
+    let file = write_config(&node, "checks: []");
+    let flags = node.registration_flags();
+    let driver = node.start_driver_with(&format!("--config {file} --node-id a {flags}"));
     write_config(&node, "probe: {ready: false}");
-    wait_for(|| plugin.stderr().contains("registering it anyway"));
-    assert!(!plugin.stderr().contains("not ready yet"));
+    wait_for(|| driver.stderr().contains("registering it anyway"));
+    assert!(!driver.stderr().contains("not ready yet"));
 }

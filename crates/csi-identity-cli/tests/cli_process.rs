@@ -45,7 +45,8 @@ impl CliProcess {
         for variable in ["CSI_ENDPOINT", "CSI_IDENTITY_CONFIG", "COLUMNS", "NO_COLOR"] {
             command.env_remove(variable);
         }
-        let (stdout, stderr) = (NamedTempFile::new().unwrap(), NamedTempFile::new().unwrap());
+        let stdout = NamedTempFile::new().unwrap();
+        let stderr = NamedTempFile::new().unwrap();
         command.stdin(Stdio::null());
         command.stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
         let child = prepare(&mut command).spawn().unwrap();
@@ -97,15 +98,16 @@ impl CliProcess {
 
     /// Waits until the process listens on its port, sends a GET request, and returns the response.
     #[track_caller]
-    pub(crate) fn http_get(&self, path: &str) -> (u16, String) {
+    pub(crate) fn http_get(&self, path: &str) -> HttpResponse {
         let mut stream = poll_until_some(|| TcpStream::connect(("127.0.0.1", self.port)).ok());
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
             .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+        HttpResponse { status, body: body.to_owned() }
     }
 }
 
@@ -117,6 +119,13 @@ impl Drop for CliProcess {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// The status code and the body of an HTTP response.
+#[derive(Debug, PartialEq)]
+pub(crate) struct HttpResponse {
+    pub(crate) status: u16,
+    pub(crate) body: String,
 }
 
 /// The exit code and the output of a `csi-identity` process that has exited.
@@ -172,10 +181,10 @@ pub(crate) fn wait_for(mut condition: impl FnMut() -> bool) {
 
 /// Calls `attempt` until it returns `Some`, and returns that value. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
-pub(crate) fn poll_until_some<T>(mut function: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn poll_until_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        if let Some(value) = function() {
+        if let Some(value) = attempt() {
             return value;
         }
         assert!(start.elapsed() < WAIT_TIMEOUT, "still waiting after {WAIT_TIMEOUT:?}");

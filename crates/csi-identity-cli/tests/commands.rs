@@ -9,7 +9,7 @@ use crate::test_node::{TestNode, wait_for_registration_state};
 
 #[test]
 fn usage_errors_exit_with_2_and_write_only_to_stderr() {
-    for (args, named) in [
+    for (args, expected_text) in [
         ("", "Usage"),
         ("sevre", "sevre"),
         ("serve", "--endpoint"),
@@ -39,7 +39,7 @@ fn usage_errors_exit_with_2_and_write_only_to_stderr() {
         ("man nope", "nope"),
     ] {
         let output = run_cli(args);
-        output.assert_exit(2, &[named]);
+        output.assert_exit(2, &[expected_text]);
         assert_eq!(output.stdout, "", "{args}");
     }
 }
@@ -90,7 +90,7 @@ fn info_prints_the_name_version_and_manifest_of_the_driver() {
     let node = TestNode::new();
     let socket = node.socket();
     run_cli(&format!("info -e {socket}")).assert_exit(2, &[&socket]);
-    let _plugin = node.start_driver_with("--manifest url=https://acme.io");
+    let _driver = node.start_driver_with("--manifest url=https://acme.io");
     run_cli(&format!("info -e {socket}"))
         .assert_exit(0, &["name: disk.acme.io", "vendor_version: 1.2.3", "url: https://acme.io"]);
     let manifest = json!({ "url": "https://acme.io" });
@@ -108,7 +108,7 @@ fn capabilities_prints_the_capabilities_that_the_driver_declares() {
     let node = TestNode::new();
     let socket = node.socket();
     run_cli(&format!("capabilities -e {socket}")).assert_exit(2, &[&socket]);
-    let _plugin = node.start_driver_with("--capability CONTROLLER_SERVICE --expansion online");
+    let _driver = node.start_driver_with("--capability CONTROLLER_SERVICE --expansion online");
     run_cli(&format!("capabilities -e {socket}")).assert_exit(0, &["CONTROLLER_SERVICE", "ONLINE"]);
     assert_eq!(
         run_cli(&format!("capabilities -e {socket} -o json")).json()["capabilities"],
@@ -125,16 +125,16 @@ fn probe_reports_a_ready_unready_failing_or_absent_driver() {
     let probe = format!("probe -e {}", node.socket());
     run_cli(&probe).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.start_driver();
+        let _driver = node.start_driver();
         run_cli(&probe).assert_exit(0, &["ready"]);
         assert_eq!(run_cli(&format!("{probe} -o json")).json()["ready"], true);
     }
     {
-        let _plugin = node.start_unready_driver();
+        let _driver = node.start_unready_driver();
         run_cli(&probe).assert_exit(1, &["not ready"]);
         assert_eq!(run_cli(&format!("{probe} -o json")).json()["ready"], false);
     }
-    let _plugin = node.start_failing_driver();
+    let _driver = node.start_failing_driver();
     run_cli(&probe).assert_exit(1, &["FAILED_PRECONDITION", "NOT_READY", "pool"]);
     assert_eq!(run_cli(&format!("{probe} -o json")).json()["code"], "FAILED_PRECONDITION");
 }
@@ -147,7 +147,7 @@ fn probe_with_wait_retries_until_the_driver_is_ready() {
     let waiting = CliProcess::start(&format!("{wait} --timeout 30s"));
     let file = node.path("ready");
     let check = format!("{{name: file, path: {file}, interval: 100ms, timeout: 100ms}}");
-    let _plugin = node.start_driver_with_config(&format!("checks: [{check}]"));
+    let _driver = node.start_driver_with_config(&format!("checks: [{check}]"));
     run_cli(&format!("{wait} --timeout 1s")).assert_exit(1, &["not ready"]);
     fs::write(file, "").unwrap();
     waiting.wait().assert_exit(0, &["ready"]);
@@ -156,10 +156,13 @@ fn probe_with_wait_retries_until_the_driver_is_ready() {
 #[test]
 fn a_closed_stdout_pipe_does_not_change_the_exit_code() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
-    let (_, closed) = std::io::pipe().unwrap();
+    let _driver = node.start_driver();
+    let (_, closed_pipe) = std::io::pipe().unwrap();
     let probe = format!("probe -e {}", node.socket());
-    assert_eq!(CliProcess::start_with(&probe, |command| command.stdout(closed)).wait().code, 0);
+    assert_eq!(
+        CliProcess::start_with(&probe, |command| command.stdout(closed_pipe)).wait().code,
+        0
+    );
 }
 
 #[test]
@@ -179,12 +182,12 @@ fn explain_lists_the_callers_and_exits_with_1_for_a_failing_driver() {
     let explain = format!("explain -e {}", node.socket());
     run_cli(&explain).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.start_driver();
+        let _driver = node.start_driver();
         let callers = ["kubelet", "node-driver-registrar", "livenessprobe", "external-provisioner"];
         run_cli(&explain).assert_exit(0, &callers);
         run_cli(&format!("{explain} -o json")).json();
     }
-    let _plugin = node.start_failing_driver();
+    let _driver = node.start_failing_driver();
     run_cli(&explain).assert_exit(1, &["FAILED_PRECONDITION"]);
 }
 
@@ -194,23 +197,23 @@ fn verify_passes_a_healthy_driver_and_fails_a_failing_driver() {
     let verify = format!("verify -e {}", node.socket());
     run_cli(&verify).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.start_driver();
+        let _driver = node.start_driver();
         let junit = node.path("report.xml");
         let formats = format!("--format json --format junit={junit}");
         let report = run_cli(&format!("{verify} --profile spec {formats}"));
         assert!(report.code == 0 && report.json().is_object(), "{report:#?}");
         assert!(fs::read_to_string(junit).unwrap().contains("<testsuite"));
         run_cli(&format!("{verify} --profile nomad")).assert_exit(0, &[]);
-        // The same socket can have both services.
-        for same in [format!("--controller-endpoint {}", node.socket()), "--one-socket".into()] {
-            let both = run_cli(&format!("{verify} {same}"));
+        // One socket may serve both the Controller service and the Node service.
+        for flag in [format!("--controller-endpoint {}", node.socket()), "--one-socket".into()] {
+            let both = run_cli(&format!("{verify} {flag}"));
             assert!(both.code == 0 && !both.stdout.contains("--controller-endpoint"), "{both:#?}");
         }
     }
-    let _plugin = node.start_failing_driver();
+    let _driver = node.start_failing_driver();
     let output = run_cli(&verify);
     output.assert_exit(1, &["Probe"]);
-    // A rule can be left out by its ID.
+    // A rule can be skipped by its ID.
     let start = output.stdout.find("CSI-ID-").unwrap();
     let rule = &output.stdout[start..start + "CSI-ID-000".len()];
     assert!(!run_cli(&format!("{verify} --skip {rule}")).stdout.contains(rule));
@@ -222,11 +225,11 @@ fn verify_passes_a_healthy_driver_and_fails_a_failing_driver() {
 #[test]
 fn verify_with_command_starts_the_driver_and_reports_a_failed_start() {
     let verify = |name: &str| {
-        let plugin = format!("{} serve --name {name} --vendor-version 1", binary_path().display());
-        CliProcess::start_with("verify --command", |command| command.arg(plugin)).wait()
+        let driver = format!("{} serve --name {name} --vendor-version 1", binary_path().display());
+        CliProcess::start_with("verify --command", |command| command.arg(driver)).wait()
     };
     verify("disk.acme.io").assert_exit(0, &[]);
-    // This one exits at once.
+    // This driver exits immediately, because its name is invalid.
     assert_ne!(verify("disk_acme").code, 0);
     let missing = ["verify", "--command", "/no/such/driver"];
     let missing = CliProcess::start_with("", |command| command.args(missing)).wait();
@@ -235,11 +238,11 @@ fn verify_with_command_starts_the_driver_and_reports_a_failed_start() {
 
 #[test]
 fn verify_with_one_socket_reports_a_declared_service_that_is_missing() {
-    let plugin = "serve --name disk.acme.io --vendor-version 1 --capability CONTROLLER_SERVICE";
-    let plugin = format!("{} {plugin}", binary_path().display());
+    let driver = "serve --name disk.acme.io --vendor-version 1 --capability CONTROLLER_SERVICE";
+    let driver = format!("{} {driver}", binary_path().display());
     let verify = |options: &str| {
         let verify = format!("verify {options} --only CSI-ID-010,CSI-ID-040 --command");
-        CliProcess::start_with(&verify, |command| command.arg(&plugin)).wait()
+        CliProcess::start_with(&verify, |command| command.arg(&driver)).wait()
     };
     verify("").assert_exit(0, &["--one-socket"]);
     verify("--one-socket").assert_exit(1, &["CONTROLLER_SERVICE is declared"]);
@@ -287,32 +290,32 @@ fn bench_measures_each_rpc_and_exits_with_1_if_calls_fail() {
     let bench = format!("bench --duration 50ms --warmup 0s -e {}", node.socket());
     run_cli(&bench).assert_exit(2, &[&node.socket()]);
     {
-        let _plugin = node.start_driver();
+        let _driver = node.start_driver();
         run_cli(&bench).assert_exit(0, &["GetPluginInfo", "GetPluginCapabilities", "Probe", "p99"]);
         let total =
             &run_cli(&format!("{bench} --concurrency 8 --connections 2 -o json")).json()["total"];
         assert!(total["calls"].as_u64() > Some(0), "{total}");
         assert_eq!(total["failed_calls"], 0);
     }
-    let _plugin = node.start_failing_driver();
+    let _driver = node.start_failing_driver();
     run_cli(&format!("{bench} --rpc probe")).assert_exit(1, &["FAILED_PRECONDITION"]);
 }
 
 #[test]
 fn demo_removes_its_temporary_directory() {
-    let folder = tempfile::tempdir().unwrap();
-    // A container may have no such directory.
-    let temporary = folder.path().join("tmp");
+    let directory = tempfile::tempdir().unwrap();
+    // The directory does not exist yet, because a container image may lack it too.
+    let temporary = directory.path().join("tmp");
     let demo = CliProcess::start_with("demo", |command| command.env("TMPDIR", &temporary));
     demo.wait().assert_exit(0, &["disk.acme.io", "registered", "refused"]);
-    let mut left = fs::read_dir(temporary).unwrap();
-    assert!(left.all(|entry| entry.unwrap().file_type().unwrap().is_file()));
+    let mut remaining_entries = fs::read_dir(temporary).unwrap();
+    assert!(remaining_entries.all(|entry| entry.unwrap().file_type().unwrap().is_file()));
 }
 
 #[test]
 fn kubelet_with_once_exits_with_0_only_if_the_expected_driver_registers() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let _agent = node.start_agent("");
     let once = format!("kubelet --root-dir {} --once --expect", node.path(""));
     run_cli(&format!("{once} disk.acme.io")).assert_exit(0, &["registered disk.acme.io"]);
@@ -325,9 +328,10 @@ fn kubelet_with_once_exits_with_0_only_if_the_expected_driver_registers() {
 #[test]
 fn kubelet_writes_the_node_the_csinode_and_a_call_trace_to_files() {
     let node = TestNode::new();
-    let _plugin = node.start_driver_with("--node-id node-1 --topology acme.io/zone=z1");
+    let _driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=z1");
     let _agent = node.start_agent("");
-    let (objects, trace) = (node.path("objects.yaml"), node.path("trace.md"));
+    let objects = node.path("objects.yaml");
+    let trace = node.path("trace.md");
     let kubelet = node.start_kubelet(&format!("--objects {objects} --trace {trace}"));
     kubelet.wait_for_event("registered", 1);
     wait_for(|| fs::read_to_string(&objects).unwrap().contains("nodeID: node-1"));
@@ -357,7 +361,7 @@ fn wait_registered_succeeds_only_after_the_kubelet_registers_the_driver() {
         assert_eq!(output.code, 1);
         assert!(format!("{output:?}").contains("waiting_for_plugin"), "{output:#?}");
     }
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let _kubelet = node.start_kubelet_for(&agent, "");
     run_cli(&over_http).assert_exit(0, &["registered"]);
     waiting.wait().assert_exit(0, &["registered"]);

@@ -17,7 +17,7 @@ fn check_config(config: &str) -> CliOutput {
     let file = node.path("csi.yaml");
     fs::write(&file, config).unwrap();
     let mut output = run_cli(&format!("config check {file}"));
-    // The path may have digits too.
+    // The path is removed, because its digits could be mistaken for a line or column number.
     for text in [&mut output.stdout, &mut output.stderr] {
         *text = text.replace(&file, "FILE");
     }
@@ -49,8 +49,10 @@ fn config_errors_are_reported_with_line_and_column() {
         let output = check_config(&format!("{PLUGIN_INFO}{config}\n"));
         assert_ne!(output.code, 0, "{config}");
         let text = output.stdout.clone() + &output.stderr;
-        let numbers: Vec<_> =
-            text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty()).collect();
+        let numbers: Vec<_> = text
+            .split(|character: char| !character.is_ascii_digit())
+            .filter(|number| !number.is_empty())
+            .collect();
         assert!(numbers.windows(2).any(|pair| pair == [line, column]), "{config}: {output:#?}");
     }
 }
@@ -76,7 +78,7 @@ fn quoted_numbers_variables_and_short_check_forms_are_accepted() {
 
 #[test]
 fn blank_or_ambiguous_config_values_are_rejected_with_their_position() {
-    for (config, place, message) in [
+    for (config, position, message) in [
         (
             "node: {node_id: $NO_SUCH_NAME}",
             "line 2 column 17",
@@ -101,7 +103,7 @@ fn blank_or_ambiguous_config_values_are_rejected_with_their_position() {
     ] {
         let output = check_config(&format!("{PLUGIN_INFO}{config}\n"));
         assert_ne!(output.code, 0, "{config}");
-        for expected in [place, message] {
+        for expected in [position, message] {
             assert!(output.stderr.contains(expected), "{config}: {output:#?}");
         }
     }
@@ -134,7 +136,7 @@ fn flags_override_the_settings_of_the_config_file() {
         ] }
     }"#;
     fs::write(node.path("csi.json"), config).unwrap();
-    let _plugin =
+    let _driver =
         node.start_driver_with(&format!("--config {} --manifest b=flag", node.path("csi.json")));
     let info = run_cli(&format!("info -o json -e {}", node.socket())).json();
     let manifest = json!({ "a": "file", "b": "flag" });
@@ -166,9 +168,10 @@ fn an_identity_response_in_json_with_comments_works_as_a_config_file() {
         let text = format!("// 示例\r\n{response}\r\n// the end: NOT_READY\r\n");
         check_config(&text).assert_exit(0, &["is valid"]);
         let node = TestNode::new();
-        let (file, socket) = (node.path("response.json"), node.socket());
+        let file = node.path("response.json");
+        let socket = node.socket();
         fs::write(&file, text).unwrap();
-        let _plugin = CliProcess::start(&format!("serve -e {socket} --config {file}"));
+        let _driver = CliProcess::start(&format!("serve -e {socket} --config {file}"));
         wait_for(|| run_cli(&format!("{command} -e {socket} -o json")).stdout.contains(expected));
     }
 }

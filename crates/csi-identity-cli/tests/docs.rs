@@ -18,21 +18,21 @@ fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }
 
-fn directory_entries(folder: &str) -> Vec<PathBuf> {
-    fs::read_dir(repository_root().join(folder))
+fn directory_entries(directory: &str) -> Vec<PathBuf> {
+    fs::read_dir(repository_root().join(directory))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect()
 }
 
 /// Returns the Markdown files in a directory of the repository.
-fn markdown_pages(folder: &str) -> Vec<PathBuf> {
-    let is_page = |path: &PathBuf| path.extension().is_some_and(|it| it == "md");
-    directory_entries(folder).into_iter().filter(is_page).collect()
+fn markdown_pages(directory: &str) -> Vec<PathBuf> {
+    let is_page = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "md");
+    directory_entries(directory).into_iter().filter(is_page).collect()
 }
 
 fn readmes_of_crates() -> Vec<PathBuf> {
-    directory_entries("crates").iter().map(|folder| folder.join("README.md")).collect()
+    directory_entries("crates").iter().map(|directory| directory.join("README.md")).collect()
 }
 
 /// Returns the targets of all links in a Markdown page.
@@ -41,17 +41,27 @@ fn link_targets(page: &Path) -> Vec<String> {
     text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0.to_owned())).collect()
 }
 
+/// A fenced code block of a Markdown page.
+struct CodeBlock {
+    language: String,
+    text: String,
+}
+
 /// Returns the fenced code blocks of a Markdown page.
-fn code_blocks(page: &Path) -> Vec<(String, String)> {
+fn code_blocks(page: &Path) -> Vec<CodeBlock> {
     let page = fs::read_to_string(page).unwrap();
-    // Every second part is a block.
-    let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
-    blocks.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()
+    // Every second part between the fences is a code block.
+    page.split("```")
+        .skip(1)
+        .step_by(2)
+        .filter_map(|block| block.split_once('\n'))
+        .map(|(language, text)| CodeBlock { language: language.to_owned(), text: text.to_owned() })
+        .collect()
 }
 
 /// Runs commands from the docs with bash in `directory`, asserts that they succeed, and returns
 /// their stdout. `/tmp/node` is replaced by a temporary directory, and port 9808 by a free port.
-fn run_in_shell(commands: &str, folder: &Path) -> String {
+fn run_in_shell(commands: &str, directory: &Path) -> String {
     let node = tempfile::tempdir().unwrap();
     let path = node.path().display().to_string();
     symlink(binary_path(), node.path().join("csi-identity")).unwrap();
@@ -61,9 +71,9 @@ fn run_in_shell(commands: &str, folder: &Path) -> String {
         .arg(format!("trap 'kill $(jobs -p) 2>/dev/null || :; wait' EXIT\n{commands}"))
         .env("PATH", format!("{path}:{}", std::env::var("PATH").unwrap()))
         .env("CARGO_INSTALL_ROOT", &path)
-        // Whether it is fast does not matter here.
+        // These settings shorten the build, and the speed of the binary does not matter here.
         .envs([("CARGO_PROFILE_DIST_CODEGEN_UNITS", "16"), ("CARGO_PROFILE_DIST_LTO", "off")])
-        .current_dir(folder)
+        .current_dir(directory)
         .output()
         .unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -93,13 +103,13 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
         readmes.map(|name| repository_root().join(name)).into_iter().chain(markdown_pages("docs"))
     {
         let mut commands = None;
-        for (language, text) in code_blocks(&page) {
+        for CodeBlock { language, text } in code_blocks(&page) {
             match &*language {
                 "sh" if !text.contains("cargo") => {
                     examples.entry(text.clone()).or_insert(None);
                     commands = Some(text);
                 }
-                // What the commands before it print.
+                // A text block shows the output of the preceding commands.
                 "text" => drop(examples.insert(commands.take().unwrap(), Some(text))),
                 _ => {}
             }
@@ -107,9 +117,9 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
     }
     examples.retain(|commands, _| is_selected(commands));
     assert!(!examples.is_empty());
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (commands, expected) in examples {
-        let output = run_in_shell(&commands, folder.path());
+        let output = run_in_shell(&commands, directory.path());
         if let Some(expected) = expected {
             assert_eq!(output, expected, "{commands}");
         }
@@ -121,8 +131,8 @@ fn readmes_show_lines_that_the_demo_prints() {
     let output = cli_process::run_cli("demo").stdout;
     for page in ["README.md", "README.zh-CN.md"] {
         let blocks = code_blocks(&repository_root().join(page));
-        let (_, excerpt) = blocks.iter().find(|(language, _)| language.is_empty()).unwrap();
-        for line in excerpt.lines() {
+        let excerpt = blocks.iter().find(|block| block.language.is_empty()).unwrap();
+        for line in excerpt.text.lines() {
             let without_time =
                 line.trim_start_matches(|character: char| !character.is_alphabetic());
             assert!(output.contains(without_time), "{page}: {line}\n{output}");
@@ -130,7 +140,7 @@ fn readmes_show_lines_that_the_demo_prints() {
     }
 }
 
-/// The example itself is run by the tests of its crate.
+// The tests of the crate csi-identity run the example itself.
 #[test]
 fn readmes_and_guides_contain_the_exact_code_of_the_identity_example() {
     let example =
@@ -138,7 +148,7 @@ fn readmes_and_guides_contain_the_exact_code_of_the_identity_example() {
     let code = example.unwrap().split_once("\n\n").unwrap().1.to_owned();
     for page in ["README.md", "README.zh-CN.md", "docs/guide.md", "docs/guide.zh-CN.md"] {
         assert!(
-            code_blocks(&repository_root().join(page)).iter().any(|(_, text)| *text == code),
+            code_blocks(&repository_root().join(page)).iter().any(|block| block.text == code),
             "{page}"
         );
     }
@@ -148,23 +158,26 @@ fn readmes_and_guides_contain_the_exact_code_of_the_identity_example() {
 fn the_driver_of_the_tutorial_has_at_most_120_lines() {
     let code = code_blocks(&repository_root().join("docs/driver.md"))
         .into_iter()
-        .filter(|(it, _)| it == "rust");
-    let lines = code.map(|(_, text)| text).collect::<Vec<_>>().join("\n").lines().count();
+        .filter(|block| block.language == "rust");
+    let lines = code.map(|block| block.text).collect::<Vec<_>>().join("\n").lines().count();
     assert!((1..=120).contains(&lines), "{lines}");
 }
 
-/// What a crate's README shows is compiled as part of the crate's front page or of an example.
+// The code in a README is not compiled, so it must also appear on the crate's front page or in an
+// example.
 #[test]
 fn readmes_of_crates_show_code_that_compiles() {
-    let lines = |text: &str| -> String {
+    let normalize = |text: &str| -> String {
         let lines = text.lines().map(|line| line.trim_start_matches("//!").trim());
         lines.filter(|line| !line.starts_with("# ")).collect()
     };
     for page in readmes_of_crates() {
-        let sources = ["src/lib.rs", "examples/identity.rs"].map(|it| page.with_file_name(it));
-        let source: String = sources.iter().filter_map(|it| fs::read_to_string(it).ok()).collect();
-        for (_, code) in code_blocks(&page).iter().filter(|(language, _)| language == "rust") {
-            assert!(lines(&source).contains(&lines(code)), "{page:?}:\n{code}");
+        let sources = ["src/lib.rs", "examples/identity.rs"].map(|path| page.with_file_name(path));
+        let source: String =
+            sources.iter().filter_map(|path| fs::read_to_string(path).ok()).collect();
+        for block in code_blocks(&page).iter().filter(|block| block.language == "rust") {
+            let code = &block.text;
+            assert!(normalize(&source).contains(&normalize(code)), "{page:?}:\n{code}");
         }
     }
 }
@@ -172,20 +185,21 @@ fn readmes_of_crates_show_code_that_compiles() {
 #[test]
 fn the_command_reference_names_each_command_and_config_key() {
     let page = fs::read_to_string(repository_root().join("docs/commands.md")).unwrap();
-    let (mut names, schema) = (Vec::new(), cli_process::run_cli("config schema").json());
+    let mut names = Vec::new();
+    let schema = cli_process::run_cli("config schema").json();
     for parent in ["", "config "] {
         let help = cli_process::run_cli(&format!("{parent}--help")).stdout;
         let list = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
         // A long description continues on a line that begins with more spaces.
         let commands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        let commands = commands.filter(|it| !["", "help"].contains(it));
+        let commands = commands.filter(|command| !["", "help"].contains(command));
         names.extend(commands.map(|command| format!("{parent}{command}")));
     }
     collect_schema_keys(&schema, &mut names);
     for name in ["wait-registered", "config check", "vendor_version", "health_service"] {
-        assert!(names.iter().any(|it| it == name), "{name} is not in {names:?}");
+        assert!(names.iter().any(|found| found == name), "{name} is not in {names:?}");
     }
-    // Such as `serve`, `doctor [DRIVER]` and `socket.mode`
+    // The spans are the inline code of the page, such as `doctor [DRIVER]` and `socket.mode`.
     let spans: Vec<_> = page.split('`').skip(1).step_by(2).collect();
     names.retain(|name| {
         let is_command = |span: &str| format!("{span} ").starts_with(&format!("{name} "));
@@ -209,10 +223,10 @@ fn collect_schema_keys(schema: &Value, keys: &mut Vec<String>) {
     match schema {
         Value::Object(object) => {
             let properties = object.get("properties").and_then(Value::as_object);
-            keys.extend(properties.into_iter().flat_map(|it| it.keys().cloned()));
-            object.values().for_each(|it| collect_schema_keys(it, keys));
+            keys.extend(properties.into_iter().flat_map(|properties| properties.keys().cloned()));
+            object.values().for_each(|value| collect_schema_keys(value, keys));
         }
-        Value::Array(list) => list.iter().for_each(|it| collect_schema_keys(it, keys)),
+        Value::Array(list) => list.iter().for_each(|item| collect_schema_keys(item, keys)),
         _ => {}
     }
 }
@@ -223,13 +237,13 @@ fn relative_links_in_the_docs_point_to_existing_files_and_headings() {
     assert!(pages.len() > 10, "{pages:?}");
     for page in pages {
         for link in link_targets(&page) {
-            let (folder, path) = match link.strip_prefix(REPOSITORY_URL) {
+            let (directory, path) = match link.strip_prefix(REPOSITORY_URL) {
                 Some(path) => (repository_root(), path),
                 None if link.contains("://") => continue,
                 None => (page.parent().unwrap().to_owned(), &*link),
             };
             let (file, anchor) = path.split_once('#').unwrap_or((path, ""));
-            let target = if file.is_empty() { page.clone() } else { folder.join(file) };
+            let target = if file.is_empty() { page.clone() } else { directory.join(file) };
             assert!(target.exists(), "{page:?}: {link}");
             if !anchor.is_empty() {
                 let text = fs::read_to_string(target).unwrap();
@@ -243,7 +257,7 @@ fn relative_links_in_the_docs_point_to_existing_files_and_headings() {
     }
 }
 
-/// A package has only the files of its crate.
+// A published package has only the files of its crate, so a relative link would break.
 #[test]
 fn readmes_of_crates_have_no_relative_links() {
     for page in readmes_of_crates() {
@@ -258,7 +272,7 @@ fn both_readmes_link_to_each_docs_page() {
     for readme in ["README.md", "README.zh-CN.md"] {
         let links = link_targets(&repository_root().join(readme));
         for page in markdown_pages("docs") {
-            // Either language will do.
+            // A link to the page in either language is enough.
             let name = page.file_name().unwrap().to_str().unwrap().split('.').next().unwrap();
             let start = format!("docs/{name}.");
             assert!(links.iter().any(|link| link.starts_with(&start)), "{readme}: {page:?}");
@@ -272,25 +286,26 @@ fn heading_anchor(heading: &str) -> String {
     text.replace(|letter: char| !letter.is_alphanumeric() && !"-_".contains(letter), "")
 }
 
-/// Cargo refuses a workspace that is not complete.
+// Cargo refuses to build a workspace that lacks one of its members.
 #[test]
 fn the_docker_build_context_includes_all_workspace_members() {
     let read = |file| fs::read_to_string(repository_root().join(file)).unwrap();
-    let (manifest, files) = (read("Cargo.toml"), read(".dockerignore"));
+    let manifest = read("Cargo.toml");
+    let files = read(".dockerignore");
     let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
     for member in members.split(", ") {
-        let folder = member.trim_matches('"').trim_end_matches("/*");
-        assert!(files.contains(&format!("\n!{folder}\n")), "{folder}");
+        let directory = member.trim_matches('"').trim_end_matches("/*");
+        assert!(files.contains(&format!("\n!{directory}\n")), "{directory}");
     }
 }
 
 #[test]
 #[ignore = "makes an optimised build"]
 fn cargo_commands_of_the_readme_work() {
-    for (language, text) in code_blocks(&repository_root().join("README.md")) {
+    for CodeBlock { language, text } in code_blocks(&repository_root().join("README.md")) {
         let commands = text.lines().filter_map(|line| line.strip_prefix("$ "));
         if language == "console" {
-            // These are the tests.
+            // `cargo test` is skipped, because it would run these tests again.
             for command in commands.filter(|command| !command.starts_with("cargo test")) {
                 run_in_shell(command, &repository_root());
             }
@@ -301,15 +316,16 @@ fn cargo_commands_of_the_readme_work() {
 #[test]
 #[ignore = "compiles a driver outside the workspace"]
 fn the_tutorial_works() {
-    let folder = tempfile::tempdir().unwrap();
-    symlink(repository_root(), folder.path().join("csi-identity")).unwrap();
-    run_in_shell("cargo new images", folder.path());
-    let project = folder.path().join("images");
-    let (manifest, mut code) = (project.join("Cargo.toml"), String::new());
+    let directory = tempfile::tempdir().unwrap();
+    symlink(repository_root(), directory.path().join("csi-identity")).unwrap();
+    run_in_shell("cargo new images", directory.path());
+    let project = directory.path().join("images");
+    let manifest = project.join("Cargo.toml");
+    let mut code = String::new();
     // `interop` builds this driver too.
     let target = repository_root().join("target/interop/newcomer/target");
     let shared_build = format!("export CARGO_TARGET_DIR={target:?} CARGO_PROFILE_DEV_DEBUG=0");
-    for (language, text) in code_blocks(&repository_root().join("docs/driver.md")) {
+    for CodeBlock { language, text } in code_blocks(&repository_root().join("docs/driver.md")) {
         match &*language {
             "toml" => {
                 let package = fs::read_to_string(&manifest).unwrap().replace("[dependencies]", "");

@@ -22,7 +22,7 @@ const DRIVER_NAME: &str = "disk.acme.io";
 /// processes of the test.
 #[derive(Debug)]
 struct FakeHost {
-    folder: TempDir,
+    directory: TempDir,
     /// The inotify watch on `plugins_registry`, which makes the test process look like a kubelet.
     _watch: OwnedFd,
 }
@@ -30,32 +30,32 @@ struct FakeHost {
 impl FakeHost {
     /// Creates a node whose kubelet has this root directory and watches its `plugins_registry`.
     fn new(root: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let registry = format!("{}{root}/plugins_registry", folder.path().display());
+        let directory = tempfile::tempdir().unwrap();
+        let registry = format!("{}{root}/plugins_registry", directory.path().display());
         fs::create_dir_all(&registry).unwrap();
         let watch = inotify::init(CreateFlags::CLOEXEC).unwrap();
         inotify::add_watch(&watch, registry, WatchFlags::CREATE).unwrap();
-        let machine = Self { folder, _watch: watch };
-        machine.add_process(std::process::id(), "kubelet");
-        machine
+        let host = Self { directory, _watch: watch };
+        host.add_process(std::process::id(), "kubelet");
+        host
     }
 
     /// Converts an absolute path on the fake node into the real path inside the temporary
     /// directory.
     fn path(&self, path: &str) -> String {
-        format!("{}{path}", self.folder.path().display())
+        format!("{}{path}", self.directory.path().display())
     }
 
     /// Adds a real process to the fake /proc under the given name. The process appears to have the
     /// temporary directory as its root.
     fn add_process(&self, pid: u32, name: &str) {
-        let folder = self.path(&format!("/proc/{pid}"));
-        fs::create_dir_all(format!("{folder}/net")).unwrap();
-        fs::write(format!("{folder}/comm"), format!("{name}\n")).unwrap();
+        let directory = self.path(&format!("/proc/{pid}"));
+        fs::create_dir_all(format!("{directory}/net")).unwrap();
+        fs::write(format!("{directory}/comm"), format!("{name}\n")).unwrap();
         for file in ["fd", "fdinfo", "mountinfo", "ns", "status"] {
-            symlink(format!("/proc/{pid}/{file}"), format!("{folder}/{file}")).unwrap();
+            symlink(format!("/proc/{pid}/{file}"), format!("{directory}/{file}")).unwrap();
         }
-        symlink(self.folder.path(), format!("{folder}/root")).unwrap();
+        symlink(self.directory.path(), format!("{directory}/root")).unwrap();
     }
 
     /// Starts a driver that creates its sockets below the kubelet root directory `root`.
@@ -66,16 +66,16 @@ impl FakeHost {
     /// Starts a driver that creates its sockets below `root`, but tells the kubelet that its socket
     /// is at `endpoint`.
     fn start_driver_with_endpoint(&self, root: &str, endpoint: &str) -> CliProcess {
-        let (registry, folder) =
-            (format!("{root}/plugins_registry"), format!("{root}/plugins/{DRIVER_NAME}"));
-        for folder in [&registry, &folder] {
-            fs::create_dir_all(self.path(folder)).unwrap();
+        let registry = format!("{root}/plugins_registry");
+        let directory = format!("{root}/plugins/{DRIVER_NAME}");
+        for directory in [&registry, &directory] {
+            fs::create_dir_all(self.path(directory)).unwrap();
         }
         let driver = CliProcess::start(&format!(
             "serve -e {} --name {DRIVER_NAME} --vendor-version 1.2.3 --node-id node-1 --register \
              --plugin-registration-path {} --http-endpoint 127.0.0.1:PORT \
              --kubelet-registration-path {endpoint}",
-            self.path(&format!("{folder}/csi.sock")),
+            self.path(&format!("{directory}/csi.sock")),
             self.path(&registry),
         ));
         wait_for(|| Path::new(&self.path(&format!("{registry}/{DRIVER_NAME}-reg.sock"))).exists());
@@ -87,102 +87,104 @@ impl FakeHost {
     /// process.
     fn update_socket_lists(&self) {
         let sockets = fs::read_to_string("/proc/net/unix").unwrap();
-        let folder = self.path("");
-        let ours = sockets.lines().filter(|line| line.contains(&folder));
-        let ours: String = ours.map(|line| line.replace(&folder, "") + "\n").collect();
+        let directory = self.path("");
+        let own_sockets = sockets.lines().filter(|line| line.contains(&directory));
+        let own_sockets: String =
+            own_sockets.map(|line| line.replace(&directory, "") + "\n").collect();
         for process in fs::read_dir(self.path("/proc")).unwrap() {
-            fs::write(process.unwrap().path().join("net/unix"), &ours).unwrap();
+            fs::write(process.unwrap().path().join("net/unix"), &own_sockets).unwrap();
         }
     }
 
     /// Runs `doctor` on the fake node, and asserts that the command takes less than 5 seconds.
     fn run_doctor(&self, args: &str) -> CliOutput {
         self.update_socket_lists();
-        let (folder, began) = (self.path(""), Instant::now());
-        let output = CliProcess::start_with(&format!("doctor --root {folder} {args}"), |command| {
-            // No other cluster is asked.
-            command.env("KUBECONFIG", self.path("/kubeconfig")).env("NODE_NAME", "node-1")
-        });
+        let directory = self.path("");
+        let start = Instant::now();
+        let output =
+            CliProcess::start_with(&format!("doctor --root {directory} {args}"), |command| {
+                // KUBECONFIG keeps `doctor` from contacting the developer's real cluster.
+                command.env("KUBECONFIG", self.path("/kubeconfig")).env("NODE_NAME", "node-1")
+            });
         let output = output.wait();
-        assert!(began.elapsed() < Duration::from_secs(5), "{output:#?}");
+        assert!(start.elapsed() < Duration::from_secs(5), "{output:#?}");
         output
     }
 
     /// Runs `doctor`, and asserts that it exits with 1 and prints `problem` as its first line.
     #[track_caller]
-    fn assert_first_problem(&self, args: &str, cause: &str) {
+    fn assert_first_problem(&self, args: &str, problem: &str) {
         let output = self.run_doctor(args);
-        assert_eq!((output.code, output.stdout.lines().next()), (1, Some(cause)), "{output:#?}");
+        assert_eq!((output.code, output.stdout.lines().next()), (1, Some(problem)), "{output:#?}");
     }
 }
 
 #[test]
 fn doctor_finds_no_problem_on_a_healthy_node() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    let driver = machine.start_driver(KUBELET_ROOT);
+    let host = FakeHost::new(KUBELET_ROOT);
+    let driver = host.start_driver(KUBELET_ROOT);
     for args in ["", DRIVER_NAME] {
-        machine
-            .run_doctor(args)
+        host.run_doctor(args)
             .assert_exit(0, &["No problem found with disk.acme.io", "Not checked"]);
     }
-    let report = machine.run_doctor("-o json").json();
+    let report = host.run_doctor("-o json").json();
     assert_eq!(report["findings"].as_array().unwrap().len(), 0);
     assert_eq!(report["kubelet"]["root_dir"], KUBELET_ROOT);
-    // The driver still waits for a real one.
-    let state = driver.http_get("/registrationz").1;
+    // The calls of `doctor` must not look like a kubelet to the driver.
+    let state = driver.http_get("/registrationz").body;
     assert!(state.contains("no kubelet has called yet"), "{state}");
 }
 
 #[test]
 fn doctor_reports_a_driver_that_registers_in_the_wrong_kubelet_root() {
     for (root, other) in [("/var/lib/k0s/kubelet", KUBELET_ROOT), (KUBELET_ROOT, "/data/kubelet")] {
-        let machine = FakeHost::new(root);
-        let _driver = machine.start_driver(other);
-        let cause = format!(
+        let host = FakeHost::new(root);
+        let _driver = host.start_driver(other);
+        let problem = format!(
             "disk.acme.io registers in {other}, but the kubelet's root directory is {root}."
         );
-        machine.assert_first_problem(DRIVER_NAME, &cause);
-        machine.assert_first_problem("", &cause);
+        host.assert_first_problem(DRIVER_NAME, &problem);
+        host.assert_first_problem("", &problem);
     }
 }
 
 #[test]
 fn doctor_accepts_a_symlink_from_the_default_root_to_the_kubelet_root() {
-    let machine = FakeHost::new("/data/kubelet");
-    fs::create_dir_all(machine.path("/var/lib")).unwrap();
-    symlink("/data/kubelet", machine.path(KUBELET_ROOT)).unwrap();
-    let _driver = machine.start_driver("/data/kubelet");
-    machine.run_doctor("").assert_exit(0, &["No problem found"]);
+    let host = FakeHost::new("/data/kubelet");
+    fs::create_dir_all(host.path("/var/lib")).unwrap();
+    symlink("/data/kubelet", host.path(KUBELET_ROOT)).unwrap();
+    let _driver = host.start_driver("/data/kubelet");
+    host.run_doctor("").assert_exit(0, &["No problem found"]);
 }
 
 #[test]
 fn doctor_reports_a_driver_that_does_not_respond() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    fs::create_dir_all(machine.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"))).unwrap();
+    let host = FakeHost::new(KUBELET_ROOT);
+    fs::create_dir_all(host.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"))).unwrap();
     let socket = format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}/csi.sock");
-    let _driver = UnixListener::bind(machine.path(&socket)).unwrap();
-    let cause = format!("disk.acme.io does not respond on {socket}: no answer within 2s.");
-    machine.assert_first_problem(DRIVER_NAME, &cause);
+    let _driver = UnixListener::bind(host.path(&socket)).unwrap();
+    let problem = format!("disk.acme.io does not respond on {socket}: no answer within 2s.");
+    host.assert_first_problem(DRIVER_NAME, &problem);
 }
 
 #[test]
 fn doctor_reports_the_stale_registration_socket_of_a_killed_driver() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    let driver = machine.start_driver(KUBELET_ROOT);
+    let host = FakeHost::new(KUBELET_ROOT);
+    let driver = host.start_driver(KUBELET_ROOT);
     driver.signal(Signal::KILL);
     driver.wait();
-    let cause =
+    let problem =
         "The registration socket of disk.acme.io was left behind: no process listens on it.";
-    machine.assert_first_problem("", cause);
+    host.assert_first_problem("", problem);
 }
 
 #[test]
 fn doctor_reports_a_deleted_registration_socket() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    let socket = machine.path(&format!("{KUBELET_ROOT}/plugins_registry/{DRIVER_NAME}-reg.sock"));
+    let host = FakeHost::new(KUBELET_ROOT);
+    let socket = host.path(&format!("{KUBELET_ROOT}/plugins_registry/{DRIVER_NAME}-reg.sock"));
     let _registrar = UnixListener::bind(&socket).unwrap();
     fs::remove_file(socket).unwrap();
-    machine.assert_first_problem(
+    host.assert_first_problem(
         "",
         "The registration socket of disk.acme.io was deleted, and its registrar does not notice.",
     );
@@ -190,11 +192,11 @@ fn doctor_reports_a_deleted_registration_socket() {
 
 #[test]
 fn doctor_reports_an_absent_driver_and_suggests_a_similar_name() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    machine.assert_first_problem("", "No CSI driver runs on this node.");
-    let _driver = machine.start_driver(KUBELET_ROOT);
-    machine.assert_first_problem("efs.csi.aws.com", "efs.csi.aws.com does not run on this node.");
-    machine.assert_first_problem(
+    let host = FakeHost::new(KUBELET_ROOT);
+    host.assert_first_problem("", "No CSI driver runs on this node.");
+    let _driver = host.start_driver(KUBELET_ROOT);
+    host.assert_first_problem("efs.csi.aws.com", "efs.csi.aws.com does not run on this node.");
+    host.assert_first_problem(
         "disk.amce.io",
         "This node has no driver disk.amce.io, but it has disk.acme.io.",
     );
@@ -202,9 +204,9 @@ fn doctor_reports_an_absent_driver_and_suggests_a_similar_name() {
 
 #[test]
 fn doctor_reports_a_registration_path_that_exists_only_in_the_container() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    let _driver = machine.start_driver_with_endpoint(KUBELET_ROOT, "/csi/csi.sock");
-    let output = machine.run_doctor("");
+    let host = FakeHost::new(KUBELET_ROOT);
+    let _driver = host.start_driver_with_endpoint(KUBELET_ROOT, "/csi/csi.sock");
+    let output = host.run_doctor("");
     let expected = format!(
         "Set --kubelet-registration-path to {KUBELET_ROOT}/plugins/{DRIVER_NAME}/csi.sock."
     );
@@ -213,26 +215,26 @@ fn doctor_reports_a_registration_path_that_exists_only_in_the_container() {
 
 #[test]
 fn doctor_reports_a_kubelet_that_does_not_watch_a_recreated_plugins_registry() {
-    let machine = FakeHost::new(KUBELET_ROOT);
+    let host = FakeHost::new(KUBELET_ROOT);
     let registry = format!("{KUBELET_ROOT}/plugins_registry");
-    fs::remove_dir(machine.path(&registry)).unwrap();
-    let _driver = machine.start_driver(KUBELET_ROOT);
-    let cause = format!("The kubelet does not watch {registry}, so it finds no new drivers.");
-    machine.assert_first_problem(DRIVER_NAME, &cause);
+    fs::remove_dir(host.path(&registry)).unwrap();
+    let _driver = host.start_driver(KUBELET_ROOT);
+    let problem = format!("The kubelet does not watch {registry}, so it finds no new drivers.");
+    host.assert_first_problem(DRIVER_NAME, &problem);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn doctor_reports_that_all_inotify_instances_are_in_use() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    let _driver = machine.start_driver(KUBELET_ROOT);
-    machine.update_socket_lists();
-    // The limit is for a user namespace, which has no other process.
-    let limited = "echo 0 > /proc/sys/user/max_inotify_instances; exec \"$@\"";
+    let host = FakeHost::new(KUBELET_ROOT);
+    let _driver = host.start_driver(KUBELET_ROOT);
+    host.update_socket_lists();
+    // The limit applies only to a new user namespace, so no other process is affected.
+    let limit_inotify = "echo 0 > /proc/sys/user/max_inotify_instances; exec \"$@\"";
     let output = Command::new("unshare")
-        .args(["--user", "--map-root-user", "sh", "-c", limited, "sh"])
+        .args(["--user", "--map-root-user", "sh", "-c", limit_inotify, "sh"])
         .arg(binary_path())
-        .args(["doctor", "--root", &machine.path("")])
+        .args(["doctor", "--root", &host.path("")])
         .output()
         .unwrap();
     let report = String::from_utf8(output.stdout).unwrap();
@@ -241,7 +243,7 @@ fn doctor_reports_that_all_inotify_instances_are_in_use() {
 
 /// Starts a fake API server that has only a Node and a CSINode that lists `driver`. Also writes the
 /// kubeconfig for that server.
-fn start_api_server(machine: &FakeHost, driver: &'static str) {
+fn start_api_server(host: &FakeHost, driver: &'static str) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
     let kubeconfig = serde_json::json!({
@@ -249,8 +251,8 @@ fn start_api_server(machine: &FakeHost, driver: &'static str) {
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": ""}}],
         "current-context": "c",
     });
-    fs::write(machine.path("/kubeconfig"), kubeconfig.to_string()).unwrap();
-    let answer = move |path: &str| {
+    fs::write(host.path("/kubeconfig"), kubeconfig.to_string()).unwrap();
+    let list_objects = move |path: &str| {
         let items = match path {
             "nodes" => serde_json::json!([{"metadata": {"name": "node-1", "uid": "1"}}]),
             "csinodes" => serde_json::json!([{
@@ -268,7 +270,7 @@ fn start_api_server(machine: &FakeHost, driver: &'static str) {
             let request = lines.next().unwrap().unwrap();
             lines.find(|line| line.as_ref().unwrap().is_empty());
             let path = request.split([' ', '?']).nth(1).unwrap();
-            let body = answer(path.rsplit('/').next().unwrap());
+            let body = list_objects(path.rsplit('/').next().unwrap());
             let len = body.len();
             let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
             write!(stream, "{head}\r\ncontent-length: {len}\r\n\r\n{body}").unwrap();
@@ -278,14 +280,14 @@ fn start_api_server(machine: &FakeHost, driver: &'static str) {
 
 #[test]
 fn doctor_reports_a_driver_that_the_csinode_does_not_list() {
-    let machine = FakeHost::new(KUBELET_ROOT);
-    let _driver = machine.start_driver(KUBELET_ROOT);
-    start_api_server(&machine, DRIVER_NAME);
-    let output = machine.run_doctor("");
+    let host = FakeHost::new(KUBELET_ROOT);
+    let _driver = host.start_driver(KUBELET_ROOT);
+    start_api_server(&host, DRIVER_NAME);
+    let output = host.run_doctor("");
     output.assert_exit(0, &["No problem found with disk.acme.io"]);
     assert!(!output.stdout.contains("Not checked"), "{output:#?}");
-    start_api_server(&machine, "other.acme.io");
-    machine.assert_first_problem(
+    start_api_server(&host, "other.acme.io");
+    host.assert_first_problem(
         "",
         "The kubelet has not accepted disk.acme.io, although the driver responds correctly.",
     );
@@ -293,8 +295,8 @@ fn doctor_reports_a_driver_that_the_csinode_does_not_list() {
 
 #[test]
 fn doctor_exits_with_2_if_no_kubelet_runs() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::create_dir(folder.path().join("proc")).unwrap();
-    let doctor = format!("doctor --root {}", folder.path().display());
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("proc")).unwrap();
+    let doctor = format!("doctor --root {}", directory.path().display());
     run_cli(&doctor).assert_exit(2, &["no kubelet found"]);
 }

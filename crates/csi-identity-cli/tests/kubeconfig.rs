@@ -11,19 +11,26 @@ use tempfile::TempDir;
 
 use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli};
 
-/// A server or proxy that refuses everything, and passes on the head of each request.
-fn start_forbidding_server() -> (String, Receiver<String>) {
-    let (listener, (sender, heads)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
+/// A fake API server or proxy that responds to every request with 403 Forbidden.
+struct ForbiddingServer {
+    url: String,
+    /// Receives the request line and the headers of each request.
+    request_heads: Receiver<String>,
+}
+
+fn start_forbidding_server() -> ForbiddingServer {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (sender, request_heads) = mpsc::channel();
     let url = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let _ = sender.send(lines.take_while(|it| !it.is_empty()).collect());
+            let _ = sender.send(lines.take_while(|line| !line.is_empty()).collect());
             let status = r#"{"kind": "Status", "code": 403}"#;
             let _ = write!(stream, "HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\n{status}");
         }
     });
-    (url, heads)
+    ForbiddingServer { url, request_heads }
 }
 
 /// A temporary home directory with a kubeconfig in `.kube/config`.
@@ -52,8 +59,8 @@ impl HomeDirectory {
     /// variables.
     fn start(&self, args: &str, variables: &[(&str, &str)]) -> CliProcess {
         let home = self.0.path();
-        CliProcess::start_with(args, |it| {
-            it.env_clear().env("HOME", home).envs(variables.iter().copied()).current_dir(home)
+        CliProcess::start_with(args, |command| {
+            command.env_clear().env("HOME", home).envs(variables.iter().copied()).current_dir(home)
         })
     }
 
@@ -69,22 +76,22 @@ fn login_plugin(script: &str) -> Value {
 
 #[test]
 fn missing_files_in_the_kubeconfig_variable_are_skipped() {
-    let (server, heads) = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, json!({"token": "mine"}));
     home.run_status(&[("KUBECONFIG", "deleted")])
         .assert_exit(2, &["no file of KUBECONFIG=deleted exists"]);
     home.write("empty", "current-context: ''");
     home.run_status(&[("KUBECONFIG", "deleted::empty:.kube/config")]);
-    assert!(heads.try_recv().unwrap().contains("Bearer mine"));
+    assert!(request_heads.try_recv().unwrap().contains("Bearer mine"));
 }
 
 #[test]
 fn proxy_variables_apply_to_a_remote_api_server_but_not_to_loopback() {
-    let ((server, heads), (proxy, proxied)) =
-        (start_forbidding_server(), start_forbidding_server());
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let ForbiddingServer { url: proxy, request_heads: proxied } = start_forbidding_server();
     let variables = [("HTTP_PROXY", &*proxy), ("HTTPS_PROXY", &proxy), ("NO_PROXY", ",other")];
     HomeDirectory::new(&server, json!({})).run_status(&variables);
-    assert!(heads.try_recv().is_ok() && proxied.try_recv().is_err());
+    assert!(request_heads.try_recv().is_ok() && proxied.try_recv().is_err());
     let output = HomeDirectory::new("http://cluster.invalid:80", json!({})).run_status(&variables);
     output.assert_exit(2, &[&format!("proxy {proxy}")]);
     assert!(proxied.try_recv().unwrap().starts_with("CONNECT cluster.invalid:80"));
@@ -93,17 +100,17 @@ fn proxy_variables_apply_to_a_remote_api_server_but_not_to_loopback() {
 #[test]
 fn a_login_plugin_runs_once() {
     let login = login_plugin(r#"echo >> logins; echo '{"status": {"token": "fresh"}}'"#);
-    let (server, heads) = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, login);
     home.run_status(&[]);
-    assert!(heads.try_recv().unwrap().contains("Bearer fresh"));
+    assert!(request_heads.try_recv().unwrap().contains("Bearer fresh"));
     assert_eq!(fs::read_to_string(home.0.path().join("logins")).unwrap(), "\n");
 }
 
 #[test]
 fn a_login_plugin_that_hangs_fails_after_the_timeout() {
     let output =
-        HomeDirectory::new(&start_forbidding_server().0, login_plugin("exec /bin/sleep 600"))
+        HomeDirectory::new(&start_forbidding_server().url, login_plugin("exec /bin/sleep 600"))
             .start("status --timeout 100ms", &[])
             .wait();
     output.assert_exit(2, &["login plugin /bin/sh: no response within 100ms"]);
@@ -111,17 +118,17 @@ fn a_login_plugin_that_hangs_fails_after_the_timeout() {
 
 #[test]
 fn kubeconfig_errors_show_the_cause_but_no_rust_types_or_secrets() {
-    let closed = format!("http://127.0.0.1:{}", free_port());
-    let broken = HomeDirectory::new(&closed, json!({}));
+    let closed_url = format!("http://127.0.0.1:{}", free_port());
+    let broken = HomeDirectory::new(&closed_url, json!({}));
     broken.write(".kube/config", "users:\n- {name: u, user: {token: [secret]}}");
     for (home, text) in [
         (
             HomeDirectory::new("127.0.0.1:1", json!({})),
             r#"invalid server "127.0.0.1:1": expected a URL"#,
         ),
-        (HomeDirectory::new(&closed, json!({})), "Connection refused"),
+        (HomeDirectory::new(&closed_url, json!({})), "Connection refused"),
         (
-            HomeDirectory::new(&closed, login_plugin("echo secret; exit 3")),
+            HomeDirectory::new(&closed_url, login_plugin("echo secret; exit 3")),
             "failed with exit status: 3",
         ),
         (broken, ".kube/config: invalid YAML or value in line 2"),
@@ -156,7 +163,7 @@ fn a_password_in_the_server_url_is_not_printed() {
 
 #[test]
 fn endless_input_files_and_login_plugin_output_fail_at_the_size_limit() {
-    let closed = format!("http://127.0.0.1:{}", free_port());
+    let closed_url = format!("http://127.0.0.1:{}", free_port());
     for (user, args) in [
         (json!({}), "status --kubeconfig /dev/zero"),
         (json!({"tokenFile": "/dev/zero"}), "status"),
@@ -164,7 +171,7 @@ fn endless_input_files_and_login_plugin_output_fail_at_the_size_limit() {
         (login_plugin("exec /bin/cat /dev/zero"), "status"),
         (json!({}), "verify --endpoint=/missing/csi.sock --volumes --secrets /dev/zero"),
     ] {
-        let output = HomeDirectory::new(&closed, user).start(args, &[]).wait();
+        let output = HomeDirectory::new(&closed_url, user).start(args, &[]).wait();
         output.assert_exit(2, &["too large: expected at most 16 MiB"]);
     }
     let output = run_cli("serve --endpoint=/missing/csi.sock --config /dev/zero");
@@ -174,7 +181,7 @@ fn endless_input_files_and_login_plugin_output_fail_at_the_size_limit() {
 
 #[test]
 fn a_kubeconfig_may_be_utf16_and_have_relative_paths() {
-    let (server, heads) = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, json!({"tokenFile": "token"}));
     home.write(".kube/token", "mine");
     let file = home.0.path().join(".kube/config");
@@ -184,5 +191,5 @@ fn a_kubeconfig_may_be_utf16_and_have_relative_paths() {
         fs::write(&file, bytes).unwrap();
         home.run_status(&[]).assert_exit(2, &["RBAC forbids all lists"]);
     }
-    assert!(heads.try_recv().unwrap().contains("Bearer mine"));
+    assert!(request_heads.try_recv().unwrap().contains("Bearer mine"));
 }

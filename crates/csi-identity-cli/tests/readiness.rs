@@ -11,18 +11,19 @@ use crate::test_node::TestNode;
 
 /// Starts a driver with one check, and asserts that Probe reflects the state of the backend while
 /// `set_backend_up` brings the backend up, down and up again.
-fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut switch: impl FnMut(bool)) {
+fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut set_backend_up: impl FnMut(bool)) {
     let timing = "interval: 100ms, timeout: 100ms, failure_threshold: 1";
-    let _plugin =
+    let _driver =
         node.start_driver_with_config(&format!("checks: [{{name: backend, {check}, {timing}}}]"));
     let probe = format!("probe -e {}", node.socket());
     let is_error = check.contains("on_failure: error");
-    let failed = if is_error { "FAILED_PRECONDITION: NOT_READY: backend" } else { "not ready" };
-    for (on, expected) in [(true, "ready"), (false, failed), (true, "ready")] {
-        switch(on);
+    let failure_text =
+        if is_error { "FAILED_PRECONDITION: NOT_READY: backend" } else { "not ready" };
+    for (is_up, expected) in [(true, "ready"), (false, failure_text), (true, "ready")] {
+        set_backend_up(is_up);
         wait_for(|| {
             let output = run_cli(&probe);
-            output.code == i32::from(!on) && output.stdout.starts_with(expected)
+            output.code == i32::from(!is_up) && output.stdout.starts_with(expected)
         });
     }
 }
@@ -31,8 +32,8 @@ fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut switch: impl Fn
 fn the_driver_is_ready_only_while_its_tcp_check_can_connect() {
     let port = free_port();
     let mut listener = None;
-    assert_probe_tracks_backend(&TestNode::new(), &format!("tcp: \"127.0.0.1:{port}\""), |on| {
-        listener = on.then(|| TcpListener::bind(("127.0.0.1", port)).unwrap());
+    assert_probe_tracks_backend(&TestNode::new(), &format!("tcp: \"127.0.0.1:{port}\""), |is_up| {
+        listener = is_up.then(|| TcpListener::bind(("127.0.0.1", port)).unwrap());
     });
 }
 
@@ -55,8 +56,8 @@ fn the_driver_is_ready_only_while_its_http_check_gets_status_200() {
     assert_probe_tracks_backend(
         &node,
         &format!("http: {{url: \"http://{address}/health\", body: ok}}"),
-        |on| {
-            fs::write(&status, if on { "200" } else { "503" }).unwrap();
+        |is_up| {
+            fs::write(&status, if is_up { "200" } else { "503" }).unwrap();
         },
     );
 }
@@ -66,8 +67,8 @@ fn the_driver_is_ready_only_while_its_exec_or_path_check_passes() {
     for check in ["exec: [test, -e, FILE]", "path: FILE", "path: FILE, on_failure: error"] {
         let node = TestNode::new();
         let file = node.path("ready");
-        assert_probe_tracks_backend(&node, &check.replace("FILE", &file), |on| {
-            let _ = if on { fs::write(&file, "") } else { fs::remove_file(&file) };
+        assert_probe_tracks_backend(&node, &check.replace("FILE", &file), |is_up| {
+            let _ = if is_up { fs::write(&file, "") } else { fs::remove_file(&file) };
         });
     }
 }
@@ -76,23 +77,28 @@ fn the_driver_is_ready_only_while_its_exec_or_path_check_passes() {
 fn the_driver_is_ready_only_while_its_mount_check_finds_the_filesystem() {
     let node = TestNode::new();
     let link = node.path("mounted");
-    assert_probe_tracks_backend(&node, &format!("mount: {{path: {link}, fs_type: proc}}"), |on| {
-        let _ = fs::remove_file(&link);
-        symlink(if on { "/proc" } else { "/" }, &link).unwrap();
-    });
+    assert_probe_tracks_backend(
+        &node,
+        &format!("mount: {{path: {link}, fs_type: proc}}"),
+        |is_up| {
+            let _ = fs::remove_file(&link);
+            symlink(if is_up { "/proc" } else { "/" }, &link).unwrap();
+        },
+    );
 }
 
 #[test]
 fn the_driver_is_ready_only_while_its_grpc_backend_runs() {
     for service in ["csi", "health"] {
-        let (node, backend) = (TestNode::new(), TestNode::new());
-        let mut plugin = None;
+        let node = TestNode::new();
+        let backend = TestNode::new();
+        let mut driver = None;
         let socket = backend.socket();
         assert_probe_tracks_backend(
             &node,
             &format!("grpc: {{endpoint: {socket}, service: {service}}}"),
-            |on| {
-                plugin = on.then(|| backend.start_driver_with("--grpc-health"));
+            |is_up| {
+                driver = is_up.then(|| backend.start_driver_with("--grpc-health"));
             },
         );
     }
@@ -101,7 +107,7 @@ fn the_driver_is_ready_only_while_its_grpc_backend_runs() {
 #[test]
 fn the_config_decides_what_probe_returns_while_the_driver_starts() {
     const CHECK: &str = "checks: [{name: pool, path: /no/pool}]";
-    for (config, answer) in [
+    for (config, response) in [
         ("probe: {ready: true}", "ready"),
         ("probe: {ready: false}", "not ready"),
         (CHECK, "not ready"),
@@ -109,7 +115,7 @@ fn the_config_decides_what_probe_returns_while_the_driver_starts() {
         (&format!("{CHECK}\nwhile_starting: error"), "FAILED_PRECONDITION: NOT_READY"),
     ] {
         let node = TestNode::new();
-        let _plugin = node.start_driver_with_config(config);
-        wait_for(|| run_cli(&format!("probe -e {}", node.socket())).stdout.starts_with(answer));
+        let _driver = node.start_driver_with_config(config);
+        wait_for(|| run_cli(&format!("probe -e {}", node.socket())).stdout.starts_with(response));
     }
 }

@@ -7,15 +7,15 @@ use csi_testkit::{FakePlugin, Fault};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::cli_process::{CliProcess, run_cli, wait_for};
+use crate::cli_process::{CliProcess, HttpResponse, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 #[test]
 fn the_kubelet_gets_the_name_endpoint_and_node_info_of_a_registered_driver() {
-    // The newer one sends an encoded path as `:authority`.
+    // The newer kubelet sends an encoded path as `:authority`.
     for version in ["1.28", "1.36"] {
         let node = TestNode::new();
-        let _plugin =
+        let _driver =
             node.start_driver_with("--node-id node-1 --topology acme.io/zone=z1 --max-volumes 16");
         let agent = node.start_agent("");
         let kubelet = node.start_kubelet_for(&agent, &format!("--emulate {version}"));
@@ -41,17 +41,17 @@ fn the_kubelet_gets_the_name_endpoint_and_node_info_of_a_registered_driver() {
 #[test]
 fn by_default_the_registration_socket_appears_only_when_the_driver_is_ready() {
     let node = TestNode::new();
-    let plugin = node.start_unready_driver();
+    let driver = node.start_unready_driver();
     let agent = node.start_agent("");
-    wait_for(|| agent.http_get("/readyz").0 == 503 && agent.http_get("/livez").0 == 200);
+    wait_for(|| agent.http_get("/readyz").status == 503 && agent.http_get("/livez").status == 200);
     wait_for_registration_state(&agent, "waiting_for_plugin");
     assert!(!Path::new(&node.registration_socket()).exists());
     {
         let agent = node.start_agent("--register-when serving");
         wait_for_registration_state(&agent, "waiting_for_kubelet");
     }
-    plugin.stop();
-    let _plugin = node.start_driver();
+    driver.stop();
+    let _driver = node.start_driver();
     wait_for_registration_state(&agent, "waiting_for_kubelet");
 }
 
@@ -65,12 +65,12 @@ fn a_driver_with_invalid_responses_gets_no_registration_socket_until_it_is_fixed
         let node = TestNode::new();
         let runtime = Runtime::new().unwrap();
         let _context = runtime.enter();
-        let plugin = FakePlugin::start(&node.socket().parse().unwrap(), &[fault]).unwrap();
+        let driver = FakePlugin::start(&node.socket().parse().unwrap(), &[fault]).unwrap();
         let agent = node.start_agent("");
-        wait_for(|| agent.http_get("/registrationz").1.contains(reason));
+        wait_for(|| agent.http_get("/registrationz").body.contains(reason));
         wait_for_registration_state(&agent, "waiting_for_plugin");
         assert_eq!(node.file_names("plugins_registry"), [""; 0]);
-        plugin.set_faults(&[]);
+        driver.set_faults(&[]);
         wait_for_registration_state(&agent, "waiting_for_kubelet");
     }
 }
@@ -78,7 +78,7 @@ fn a_driver_with_invalid_responses_gets_no_registration_socket_until_it_is_fixed
 #[test]
 fn a_restarted_agent_registers_the_driver_again() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = node.start_agent("");
     let kubelet = node.start_kubelet_for(&agent, "");
     kubelet.wait_for_event("registered", 1);
@@ -86,7 +86,7 @@ fn a_restarted_agent_registers_the_driver_again() {
     kubelet.wait_for_event("deregistered", 1);
     let agent = node.start_agent("");
     kubelet.wait_for_event("registered", 2);
-    // Killed, it leaves its socket behind.
+    // Dropping kills the agent, which leaves its registration socket behind.
     drop(agent);
     let agent = node.start_agent("");
     kubelet.wait_for_event("registered", 3);
@@ -97,18 +97,18 @@ fn a_restarted_agent_registers_the_driver_again() {
 fn a_restarted_driver_is_registered_again_only_if_its_node_id_changed() {
     let node = TestNode::new();
     let agent = node.start_agent("");
-    let plugin = node.start_driver();
+    let driver = node.start_driver();
     let kubelet = node.start_kubelet_for(&agent, "");
     wait_for_registration_state(&agent, "registered");
-    plugin.stop();
-    wait_for(|| agent.http_get("/livez").0 == 503);
-    let plugin = node.start_driver();
-    wait_for(|| agent.http_get("/livez").0 == 200);
+    driver.stop();
+    wait_for(|| agent.http_get("/livez").status == 503);
+    let driver = node.start_driver();
+    wait_for(|| agent.http_get("/livez").status == 200);
     wait_for_registration_state(&agent, "registered");
     assert_eq!(kubelet.events("registered").len(), 1);
 
-    plugin.stop();
-    let _plugin = node.start_driver_with("--node-id node-2");
+    driver.stop();
+    let _driver = node.start_driver_with("--node-id node-2");
     kubelet.wait_for_event("registered", 2);
     let nodes = kubelet.events("NodeGetInfo");
     assert_eq!(nodes.last().unwrap()["node_id"], "node-2");
@@ -118,7 +118,7 @@ fn a_restarted_driver_is_registered_again_only_if_its_node_id_changed() {
 #[test]
 fn a_deleted_registration_socket_is_created_again() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = node.start_agent("");
     let kubelet = node.start_kubelet_for(&agent, "");
     kubelet.wait_for_event("registered", 1);
@@ -131,9 +131,9 @@ fn a_deleted_registration_socket_is_created_again() {
 #[test]
 fn the_agent_retries_a_registration_that_the_kubelet_refused() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = node.start_agent("");
-    // This version never tries the same socket again.
+    // This version of the kubelet never tries the same socket again.
     let kubelet = node.start_kubelet_for(&agent, "--emulate 1.35 --fault refuse-first=1");
     kubelet.wait_for_event("refused", 1);
     kubelet.wait_for_event("registered", 1);
@@ -143,12 +143,12 @@ fn the_agent_retries_a_registration_that_the_kubelet_refused() {
 #[test]
 fn a_refused_registration_is_reported_and_stops_an_agent_with_exit_on_refusal() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = node.start_agent("");
     let _kubelet = node.start_kubelet_for(&agent, "--fault refuse=node-is-full");
     wait_for(|| {
-        let (code, status) = agent.http_get("/registrationz");
-        code == 503 && status.starts_with("refused") && status.contains("node-is-full")
+        let HttpResponse { status, body } = agent.http_get("/registrationz");
+        status == 503 && body.starts_with("refused") && body.contains("node-is-full")
     });
     agent.stop();
     let output = node.start_agent("--exit-on-refusal").wait();
@@ -160,7 +160,7 @@ fn a_refused_registration_is_reported_and_stops_an_agent_with_exit_on_refusal() 
 #[test]
 fn a_restarted_kubelet_registers_the_driver_again() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let agent = node.start_agent("");
     for _ in 0..2 {
         let kubelet = node.start_kubelet("");
@@ -172,13 +172,13 @@ fn a_restarted_kubelet_registers_the_driver_again() {
 #[test]
 fn a_second_agent_takes_over_when_the_first_one_exits() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let first = node.start_agent("");
     let kubelet = node.start_kubelet_for(&first, "");
     wait_for_registration_state(&first, "registered");
     let second = node.start_agent("");
     wait_for_registration_state(&second, "blocked");
-    assert_eq!(first.http_get("/registrationz").0, 200);
+    assert_eq!(first.http_get("/registrationz").status, 200);
     assert_eq!(kubelet.events("registered").len(), 1);
     drop(first);
     kubelet.wait_for_event("registered", 2);
@@ -188,11 +188,11 @@ fn a_second_agent_takes_over_when_the_first_one_exits() {
 #[test]
 fn a_directory_at_the_registration_socket_path_blocks_registration_until_removed() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     fs::create_dir(node.registration_socket()).unwrap();
     let agent = node.start_agent("");
     wait_for_registration_state(&agent, "blocked");
-    assert!(agent.http_get("/registrationz").1.contains(&node.registration_socket()));
+    assert!(agent.http_get("/registrationz").body.contains(&node.registration_socket()));
     fs::remove_dir(node.registration_socket()).unwrap();
     wait_for_registration_state(&agent, "waiting_for_kubelet");
 }
@@ -200,32 +200,37 @@ fn a_directory_at_the_registration_socket_path_blocks_registration_until_removed
 #[test]
 fn the_state_file_reports_a_problem_until_a_kubelet_registers_the_driver() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let file = node.path("state.json");
     let agent = node.start_agent(&format!("--state-file {file} --expect-kubelet-within 100ms"));
-    let has = |field: &str, value: serde_json::Value| {
+    let state_file_has = |field: &str, value: serde_json::Value| {
         let state = fs::read_to_string(&file).unwrap_or_default();
         serde_json::from_str::<serde_json::Value>(&state).is_ok_and(|state| state[field] == value)
     };
-    wait_for(|| has("state", json!("waiting_for_kubelet")) && has("problem", json!(true)));
-    assert!(agent.http_get("/registrationz").1.contains(&node.path("plugins_registry")));
+    wait_for(|| {
+        state_file_has("state", json!("waiting_for_kubelet"))
+            && state_file_has("problem", json!(true))
+    });
+    assert!(agent.http_get("/registrationz").body.contains(&node.path("plugins_registry")));
     let _kubelet = node.start_kubelet("");
-    wait_for(|| has("state", json!("registered")) && has("problem", json!(false)));
-    assert!(has("driver", json!("disk.acme.io")));
+    wait_for(|| {
+        state_file_has("state", json!("registered")) && state_file_has("problem", json!(false))
+    });
+    assert!(state_file_has("driver", json!("disk.acme.io")));
 }
 
 #[test]
 fn serve_with_register_registers_the_driver_without_an_agent() {
     let node = TestNode::new();
     let registration = node.registration_flags();
-    let plugin = node.start_driver_with(&format!(
+    let driver = node.start_driver_with(&format!(
         "--node-id node-1 --register {registration} --http-endpoint 127.0.0.1:PORT"
     ));
-    let kubelet = node.start_kubelet_for(&plugin, "");
+    let kubelet = node.start_kubelet_for(&driver, "");
     kubelet.wait_for_event("registered", 1);
-    wait_for_registration_state(&plugin, "registered");
-    assert_eq!(plugin.http_get("/healthz").0, 200);
-    assert_eq!(plugin.stop().code, 0);
+    wait_for_registration_state(&driver, "registered");
+    assert_eq!(driver.http_get("/healthz").status, 200);
+    assert_eq!(driver.stop().code, 0);
     kubelet.wait_for_event("deregistered", 1);
     assert_eq!(node.file_names("plugins_registry"), [""; 0]);
 }
@@ -235,15 +240,15 @@ fn a_kubelet_that_restarts_during_a_driver_outage_registers_the_driver_afterward
     let node = TestNode::new();
     let agent = node.start_agent("");
     {
-        let _plugin = node.start_driver();
+        let _driver = node.start_driver();
         let _kubelet = node.start_kubelet_for(&agent, "");
         wait_for_registration_state(&agent, "registered");
     }
     let kubelet = node.start_kubelet("");
-    // It has forgotten the plugin and cannot register it now.
-    wait_for(|| agent.http_get("/registrationz").0 != 200);
+    // The new kubelet does not know the driver, and cannot register the driver during the outage.
+    wait_for(|| agent.http_get("/registrationz").status != 200);
     assert_eq!(kubelet.events("registered").len(), 0);
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     kubelet.wait_for_event("registered", 1);
     wait_for_registration_state(&agent, "registered");
 }
@@ -251,8 +256,9 @@ fn a_kubelet_that_restarts_during_a_driver_outage_registers_the_driver_afterward
 #[test]
 fn the_agent_exits_if_its_mounted_registration_directory_is_deleted() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
-    // A container keeps seeing the folder that was mounted. So does a process that is in it.
+    let _driver = node.start_driver();
+    // A container keeps seeing a mounted directory after its deletion. The working directory of a
+    // process behaves in the same way, so the test uses that instead of a mount.
     let registry = node.path("plugins_registry");
     let agent = CliProcess::start_with(
         &format!(
@@ -264,7 +270,7 @@ fn the_agent_exits_if_its_mounted_registration_directory_is_deleted() {
     );
     wait_for_registration_state(&agent, "waiting_for_kubelet");
     fs::remove_dir_all(&registry).unwrap();
-    // Its container is restarted then, and mounts the new one.
+    // The exit restarts the agent's container, which then mounts the new directory.
     agent.wait().assert_exit(2, &["restart the container"]);
 }
 
@@ -272,7 +278,7 @@ fn the_agent_exits_if_its_mounted_registration_directory_is_deleted() {
 fn the_kubelet_refuses_a_hostname_topology_that_differs_from_the_node_name() {
     let node = TestNode::new();
     let kubelet = node.start_kubelet("");
-    let _plugin =
+    let _driver =
         node.start_driver_with("--node-id node-1 --topology kubernetes.io/hostname=other");
     let _agent = node.start_agent("");
     kubelet.wait_for_event("refused", 1);
@@ -285,8 +291,9 @@ fn publish_identity_without_an_api_server_logs_only_one_warning() {
     for (server, text, attempts) in [("", "no API server", 1), (&*unreachable, "cannot publish", 3)]
     {
         let node = TestNode::new();
-        let _plugin = node.start_driver();
-        let (socket, flags) = (node.socket(), node.registration_flags());
+        let _driver = node.start_driver();
+        let socket = node.socket();
+        let flags = node.registration_flags();
         let args = format!("agent -v -e {socket} {flags} --publish-identity --pod-name a {server}");
         let agent = CliProcess::start_with(&args, |command| command.env_clear());
         node.start_kubelet("").wait_for_event("registered", 1);
@@ -299,10 +306,11 @@ fn publish_identity_without_an_api_server_logs_only_one_warning() {
 #[test]
 fn an_unready_driver_is_registered_after_30_seconds_unless_register_when_ready_is_given() {
     let nodes = [TestNode::new(), TestNode::new()];
-    let _plugins = nodes.each_ref().map(TestNode::start_unready_driver);
-    let patient = nodes[0].start_agent("--register-when=ready");
-    wait_for(|| patient.http_get("/registrationz").1.contains("not ready yet"));
-    let (start, agent) = (std::time::Instant::now(), nodes[1].start_agent(""));
+    let _drivers = nodes.each_ref().map(TestNode::start_unready_driver);
+    let agent_with_flag = nodes[0].start_agent("--register-when=ready");
+    wait_for(|| agent_with_flag.http_get("/registrationz").body.contains("not ready yet"));
+    let start = std::time::Instant::now();
+    let agent = nodes[1].start_agent("");
     let has_socket = |node: &TestNode| Path::new(&node.registration_socket()).exists();
     wait_for(|| has_socket(&nodes[1]) || start.elapsed().as_secs() >= 25);
     wait_for(|| has_socket(&nodes[1]));

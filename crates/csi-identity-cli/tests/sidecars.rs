@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::thread;
 
-use crate::cli_process::{CliProcess, run_cli, wait_for};
+use crate::cli_process::{CliProcess, HttpResponse, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 const REGISTRAR: &str = "csi-node-driver-registrar";
@@ -68,26 +68,28 @@ fn registrar_and_livenessprobe_work_with_the_flags_of_public_helm_charts() {
 /// gets registered and is reported as healthy.
 fn assert_chart_flags_work(driver: &str, registrar: &str, livenessprobe: &str) {
     let node = TestNode::new();
-    let folder = node.path(&format!("plugins/{driver}"));
-    fs::create_dir(&folder).unwrap();
-    let here = |flags: &str| flags.replace("/csi/", "PLUGIN/").replace("PLUGIN", &folder);
+    let directory = node.path(&format!("plugins/{driver}"));
+    fs::create_dir(&directory).unwrap();
+    let with_test_paths =
+        |flags: &str| flags.replace("/csi/", "PLUGIN/").replace("PLUGIN", &directory);
     let registry = node.path("plugins_registry");
     let kubelet = node.start_kubelet("");
     let _registrar = start_sidecar(
         REGISTRAR,
-        &format!("{} --plugin-registration-path={registry}", here(registrar)),
+        &format!("{} --plugin-registration-path={registry}", with_test_paths(registrar)),
     );
-    // Without a port in the chart it is 9808, which other programs may use here.
+    // If the chart sets no port, the default is 9808, which may be in use on this machine.
     let port = if livenessprobe.contains("PORT") { "" } else { "--health-port=PORT" };
-    let livenessprobe = start_sidecar(LIVENESSPROBE, &format!("{} {port}", here(livenessprobe)));
-    assert_eq!(livenessprobe.http_get("/healthz").0, 500);
+    let livenessprobe =
+        start_sidecar(LIVENESSPROBE, &format!("{} {port}", with_test_paths(livenessprobe)));
+    assert_eq!(livenessprobe.http_get("/healthz").status, 500);
 
-    let socket = format!("{folder}/csi.sock");
+    let socket = format!("{directory}/csi.sock");
     let serve = format!("serve -e {socket} --name {driver} --vendor-version 1 --node-id node-1");
-    let _plugin = CliProcess::start(&serve);
+    let _driver = CliProcess::start(&serve);
     assert_eq!(kubelet.wait_for_event("registered", 1)["driver"], driver);
     assert_eq!(kubelet.wait_for_event("GetInfo", 1)["endpoint"], socket);
-    assert_eq!(livenessprobe.http_get("/healthz"), (200, "ok".to_owned()));
+    assert_eq!(livenessprobe.http_get("/healthz"), HttpResponse { status: 200, body: "ok".into() });
 }
 
 #[test]
@@ -96,10 +98,10 @@ fn healthz_of_the_registrar_passes_once_the_registration_socket_exists() {
     let flags = node.registration_flags();
     let flags = format!("--csi-address={} {flags} --http-endpoint=127.0.0.1:PORT", node.socket());
     let registrar = start_sidecar(REGISTRAR, &flags);
-    assert_eq!(registrar.http_get("/healthz").0, 404);
-    let _plugin = node.start_driver();
-    wait_for(|| registrar.http_get("/healthz").0 == 200);
-    // These calls are not those of a kubelet.
+    assert_eq!(registrar.http_get("/healthz").status, 404);
+    let _driver = node.start_driver();
+    wait_for(|| registrar.http_get("/healthz").status == 200);
+    // The registrar's own health checks must not count as calls from a kubelet.
     wait_for_registration_state(&registrar, "waiting_for_kubelet");
     let _kubelet = node.start_kubelet("");
     wait_for_registration_state(&registrar, "registered");
@@ -138,13 +140,13 @@ fn sidecars_accept_upstream_flags_that_have_no_effect() {
     wait_for_registration_state(&registrar, "waiting_for_plugin");
     let livenessprobe =
         start_sidecar(LIVENESSPROBE, "--feature-gates=A=true --log_dir=/tmp --health-port=PORT");
-    assert_eq!(livenessprobe.http_get("/healthz").0, 500);
+    assert_eq!(livenessprobe.http_get("/healthz").status, 500);
 }
 
 #[test]
 fn a_controller_sidecar_logs_each_ignored_flag_once() {
     let node = TestNode::new();
-    // No request is sent before there is a driver.
+    // The API server is never contacted, because the controllers wait for a driver first.
     let flags =
         "--master=http://cluster.invalid --logtostderr --worker-threads=many --feature-gates=A=1";
     let attacher =
@@ -157,9 +159,9 @@ fn a_controller_sidecar_logs_each_ignored_flag_once() {
 
 #[test]
 fn the_registrar_sidecar_registers_a_driver_that_is_not_ready() {
-    for plugin in [TestNode::start_unready_driver, TestNode::start_failing_driver] {
+    for start_driver in [TestNode::start_unready_driver, TestNode::start_failing_driver] {
         let node = TestNode::new();
-        let _plugin = plugin(&node);
+        let _driver = start_driver(&node);
         let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
         let _registrar = start_sidecar(REGISTRAR, &flags);
         node.start_kubelet("").wait_for_event("registered", 1);
@@ -170,7 +172,7 @@ fn the_registrar_sidecar_registers_a_driver_that_is_not_ready() {
 fn a_driver_with_a_reserved_topology_label_registers_only_if_the_node_has_the_label() {
     let label = "topology.kubernetes.io/protocol.iscsi=csi.huawei.com";
     let node = TestNode::new();
-    let _plugin = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
+    let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
     let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
     let registrar = start_sidecar(REGISTRAR, &flags);
     node.start_kubelet("").wait_for_event("refused", 1);
@@ -189,7 +191,8 @@ fn the_agent_accepts_boolean_flags_with_an_explicit_value() {
 
 #[test]
 fn a_boolean_flag_set_to_false_is_treated_as_absent() {
-    let (accepted, missing) = ("nothing to do", "needs --leader-election");
+    let accepted = "nothing to do";
+    let missing = "needs --leader-election";
     for (flags, expected) in [
         ("--leader-election=false --strict-topology", missing),
         ("--leader-election=false --enable-capacity=true", missing),

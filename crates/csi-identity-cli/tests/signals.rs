@@ -15,7 +15,8 @@ impl InFlightCall {
     /// Starts a Probe call with raw HTTP/2 frames, and waits until the driver has received the
     /// call.
     fn start(socket: &str) -> Self {
-        // A POST request over http, with the other headers as literals (RFC 7541, 6.2.2).
+        // These two bytes encode `:method: POST` and `:scheme: http`. The other headers follow as
+        // literals (RFC 7541, 6.2.2).
         let mut headers = vec![0x83, 0x86];
         for (name, value) in [
             (":authority", "localhost"),
@@ -31,7 +32,8 @@ impl InFlightCall {
         }
         let mut stream = UnixStream::connect(socket).unwrap();
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
-        // SETTINGS, then HEADERS that end the headers but not the request, then PING.
+        // The client sends SETTINGS, HEADERS that do not end the request, and PING. The response to
+        // the PING proves that the server has received the call.
         let length = u8::try_from(headers.len()).unwrap();
         stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
         stream.write_all(&[0, 0, length, 1, 4, 0, 0, 0, 1]).unwrap();
@@ -65,9 +67,9 @@ impl InFlightCall {
 fn sigterm_and_sigint_stop_an_idle_driver() {
     for signal in [Signal::TERM, Signal::INT] {
         let node = TestNode::new();
-        let plugin = node.start_driver_with("--grace 1h");
-        plugin.signal(signal);
-        assert_eq!(plugin.wait().code, 0);
+        let driver = node.start_driver_with("--grace 1h");
+        driver.signal(signal);
+        assert_eq!(driver.wait().code, 0);
         assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
     }
 }
@@ -75,32 +77,32 @@ fn sigterm_and_sigint_stop_an_idle_driver() {
 #[test]
 fn after_sigterm_the_driver_exits_when_its_in_flight_call_ends() {
     let node = TestNode::new();
-    let plugin = node.start_driver_with("--grace 1h");
+    let driver = node.start_driver_with("--grace 1h");
     let mut call = InFlightCall::start(&node.socket());
-    plugin.signal(Signal::TERM);
+    driver.signal(Signal::TERM);
     call.wait_for_goaway();
     drop(call);
-    assert_eq!(plugin.wait().code, 0);
+    assert_eq!(driver.wait().code, 0);
 }
 
 #[test]
 fn in_flight_calls_are_aborted_after_the_grace_period() {
     let node = TestNode::new();
-    let plugin = node.start_driver_with("--grace 100ms");
+    let driver = node.start_driver_with("--grace 100ms");
     let _call = InFlightCall::start(&node.socket());
-    assert_eq!(plugin.stop().code, 0);
+    assert_eq!(driver.stop().code, 0);
     assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
 #[test]
 fn a_second_signal_stops_the_driver_immediately() {
     let node = TestNode::new();
-    let plugin = node.start_driver_with("--grace 1h");
+    let driver = node.start_driver_with("--grace 1h");
     let mut call = InFlightCall::start(&node.socket());
-    plugin.signal(Signal::TERM);
+    driver.signal(Signal::TERM);
     call.wait_for_goaway();
-    plugin.signal(Signal::INT);
-    assert_eq!(plugin.wait().code, 130);
+    driver.signal(Signal::INT);
+    assert_eq!(driver.wait().code, 130);
     assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
@@ -113,7 +115,7 @@ fn a_signal_stops_an_agent_that_waits_for_the_driver_or_the_kubelet() {
         agent.signal(signal);
         assert_eq!(agent.wait().code, 0);
 
-        let _plugin = node.start_driver();
+        let _driver = node.start_driver();
         let agent = node.start_agent("");
         wait_for_registration_state(&agent, "waiting_for_kubelet");
         agent.signal(signal);
@@ -126,26 +128,26 @@ fn a_signal_stops_an_agent_that_waits_for_the_driver_or_the_kubelet() {
 fn a_stopping_driver_deregisters_before_its_in_flight_calls_end() {
     let node = TestNode::new();
     let kubelet = node.start_kubelet("");
-    let plugin = node.start_driver_with(&format!(
+    let driver = node.start_driver_with(&format!(
         "--node-id node-1 --grace 1h --register {}",
         node.registration_flags()
     ));
     kubelet.wait_for_event("registered", 1);
     let call = InFlightCall::start(&node.socket());
-    plugin.signal(Signal::TERM);
+    driver.signal(Signal::TERM);
     kubelet.wait_for_event("deregistered", 1);
     drop(call);
-    assert_eq!(plugin.wait().code, 0);
+    assert_eq!(driver.wait().code, 0);
     assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 }
 
 #[test]
 fn stopping_verify_also_stops_the_driver_that_verify_started() {
     let node = TestNode::new();
-    let plugin =
+    let driver =
         format!("{} serve --name disk.acme.io --vendor-version 1", binary_path().display());
     let verify = format!("verify -e {} --command", node.socket());
-    let verify = CliProcess::start_with(&verify, |command| command.arg(plugin));
+    let verify = CliProcess::start_with(&verify, |command| command.arg(driver));
     wait_for(|| UnixStream::connect(node.socket()).is_ok());
     assert_eq!(verify.stop().code, 130);
     wait_for(|| UnixStream::connect(node.socket()).is_err());
@@ -154,8 +156,8 @@ fn stopping_verify_also_stops_the_driver_that_verify_started() {
 #[test]
 fn sigterm_makes_a_waiting_kubelet_with_once_exit_with_1() {
     let node = TestNode::new();
-    let _silent = UnixListener::bind(node.socket()).unwrap();
-    let program = CliProcess::start(&format!("kubelet --root-dir {} --once", node.path("")));
-    wait_for(|| !program.stdout().is_empty());
-    assert_eq!(program.stop().code, 1);
+    let _unresponsive_driver = UnixListener::bind(node.socket()).unwrap();
+    let kubelet = CliProcess::start(&format!("kubelet --root-dir {} --once", node.path("")));
+    wait_for(|| !kubelet.stdout().is_empty());
+    assert_eq!(kubelet.stop().code, 1);
 }

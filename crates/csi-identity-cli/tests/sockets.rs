@@ -17,7 +17,7 @@ fn start_serve(socket: &str) -> CliProcess {
 fn the_socket_has_mode_0600_unless_socket_mode_is_given() {
     for (flag, mode) in [("", 0o600), ("--socket-mode 0660", 0o660), ("--socket-mode 666", 0o666)] {
         let node = TestNode::new();
-        let _plugin = node.start_driver_with(flag);
+        let _driver = node.start_driver_with(flag);
         let permissions = fs::metadata(node.socket()).unwrap().permissions();
         assert_eq!(permissions.mode() & 0o777, mode, "{flag}");
     }
@@ -27,8 +27,8 @@ fn the_socket_has_mode_0600_unless_socket_mode_is_given() {
 fn serve_replaces_the_stale_socket_of_a_killed_driver() {
     let node = TestNode::new();
     for _ in 0..3 {
-        // Killed when dropped, so that the socket stays.
-        let _plugin = node.start_driver();
+        // Dropping kills the driver, so its socket file stays behind.
+        let _driver = node.start_driver();
         run_cli(&format!("probe -e {}", node.socket())).assert_exit(0, &["ready"]);
     }
     assert_eq!(node.file_names("plugins/disk.acme.io"), ["csi.sock"]);
@@ -37,7 +37,7 @@ fn serve_replaces_the_stale_socket_of_a_killed_driver() {
 #[test]
 fn serve_fails_if_another_process_listens_on_the_socket() {
     let node = TestNode::new();
-    let _theirs = UnixListener::bind(node.socket()).unwrap();
+    let _other_listener = UnixListener::bind(node.socket()).unwrap();
     start_serve(&node.socket()).wait().assert_exit(2, &[&node.socket()]);
     UnixStream::connect(node.socket()).unwrap();
     assert_eq!(node.file_names("plugins/disk.acme.io"), ["csi.sock"]);
@@ -63,9 +63,9 @@ fn serve_does_not_replace_a_file_that_is_not_a_stream_socket() {
 #[test]
 fn serve_fails_and_names_the_socket_directory_if_it_is_missing() {
     let node = TestNode::new();
-    let folder = node.path("missing");
-    start_serve(&format!("{folder}/csi.sock")).wait().assert_exit(2, &[&folder]);
-    assert!(!Path::new(&folder).exists());
+    let directory = node.path("missing");
+    start_serve(&format!("{directory}/csi.sock")).wait().assert_exit(2, &[&directory]);
+    assert!(!Path::new(&directory).exists());
 }
 
 #[test]
@@ -74,10 +74,10 @@ fn a_stopping_driver_removes_only_its_own_socket() {
     assert_eq!(node.start_driver().stop().code, 0);
     assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 
-    let plugin = node.start_driver();
+    let driver = node.start_driver();
     fs::remove_file(node.socket()).unwrap();
-    let _theirs = UnixListener::bind(node.socket()).unwrap();
-    assert_eq!(plugin.stop().code, 0);
+    let _other_listener = UnixListener::bind(node.socket()).unwrap();
+    assert_eq!(driver.stop().code, 0);
     UnixStream::connect(node.socket()).unwrap();
 }
 
@@ -85,9 +85,9 @@ fn a_stopping_driver_removes_only_its_own_socket() {
 fn exactly_one_of_two_concurrent_drivers_binds_the_socket() {
     let node = TestNode::new();
     for _ in 0..5 {
-        let mut plugins = [start_serve(&node.socket()), start_serve(&node.socket())];
-        wait_for(|| plugins.iter_mut().any(|plugin| plugin.has_exited()));
-        let [first, second] = plugins;
+        let mut drivers = [start_serve(&node.socket()), start_serve(&node.socket())];
+        wait_for(|| drivers.iter_mut().any(|driver| driver.has_exited()));
+        let [first, second] = drivers;
         let (winner, loser) =
             if first.stderr().contains("error") { (second, first) } else { (first, second) };
         loser.wait().assert_exit(2, &[&node.socket()]);
@@ -100,7 +100,7 @@ fn exactly_one_of_two_concurrent_drivers_binds_the_socket() {
 #[test]
 fn a_deleted_driver_socket_is_created_again() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     fs::remove_file(node.socket()).unwrap();
     wait_for(|| UnixStream::connect(node.socket()).is_ok());
     run_cli(&format!("probe -e {}", node.socket())).assert_exit(0, &["ready"]);

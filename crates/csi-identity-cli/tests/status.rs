@@ -41,17 +41,20 @@ struct FakeCluster {
     /// The objects, by the plural name of their resource. Nodes and pods also have the field
     /// `cells`, which is their row in a Table response.
     objects: BTreeMap<&'static str, Vec<Value>>,
-    /// Ends of paths.
-    forbidden: Vec<&'static str>,
-    /// The plurals whose CRD is not installed.
-    missing: Vec<&'static str>,
+    /// The suffixes of the URL paths for which the server returns 403 Forbidden.
+    forbidden_paths: Vec<&'static str>,
+    /// The plural names of the resources whose CRD is not installed, so that the server returns
+    /// 404.
+    missing_crds: Vec<&'static str>,
 }
 
 impl FakeCluster {
     /// Creates a cluster in which the driver is ready on each of these nodes.
     fn with_nodes(names: &[&str]) -> Self {
         let mut cluster = Self::default();
-        names.iter().for_each(|name| cluster.add_node(name));
+        for name in names {
+            cluster.add_node(name);
+        }
         cluster
     }
 
@@ -99,9 +102,9 @@ impl FakeCluster {
 
     /// Adds a bound PVC and its PV `pv-<name>`, and returns the PV.
     fn add_bound_pvc(&mut self, name: &str) -> &mut Value {
-        let claim = self.add_pvc(name, &[]);
-        claim["spec"]["volumeName"] = json!(format!("pv-{name}"));
-        claim["status"] = json!({"capacity": {"storage": "2Gi"}});
+        let pvc = self.add_pvc(name, &[]);
+        pvc["spec"]["volumeName"] = json!(format!("pv-{name}"));
+        pvc["status"] = json!({"capacity": {"storage": "2Gi"}});
         let spec = json!({
             "csi": {"driver": DRIVER},
             "claimRef": {"namespace": "shop", "name": name},
@@ -114,10 +117,10 @@ impl FakeCluster {
     }
 
     /// Adds the pending pod `shop/web`, which uses the named PVC, and returns the pod.
-    fn add_pod(&mut self, claim: &str, node: Option<&str>) -> &mut Value {
+    fn add_pod(&mut self, pvc: &str, node: Option<&str>) -> &mut Value {
         let metadata =
             json!({"namespace": "shop", "name": "web", "uid": "web", "creationTimestamp": EARLIER});
-        let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]);
+        let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": pvc}}]);
         let spec = json!({"nodeName": node, "volumes": volumes});
         let status = json!({"phase": "Pending"});
         self.add(
@@ -215,16 +218,18 @@ impl FakeCluster {
             {"name": "me", "user": {"exec": login}},
             {"name": "old", "user": {"token": "old"}},
         ]});
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("clusters"), clusters.to_string()).unwrap();
-        fs::write(folder.path().join("users"), users.to_string()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("clusters"), clusters.to_string()).unwrap();
+        fs::write(directory.path().join("users"), users.to_string()).unwrap();
         let cluster = self.clone();
         thread::spawn(move || {
-            listener.incoming().flatten().for_each(|it| cluster.serve_request(&it));
+            for stream in listener.incoming().flatten() {
+                cluster.serve_request(&stream);
+            }
         });
-        let files = format!("{0}/clusters:{0}/users", folder.path().display());
-        CliProcess::start_with(&format!("status {args}"), |it| {
-            it.env_clear().env("KUBECONFIG", files)
+        let files = format!("{0}/clusters:{0}/users", directory.path().display());
+        CliProcess::start_with(&format!("status {args}"), |command| {
+            command.env_clear().env("KUBECONFIG", files)
         })
         .wait()
     }
@@ -234,41 +239,46 @@ impl FakeCluster {
     fn serve_request(&self, mut stream: &TcpStream) {
         let lines = BufReader::new(stream).lines().map_while(Result::ok);
         let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
-        let Some((path, query)) = head.strip_prefix("GET ").and_then(|it| it.split_once('?'))
+        let Some((path, query)) =
+            head.strip_prefix("GET ").and_then(|target| target.split_once('?'))
         else {
             return;
         };
         let plural = path.rsplit('/').next().unwrap();
-        let mut all = Vec::from_iter(self.objects.get(plural).into_iter().flatten());
-        for (selector, runs) in [("phase%3DRunning", true), ("phase%21%3DRunning", false)] {
-            all.retain(|it| {
-                !query.contains(selector) || (it["status"]["phase"] == "Running") == runs
-            });
+        let mut objects = Vec::from_iter(self.objects.get(plural).into_iter().flatten());
+        for (selector, is_running) in [("phase%3DRunning", true), ("phase%21%3DRunning", false)] {
+            if query.contains(selector) {
+                objects.retain(|object| (object["status"]["phase"] == "Running") == is_running);
+            }
         }
-        let token = query.split(['&', ' ']).find_map(|it| it.strip_prefix("continue="));
-        let first = token.map_or(0, |it| it.parse().unwrap());
-        let end = all.len().min(first + 2 + all.len() / 10);
+        let token =
+            query.split(['&', ' ']).find_map(|parameter| parameter.strip_prefix("continue="));
+        let first = token.map_or(0, |token| token.parse().unwrap());
+        let end = objects.len().min(first + 2 + objects.len() / 10);
         let columns = ["Name", "Status", "Ready", "Restarts", "Age", "Node"]
             .map(|name| json!({"name": name}));
         let body = json!({
-            "metadata": {"continue": (end < all.len()).then(|| end.to_string())},
+            "metadata": {"continue": (end < objects.len()).then(|| end.to_string())},
             "columnDefinitions": columns,
-            if head.contains("as=Table") { "rows" } else { "items" }: all[first..end],
+            if head.contains("as=Table") { "rows" } else { "items" }: objects[first..end],
         });
-        let code = match self.forbidden.iter().any(|end| path.ends_with(end)) {
-            _ if !head.contains("Bearer fresh") => 401,
-            true => 403,
-            false if self.missing.contains(&plural) => 404,
-            false => 200,
+        let code = if !head.contains("Bearer fresh") {
+            401
+        } else if self.forbidden_paths.iter().any(|suffix| path.ends_with(suffix)) {
+            403
+        } else if self.missing_crds.contains(&plural) {
+            404
+        } else {
+            200
         };
-        // Only a Status counts as a refusal of the API server.
+        // The client treats an error as a response of the API server only if the body is a Status.
         let message =
             if code == 404 { "the server could not find the requested resource" } else { "" };
         let status = json!({"kind": "Status", "code": code, "message": message});
         let body = if code == 200 { body.to_string() } else { status.to_string() };
-        let answer =
+        let response =
             format!("HTTP/1.1 {code} \r\ndate: {DATE_HEADER}\r\nconnection: close\r\n\r\n{body}");
-        let _ = stream.write_all(answer.as_bytes());
+        let _ = stream.write_all(response.as_bytes());
     }
 }
 
@@ -343,36 +353,40 @@ fn a_node_is_shown_as_ready_only_if_the_node_and_its_agent_container_run() {
     type Change = fn(&mut FakeCluster);
     let cases: [(&str, Change); 17] = [
         ("ready", |_| {}),
-        ("ready", |it| it.container_status_mut(1)["state"] = json!({"waiting": {}})),
-        ("stale", |it| it.container_status_mut(0)["state"] = json!({"waiting": {}})),
-        ("stale", |it| it.container_status_mut(0)["state"]["running"]["startedAt"] = json!(NOW)),
-        ("stale", |it| {
-            it.container_status_mut(0)["lastState"] = json!({"terminated": {"finishedAt": NOW}});
+        ("ready", |cluster| cluster.container_status_mut(1)["state"] = json!({"waiting": {}})),
+        ("stale", |cluster| cluster.container_status_mut(0)["state"] = json!({"waiting": {}})),
+        ("stale", |cluster| {
+            cluster.container_status_mut(0)["state"]["running"]["startedAt"] = json!(NOW);
         }),
-        ("stale", |it| it.publish_identity_line("pod: storage/gone")),
-        ("stale", |it| {
-            it.publish_identity_line("pod: storage/static");
-            it.container_status_mut(0)["state"]["running"]["startedAt"] = json!(NOW);
-            it.last_mut("pods")["cells"] = json!(["static", "Running", "2/2", "0"]);
-            it.last_mut("pods")["metadata"]["name"] = json!("static");
+        ("stale", |cluster| {
+            cluster.container_status_mut(0)["lastState"] =
+                json!({"terminated": {"finishedAt": NOW}});
         }),
-        ("not_ready", |it| it.container_status_mut(0)["ready"] = json!(false)),
-        ("not_ready", |it| {
-            it.publish_identity_line(&format!("registration: registered since {NOW}: it died"));
+        ("stale", |cluster| cluster.publish_identity_line("pod: storage/gone")),
+        ("stale", |cluster| {
+            cluster.publish_identity_line("pod: storage/static");
+            cluster.container_status_mut(0)["state"]["running"]["startedAt"] = json!(NOW);
+            cluster.last_mut("pods")["cells"] = json!(["static", "Running", "2/2", "0"]);
+            cluster.last_mut("pods")["metadata"]["name"] = json!("static");
         }),
-        ("node_down", |it| it.last_mut("nodes")["cells"][1] = json!("NotReady")),
-        ("node_down", |it| it.last_mut("nodes")["cells"][0] = json!("another")),
-        ("not_registered", |it| it.last_mut("csinodes")["spec"] = json!({})),
-        ("not_registered", |it| {
-            it.publish_identity_line(&format!("registration: refused since {NOW}: no"));
+        ("not_ready", |cluster| cluster.container_status_mut(0)["ready"] = json!(false)),
+        ("not_ready", |cluster| {
+            cluster
+                .publish_identity_line(&format!("registration: registered since {NOW}: it died"));
         }),
-        ("unknown", |it| {
-            it.last_mut("nodes")["cells"][1] = json!("NotReady");
-            it.last_mut("csinodes")["metadata"]["creationTimestamp"] = json!(NOW);
+        ("node_down", |cluster| cluster.last_mut("nodes")["cells"][1] = json!("NotReady")),
+        ("node_down", |cluster| cluster.last_mut("nodes")["cells"][0] = json!("another")),
+        ("not_registered", |cluster| cluster.last_mut("csinodes")["spec"] = json!({})),
+        ("not_registered", |cluster| {
+            cluster.publish_identity_line(&format!("registration: refused since {NOW}: no"));
         }),
-        ("unknown", |it| it.publish_identity_line("pod:")),
-        ("unknown", |it| it.publish_identity_line("pod: a?b/c")),
-        ("unknown", |it| it.publish_identity_line("readiness: ready")),
+        ("unknown", |cluster| {
+            cluster.last_mut("nodes")["cells"][1] = json!("NotReady");
+            cluster.last_mut("csinodes")["metadata"]["creationTimestamp"] = json!(NOW);
+        }),
+        ("unknown", |cluster| cluster.publish_identity_line("pod:")),
+        ("unknown", |cluster| cluster.publish_identity_line("pod: a?b/c")),
+        ("unknown", |cluster| cluster.publish_identity_line("readiness: ready")),
     ];
     let mut cluster = FakeCluster::default();
     for (index, (_, change)) in cases.iter().enumerate() {
@@ -399,11 +413,11 @@ fn a_leader_whose_driver_is_not_ready_is_a_problem() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add_lease("foreign", "9999-12-31T23:59:59.000000Z");
     cluster.add_lease("disk-acme-io", NOW);
-    for (named, code, text) in
+    for (unready_holder, code, text) in
         [("earlier_77c1", 0, "ctl-0"), ("ctl-0_f3a9", 1, "not ready in the leader ctl-0")]
     {
         cluster.last_mut("leases")["metadata"]["annotations"] =
-            json!({"csi-identity/holder-not-ready": named});
+            json!({"csi-identity/holder-not-ready": unready_holder});
         cluster.run_status("").assert_exit(code, &[text]);
     }
 }
@@ -420,28 +434,32 @@ fn a_released_lease_is_a_problem_after_a_minute_or_if_an_unready_holder_has_no_s
         }
     }
     let cases: [StatusCase; 4] = [
-        (|it| release_lease(it, "2020-01-02T11:59:00Z", &[]), 0, "none (provisioner)"),
-        (|it| release_lease(it, "2020-01-02T11:58:58Z", &[]), 1, "has no leader"),
-        (|it| release_lease(it, NOW, &["holder-not-ready", "successor"]), 0, "none (provisioner)"),
-        (|it| release_lease(it, NOW, &["holder-not-ready"]), 1, "has no leader"),
+        (|cluster| release_lease(cluster, "2020-01-02T11:59:00Z", &[]), 0, "none (provisioner)"),
+        (|cluster| release_lease(cluster, "2020-01-02T11:58:58Z", &[]), 1, "has no leader"),
+        (
+            |cluster| release_lease(cluster, NOW, &["holder-not-ready", "successor"]),
+            0,
+            "none (provisioner)",
+        ),
+        (|cluster| release_lease(cluster, NOW, &["holder-not-ready"]), 1, "has no leader"),
     ];
-    check_cases(|it| it.add_lease("disk-acme-io", NOW), &cases);
+    check_cases(|cluster| cluster.add_lease("disk-acme-io", NOW), &cases);
 }
 
 #[test]
 fn each_waiting_pvc_and_attachment_is_listed_with_its_reason() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": DRIVER}));
-    let routine = ["Normal", "ExternalProvisioning", "waiting"];
-    cluster.add_pvc("failed", &[["Warning", "ProvisioningFailed", "pool is full"], routine]);
-    cluster.add_pvc("old", &[routine])["metadata"]["creationTimestamp"] = json!(EARLIER);
+    let routine_event = ["Normal", "ExternalProvisioning", "waiting"];
+    cluster.add_pvc("failed", &[["Warning", "ProvisioningFailed", "pool is full"], routine_event]);
+    cluster.add_pvc("old", &[routine_event])["metadata"]["creationTimestamp"] = json!(EARLIER);
     for (name, reason) in [("unused", "WaitForFirstConsumer"), ("used", "WaitForPodScheduled")] {
         cluster.add_pvc(name, &[["Normal", reason, "pod"]])["metadata"]["annotations"] = json!({});
     }
     for (name, size) in [("bound", "2048Mi"), ("small", "1Gi")] {
-        let claim = cluster.add_pvc(name, &[["Warning", "VolumeResizeFailed", "too large"]]);
-        claim["spec"]["volumeName"] = json!(name);
-        claim["status"] = json!({"capacity": {"storage": size}});
+        let pvc = cluster.add_pvc(name, &[["Warning", "VolumeResizeFailed", "too large"]]);
+        pvc["spec"]["volumeName"] = json!(name);
+        pvc["status"] = json!({"capacity": {"storage": size}});
     }
     for (name, deleted, status) in [
         ("fine", None, json!({"attached": true})),
@@ -515,47 +533,51 @@ fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
         cluster.last_mut("pods")["status"]["conditions"] = json!([condition]);
     }
-    let prepare = |it: &mut FakeCluster| {
-        it.add_pvc("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
-        it.add_pod("new", None);
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.add_pvc("new", &[])["metadata"]["creationTimestamp"] = json!(EARLIER);
+        cluster.add_pod("new", None);
     };
     let cases: [StatusCase; 9] = [
         (
-            |it| mark_unschedulable(it, "1 disk.acme.io CSI driver is not installed"),
+            |cluster| mark_unschedulable(cluster, "1 disk.acme.io CSI driver is not installed"),
             1,
             "not installed",
         ),
-        (|it| it.last_mut("pods")["spec"]["nodeName"] = json!("a"), 1, "its pod has a nodeName"),
         (
-            |it| select_node(it, "a", NOW),
+            |cluster| cluster.last_mut("pods")["spec"]["nodeName"] = json!("a"),
+            1,
+            "its pod has a nodeName",
+        ),
+        (
+            |cluster| select_node(cluster, "a", NOW),
             0,
             "shop/new of pod shop/web on a waits for a volume since 2020-01-02T12",
         ),
-        (|it| select_node(it, "a", EARLIER), 1, "waits for a volume since 2020-01-02T10"),
-        (|it| select_node(it, "b", EARLIER), 1, ": the Node was deleted"),
+        (|cluster| select_node(cluster, "a", EARLIER), 1, "waits for a volume since 2020-01-02T10"),
+        (|cluster| select_node(cluster, "b", EARLIER), 1, ": the Node was deleted"),
         (
-            |it| mark_unschedulable(it, "Insufficient cpu"),
+            |cluster| mark_unschedulable(cluster, "Insufficient cpu"),
             0,
             "waits for a node since 2020-01-02T10:00:00Z: Insufficient cpu",
         ),
         (
-            |it| mark_unschedulable(it, "1 node(s) did not have enough free storage"),
+            |cluster| mark_unschedulable(cluster, "1 node(s) did not have enough free storage"),
             1,
             "free storage",
         ),
         (
-            |it| {
-                it.add_event("new", ["Warning", "ProvisioningFailed", "full"], EARLIER);
-                it.objects.get_mut("pods").unwrap().pop();
+            |cluster| {
+                cluster.add_event("new", ["Warning", "ProvisioningFailed", "full"], EARLIER);
+                cluster.objects.get_mut("pods").unwrap().pop();
             },
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| {
-                select_node(it, "a", EARLIER);
+            |cluster| {
+                select_node(cluster, "a", EARLIER);
                 let source = json!({"apiGroup": "import.io", "kind": "Image", "name": "large"});
-                it.last_mut(PVCS)["spec"]["dataSourceRef"] = source;
+                cluster.last_mut(PVCS)["spec"]["dataSourceRef"] = source;
             },
             0,
             "a volume populator fills it from Image large",
@@ -568,48 +590,48 @@ fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
 fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
     /// Raises the size of the last PVC as of `time`, and sets the PVC's conditions.
     fn request_expansion(cluster: &mut FakeCluster, time: &str, conditions: Value) {
-        let claim = cluster.last_mut(PVCS);
-        claim["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
+        let pvc = cluster.last_mut(PVCS);
+        pvc["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
         let fields = json!({"f:spec": {"f:resources": {"f:requests": {"f:storage": {}}}}});
-        claim["metadata"]["managedFields"] = managed_fields(time, fields);
-        claim["status"]["conditions"] = conditions;
+        pvc["metadata"]["managedFields"] = managed_fields(time, fields);
+        pvc["status"]["conditions"] = conditions;
     }
     fn resize_pending_condition() -> Value {
         json!({"type": "FileSystemResizePending", "lastTransitionTime": EARLIER})
     }
     let cases: [StatusCase; 8] = [
         (|_| {}, 0, NOTHING_WAITS),
-        (|it| request_expansion(it, NOW, json!([])), 0, "waits for expansion"),
+        (|cluster| request_expansion(cluster, NOW, json!([])), 0, "waits for expansion"),
         (
-            |it| request_expansion(it, EARLIER, json!([])),
+            |cluster| request_expansion(cluster, EARLIER, json!([])),
             1,
             "shop/data of pod shop/web on a waits for expansion",
         ),
         (
-            |it| request_expansion(it, EARLIER, json!([resize_pending_condition()])),
+            |cluster| request_expansion(cluster, EARLIER, json!([resize_pending_condition()])),
             1,
             "the kubelet has not finished the expansion",
         ),
         (
-            |it| {
-                request_expansion(it, EARLIER, json!([resize_pending_condition()]));
-                it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW);
+            |cluster| {
+                request_expansion(cluster, EARLIER, json!([resize_pending_condition()]));
+                cluster.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW);
             },
             0,
             "the kubelet finishes the expansion",
         ),
         (
-            |it| {
-                request_expansion(it, EARLIER, json!([resize_pending_condition()]));
-                it.objects.get_mut("pods").unwrap().pop();
+            |cluster| {
+                request_expansion(cluster, EARLIER, json!([resize_pending_condition()]));
+                cluster.objects.get_mut("pods").unwrap().pop();
             },
             0,
             "the kubelet finishes the expansion",
         ),
         (
-            |it| {
+            |cluster| {
                 request_expansion(
-                    it,
+                    cluster,
                     NOW,
                     json!([resize_pending_condition(), {"type": "NodeResizeError", "message": "EIO"}]),
                 );
@@ -618,17 +640,20 @@ fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
             "EIO",
         ),
         (
-            |it| {
-                let claim = it.last_mut(PVCS);
-                claim["spec"]["volumeAttributesClassName"] = json!("fast");
+            |cluster| {
+                let pvc = cluster.last_mut(PVCS);
+                pvc["spec"]["volumeAttributesClassName"] = json!("fast");
                 let fields = json!({"f:spec": {"f:volumeAttributesClassName": {}}});
-                claim["metadata"]["managedFields"] = managed_fields(EARLIER, fields);
+                pvc["metadata"]["managedFields"] = managed_fields(EARLIER, fields);
             },
             1,
             "waits for modification since 2020-01-02T10",
         ),
     ];
-    check_cases(|it| it.add_pod("data", Some("a"))["status"]["phase"] = json!("Running"), &cases);
+    check_cases(
+        |cluster| cluster.add_pod("data", Some("a"))["status"]["phase"] = json!("Running"),
+        &cases,
+    );
 }
 
 #[test]
@@ -656,102 +681,104 @@ fn a_pod_that_cannot_mount_its_volume_is_reported() {
             json!("2020-01-01T00:00:00Z");
     }
     let cases: [StatusCase; 17] = [
-        (|it| reboot_node(it, "terminated"), 1, MOUNT_PROBLEM),
-        (|it| reboot_node(it, "running"), 0, NOTHING_WAITS),
+        (|cluster| reboot_node(cluster, "terminated"), 1, MOUNT_PROBLEM),
+        (|cluster| reboot_node(cluster, "running"), 0, NOTHING_WAITS),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER)["count"] = json!(4);
-                add_mount_failure(it, "config", NOW);
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER)["count"] = json!(4);
+                add_mount_failure(cluster, "config", NOW);
             },
             0,
             "bad disk",
         ),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER);
-                it.add_attachment("pv-data", "a");
-                it.add_attachment("pv-data", "b")["metadata"]["deletionTimestamp"] = json!(NOW);
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER);
+                cluster.add_attachment("pv-data", "a");
+                cluster.add_attachment("pv-data", "b")["metadata"]["deletionTimestamp"] =
+                    json!(NOW);
             },
             1,
             MOUNT_PROBLEM,
         ),
         (|_| {}, 0, NOTHING_WAITS),
-        (|it| _ = add_mount_failure(it, "pv-data", EARLIER), 1, MOUNT_PROBLEM),
-        (|it| _ = add_mount_failure(it, "pv-data", NOW), 0, "bad disk"),
-        (|it| add_mount_failure(it, "pv-data", NOW)["count"] = json!(3), 1, "bad disk"),
-        (|it| _ = add_mount_failure(it, "config", EARLIER), 0, NOTHING_WAITS),
+        (|cluster| _ = add_mount_failure(cluster, "pv-data", EARLIER), 1, MOUNT_PROBLEM),
+        (|cluster| _ = add_mount_failure(cluster, "pv-data", NOW), 0, "bad disk"),
+        (|cluster| add_mount_failure(cluster, "pv-data", NOW)["count"] = json!(3), 1, "bad disk"),
+        (|cluster| _ = add_mount_failure(cluster, "config", EARLIER), 0, NOTHING_WAITS),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER);
-                it.forbidden = vec![PVS, "v1/pods", "v1/events", "v1/persistentvolumeclaims"];
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER);
+                cluster.forbidden_paths =
+                    vec![PVS, "v1/pods", "v1/events", "v1/persistentvolumeclaims"];
             },
             1,
             MOUNT_PROBLEM,
         ),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER);
-                it.last_mut(PVS)["spec"]["csi"]["driver"] = json!("other.io");
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER);
+                cluster.last_mut(PVS)["spec"]["csi"]["driver"] = json!("other.io");
             },
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER);
-                it.add_event("web", ["Normal", "Pulling", "image"], NOW);
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER);
+                cluster.add_event("web", ["Normal", "Pulling", "image"], NOW);
             },
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER);
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER);
                 let condition = json!({"type": "PodReadyToStartContainers", "status": "True"});
-                it.last_mut("pods")["status"]["conditions"] = json!([condition]);
+                cluster.last_mut("pods")["status"]["conditions"] = json!([condition]);
             },
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| {
-                add_mount_failure(it, "keys", EARLIER);
-                it.last_mut("pods")["spec"]["volumes"] =
+            |cluster| {
+                add_mount_failure(cluster, "keys", EARLIER);
+                cluster.last_mut("pods")["spec"]["volumes"] =
                     json!([{"name": "keys", "csi": {"driver": DRIVER}}]);
             },
             1,
             "volume keys of pod shop/web",
         ),
         (
-            |it| {
+            |cluster| {
                 let text =
                     "Waiting for detach for volume \"pv-data\" Volume is already used by pod(s) b";
-                it.add_event("web", ["Warning", "FailedAttachVolume", text], EARLIER);
+                cluster.add_event("web", ["Warning", "FailedAttachVolume", text], EARLIER);
             },
             0,
             "already used by pod(s) b",
         ),
         (
-            |it| {
-                add_mount_failure(it, "pv-data", EARLIER);
+            |cluster| {
+                add_mount_failure(cluster, "pv-data", EARLIER);
                 let source = json!({"persistentVolumeName": "pv-data"});
                 let spec = json!({"attacher": DRIVER, "nodeName": "a", "source": source});
                 let status = json!({"attachError": {"message": "no slot"}});
-                it.add("volumeattachments", json!({"spec": spec, "status": status}));
+                cluster.add("volumeattachments", json!({"spec": spec, "status": status}));
             },
             1,
             "1 attachment\n\nProblems:\n- volume pv-data of pod shop/web on a waits for attachment: no slot",
         ),
         (
-            |it| {
-                it.last_mut("pods")["metadata"]["deletionTimestamp"] = json!(EARLIER);
-                it.last_mut("pods")["status"]["phase"] = json!("Failed");
+            |cluster| {
+                cluster.last_mut("pods")["metadata"]["deletionTimestamp"] = json!(EARLIER);
+                cluster.last_mut("pods")["status"]["phase"] = json!("Failed");
             },
             1,
             "shop/data of pod shop/web on a waits for unmounting",
         ),
     ];
-    check_cases(|it| _ = it.add_pod("data", Some("a")), &cases);
+    check_cases(|cluster| _ = cluster.add_pod("data", Some("a")), &cases);
 }
 
 #[test]
@@ -761,23 +788,31 @@ fn a_volume_that_stays_attached_to_another_node_is_a_problem_if_no_pod_uses_it_t
         pod["metadata"] = json!({"namespace": "shop", "name": "old", "deletionTimestamp": deleted});
         pod["status"]["phase"] = json!(phase);
     }
-    let prepare = |it: &mut FakeCluster| {
-        it.add_attachment("pv-data", "b");
-        it.add_pod("data", Some("a"));
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.add_attachment("pv-data", "b");
+        cluster.add_pod("data", Some("a"));
     };
     let cases: [StatusCase; 8] = [
         (|_| {}, 1, "it stays attached to b, where no pod uses it"),
-        (|it| add_pod_on_other_node(it, "Succeeded", None), 1, "no pod uses it"),
+        (|cluster| add_pod_on_other_node(cluster, "Succeeded", None), 1, "no pod uses it"),
         (
-            |it| it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
+            |cluster| cluster.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
             0,
             "attached to b",
         ),
-        (|it| add_pod_on_other_node(it, "Running", None), 0, "pod shop/old uses it on b"),
-        (|it| add_pod_on_other_node(it, "Running", Some(NOW)), 0, "pod shop/old uses it on b"),
-        (|it| add_pod_on_other_node(it, "Pending", None), 0, "pod shop/old uses it on b"),
-        (|it| _ = it.add_attachment("pv-data", "a"), 0, NOTHING_WAITS),
-        (|it| _ = it.add_event("web", ["Normal", "Pulling", "image"], NOW), 0, NOTHING_WAITS),
+        (|cluster| add_pod_on_other_node(cluster, "Running", None), 0, "pod shop/old uses it on b"),
+        (
+            |cluster| add_pod_on_other_node(cluster, "Running", Some(NOW)),
+            0,
+            "pod shop/old uses it on b",
+        ),
+        (|cluster| add_pod_on_other_node(cluster, "Pending", None), 0, "pod shop/old uses it on b"),
+        (|cluster| _ = cluster.add_attachment("pv-data", "a"), 0, NOTHING_WAITS),
+        (
+            |cluster| _ = cluster.add_event("web", ["Normal", "Pulling", "image"], NOW),
+            0,
+            NOTHING_WAITS,
+        ),
     ];
     check_cases(prepare, &cases);
 }
@@ -790,10 +825,18 @@ fn an_attach_error_on_an_attached_volume_is_a_problem() {
     }
     let cases: [StatusCase; 3] = [
         (|_| {}, 0, NOTHING_WAITS),
-        (|it| set_attach_error(it, "taken"), 1, "the storage has lost the attachment: taken"),
-        (|it| set_attach_error(it, "DEADLINE_EXCEEDED"), 1, "pv-data on a waits for attachment"),
+        (
+            |cluster| set_attach_error(cluster, "taken"),
+            1,
+            "the storage has lost the attachment: taken",
+        ),
+        (
+            |cluster| set_attach_error(cluster, "DEADLINE_EXCEEDED"),
+            1,
+            "pv-data on a waits for attachment",
+        ),
     ];
-    check_cases(|it| _ = it.add_attachment("pv-data", "a"), &cases);
+    check_cases(|cluster| _ = cluster.add_attachment("pv-data", "a"), &cases);
 }
 
 #[test]
@@ -804,58 +847,70 @@ fn an_unschedulable_pod_is_a_problem_only_if_the_missing_driver_is_the_sole_caus
     }
     let cases: [StatusCase; 4] = [
         (
-            |it| mark_unschedulable(it, "1 disk.acme.io CSI driver is not installed on the node"),
+            |cluster| {
+                mark_unschedulable(
+                    cluster,
+                    "1 disk.acme.io CSI driver is not installed on the node",
+                );
+            },
             1,
             "PVC shop/data of pod shop/web waits for a node",
         ),
         (
-            |it| {
-                mark_unschedulable(it, "1 my.disk.acme.io CSI driver is not installed on the node");
+            |cluster| {
+                mark_unschedulable(
+                    cluster,
+                    "1 my.disk.acme.io CSI driver is not installed on the node",
+                );
             },
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| {
+            |cluster| {
                 mark_unschedulable(
-                    it,
+                    cluster,
                     "1 disk.acme.io CSI driver is not installed, 2 Insufficient cpu",
                 );
             },
             0,
             "Insufficient cpu",
         ),
-        (|it| mark_unschedulable(it, "1 node(s) exceed max volume count"), 0, "max volume count"),
+        (
+            |cluster| mark_unschedulable(cluster, "1 node(s) exceed max volume count"),
+            0,
+            "max volume count",
+        ),
     ];
     check_cases(|_| {}, &cases);
 }
 
 #[test]
 fn a_pv_whose_node_was_deleted_is_a_problem_when_a_pod_needs_the_pv() {
-    let prepare = |it: &mut FakeCluster| {
+    let prepare = |cluster: &mut FakeCluster| {
         let term =
             json!({"matchExpressions": [{"key": "host", "operator": "In", "values": ["b"]}]});
-        it.last_mut(PVS)["spec"]["nodeAffinity"] =
+        cluster.last_mut(PVS)["spec"]["nodeAffinity"] =
             json!({"required": {"nodeSelectorTerms": [term]}});
     };
     let cases: [StatusCase; 5] = [
         (
-            |it| {
-                it.last_mut("nodes")["object"]["metadata"]["labels"]["host"] = json!("fsn1");
-                it.add_pod("data", None);
+            |cluster| {
+                cluster.last_mut("nodes")["object"]["metadata"]["labels"]["host"] = json!("fsn1");
+                cluster.add_pod("data", None);
             },
             0,
             "10:00:00Z: no node has host=b",
         ),
         (|_| {}, 0, "volume pv-data waits for a node: its node was deleted: no node has host=b"),
         (
-            |it| _ = it.add_pod("data", None),
+            |cluster| _ = cluster.add_pod("data", None),
             1,
             "pv-data of pod shop/web waits for a node since 2020",
         ),
-        (|it| it.add_node("b"), 0, NOTHING_WAITS),
+        (|cluster| cluster.add_node("b"), 0, NOTHING_WAITS),
         (
-            |it| it.last_mut(PVS)["status"]["phase"] = json!("Released"),
+            |cluster| cluster.last_mut(PVS)["status"]["phase"] = json!("Released"),
             1,
             "deletion since 2020-01-02T10:00:00Z: its node was deleted",
         ),
@@ -871,32 +926,47 @@ fn a_released_pv_is_listed_as_waiting_for_deletion() {
     }
     let cases: [StatusCase; 8] = [
         (|_| {}, 0, "volume pv-data waits for deletion"),
-        (|it| mark_deleted(it, PVS, "backup.io/keep"), 0, NOTHING_WAITS),
-        (|it| mark_deleted(it, PVS, "external-attacher/disk-acme-io"), 0, "waits for deletion"),
-        (|it| mark_deleted(it, PVCS, "kubernetes.io/pvc-protection"), 0, "Waiting:       1 volume"),
+        (|cluster| mark_deleted(cluster, PVS, "backup.io/keep"), 0, NOTHING_WAITS),
         (
-            |it| mark_deleted(it, PVCS, "provisioner.storage.kubernetes.io/cloning-protection"),
+            |cluster| mark_deleted(cluster, PVS, "external-attacher/disk-acme-io"),
+            0,
+            "waits for deletion",
+        ),
+        (
+            |cluster| mark_deleted(cluster, PVCS, "kubernetes.io/pvc-protection"),
+            0,
+            "Waiting:       1 volume",
+        ),
+        (
+            |cluster| {
+                mark_deleted(cluster, PVCS, "provisioner.storage.kubernetes.io/cloning-protection");
+            },
             1,
             "shop/data waits for deletion",
         ),
         (
-            |it| it.last_mut(PVS)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
+            |cluster| cluster.last_mut(PVS)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
             1,
             "1 volume",
         ),
         (
-            |it| _ = it.add_event("pv-data", ["Warning", "VolumeFailedDelete", "busy"], NOW),
+            |cluster| {
+                _ = cluster.add_event("pv-data", ["Warning", "VolumeFailedDelete", "busy"], NOW);
+            },
             1,
             ": busy",
         ),
         (
-            |it| it.last_mut(PVS)["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain"),
+            |cluster| {
+                cluster.last_mut(PVS)["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain");
+            },
             0,
             NOTHING_WAITS,
         ),
     ];
-    let prepare = |it: &mut FakeCluster| {
-        it.last_mut(PVS)["status"] = json!({"phase": "Released", "lastPhaseTransitionTime": NOW});
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.last_mut(PVS)["status"] =
+            json!({"phase": "Released", "lastPhaseTransitionTime": NOW});
     };
     check_cases(prepare, &cases);
 }
@@ -910,19 +980,19 @@ fn a_slow_snapshot_is_no_problem_once_it_has_a_creation_time() {
             "finalizers": ["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"],
         });
     }
-    let prepare = |it: &mut FakeCluster| {
-        let user = json!({"namespace": "shop", "name": "monday"});
-        let spec = json!({"driver": DRIVER, "volumeSnapshotRef": user});
-        it.add(
+    let prepare = |cluster: &mut FakeCluster| {
+        let snapshot_ref = json!({"namespace": "shop", "name": "monday"});
+        let spec = json!({"driver": DRIVER, "volumeSnapshotRef": snapshot_ref});
+        cluster.add(
             SNAPSHOT_CONTENTS,
             json!({"metadata": {"creationTimestamp": EARLIER}, "spec": spec}),
         );
     };
     let cases: [StatusCase; 7] = [
         (
-            |it| {
-                mark_deleted(it, "other");
-                it.last_mut(SNAPSHOT_CONTENTS)["spec"]["source"] =
+            |cluster| {
+                mark_deleted(cluster, "other");
+                cluster.last_mut(SNAPSHOT_CONTENTS)["spec"]["source"] =
                     json!({"snapshotHandle": "imported"});
             },
             1,
@@ -930,25 +1000,25 @@ fn a_slow_snapshot_is_no_problem_once_it_has_a_creation_time() {
         ),
         (|_| {}, 1, "snapshot shop/monday waits for completion since 2020-01-02T10"),
         (
-            |it| it.last_mut(SNAPSHOT_CONTENTS)["status"] = json!({"readyToUse": true}),
+            |cluster| cluster.last_mut(SNAPSHOT_CONTENTS)["status"] = json!({"readyToUse": true}),
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| it.last_mut(SNAPSHOT_CONTENTS)["status"] = json!({"creationTime": 1}),
+            |cluster| cluster.last_mut(SNAPSHOT_CONTENTS)["status"] = json!({"creationTime": 1}),
             0,
             "the snapshot was taken",
         ),
         (
-            |it| {
-                it.last_mut(SNAPSHOT_CONTENTS)["status"] =
+            |cluster| {
+                cluster.last_mut(SNAPSHOT_CONTENTS)["status"] =
                     json!({"creationTime": 1, "error": {"message": "lost"}});
             },
             1,
             "lost",
         ),
-        (|it| mark_deleted(it, "volumesnapshot-being-deleted"), 1, "waits for deletion"),
-        (|it| mark_deleted(it, "other"), 0, NOTHING_WAITS),
+        (|cluster| mark_deleted(cluster, "volumesnapshot-being-deleted"), 1, "waits for deletion"),
+        (|cluster| mark_deleted(cluster, "other"), 0, NOTHING_WAITS),
     ];
     check_cases(prepare, &cases);
 }
@@ -957,28 +1027,45 @@ fn a_slow_snapshot_is_no_problem_once_it_has_a_creation_time() {
 fn a_waiting_group_snapshot_is_reported_like_a_single_snapshot() {
     const GROUPS: &str = "volumegroupsnapshotcontents";
     const PREFIX: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot";
-    let prepare = |it: &mut FakeCluster| {
-        let user = json!({"namespace": "shop", "name": "all"});
-        let spec = json!({"driver": DRIVER, "volumeGroupSnapshotRef": user});
-        it.add(GROUPS, json!({"metadata": {"uid": "all", "creationTimestamp": NOW}, "spec": spec}));
+    let prepare = |cluster: &mut FakeCluster| {
+        let snapshot_ref = json!({"namespace": "shop", "name": "all"});
+        let spec = json!({"driver": DRIVER, "volumeGroupSnapshotRef": snapshot_ref});
+        cluster.add(
+            GROUPS,
+            json!({"metadata": {"uid": "all", "creationTimestamp": NOW}, "spec": spec}),
+        );
     };
     let cases: [StatusCase; 6] = [
         (|_| {}, 0, "snapshot shop/all waits for completion"),
-        (|it| it.last_mut(GROUPS)["metadata"]["creationTimestamp"] = json!(EARLIER), 1, "shop/all"),
         (
-            |it| it.last_mut(GROUPS)["status"] = json!({"creationTime": EARLIER}),
+            |cluster| cluster.last_mut(GROUPS)["metadata"]["creationTimestamp"] = json!(EARLIER),
+            1,
+            "shop/all",
+        ),
+        (
+            |cluster| cluster.last_mut(GROUPS)["status"] = json!({"creationTime": EARLIER}),
             0,
             "the snapshot was taken",
         ),
-        (|it| it.last_mut(GROUPS)["status"] = json!({"readyToUse": true}), 0, NOTHING_WAITS),
         (
-            |it| _ = it.add_event("all", ["Warning", "GroupSnapshotCreationFailed", "full"], NOW),
+            |cluster| cluster.last_mut(GROUPS)["status"] = json!({"readyToUse": true}),
+            0,
+            NOTHING_WAITS,
+        ),
+        (
+            |cluster| {
+                _ = cluster.add_event(
+                    "all",
+                    ["Warning", "GroupSnapshotCreationFailed", "full"],
+                    NOW,
+                );
+            },
             1,
             ": full",
         ),
         (
-            |it| {
-                it.last_mut(GROUPS)["metadata"] = json!({
+            |cluster| {
+                cluster.last_mut(GROUPS)["metadata"] = json!({
                     "deletionTimestamp": EARLIER,
                     "annotations": {format!("{PREFIX}-being-deleted"): "yes"},
                     "finalizers": [format!("{PREFIX}content-bound-protection")],
@@ -1037,7 +1124,7 @@ fn with_missing_rbac_permissions_status_shows_what_it_can_read() {
         ("v1/persistentvolumeclaims", 0, ["1 PVC", "claims outside namespace shop"]),
         ("", 2, ["API server", "RBAC forbids all lists"]),
     ] {
-        cluster.forbidden = vec![forbidden];
+        cluster.forbidden_paths = vec![forbidden];
         cluster.run_status("").assert_exit(code, &texts);
     }
 }
@@ -1067,6 +1154,9 @@ fn control_characters_do_not_reach_the_terminal() {
     for args in ["", DRIVER, "-o json"] {
         let output = cluster.run_status(args);
         output.assert_exit(1, &["[2J"]);
-        assert!(!output.stdout.contains(|it: char| it.is_control() && it != '\n'), "{args}");
+        assert!(
+            !output.stdout.contains(|character: char| character.is_control() && character != '\n'),
+            "{args}"
+        );
     }
 }

@@ -12,12 +12,12 @@ use crate::cli_process::{CliProcess, poll_until_some, wait_for};
 /// and a simulated kubelet.
 #[derive(Debug)]
 pub(crate) struct TestNode {
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl TestNode {
     pub(crate) fn new() -> Self {
-        let node = Self { folder: tempfile::tempdir().unwrap() };
+        let node = Self { directory: tempfile::tempdir().unwrap() };
         fs::create_dir_all(node.path("plugins/disk.acme.io")).unwrap();
         fs::create_dir(node.path("plugins_registry")).unwrap();
         node
@@ -25,7 +25,7 @@ impl TestNode {
 
     /// Returns the absolute path of a file in the node's root directory.
     pub(crate) fn path(&self, name: &str) -> String {
-        self.folder.path().join(name).into_os_string().into_string().unwrap()
+        self.directory.path().join(name).into_os_string().into_string().unwrap()
     }
 
     /// Returns the path of the driver's CSI socket.
@@ -38,8 +38,8 @@ impl TestNode {
     }
 
     /// Returns the names of the files in a subdirectory of the node's root directory.
-    pub(crate) fn file_names(&self, folder: &str) -> Vec<String> {
-        let entries = fs::read_dir(self.path(folder)).unwrap();
+    pub(crate) fn file_names(&self, directory: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.path(directory)).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }
 
@@ -52,11 +52,11 @@ impl TestNode {
     /// accepts connections.
     pub(crate) fn start_driver_with(&self, flags: &str) -> CliProcess {
         let socket = self.socket();
-        let plugin = CliProcess::start(&format!(
+        let driver = CliProcess::start(&format!(
             "serve -e {socket} --name disk.acme.io --vendor-version 1.2.3 {flags}"
         ));
         wait_for(|| UnixStream::connect(&socket).is_ok());
-        plugin
+        driver
     }
 
     /// Starts a driver that has this YAML text as its configuration file.
@@ -88,7 +88,8 @@ impl TestNode {
 
     /// Returns the flags that make a registrar register the driver with this node's kubelet.
     pub(crate) fn registration_flags(&self) -> String {
-        let (socket, registry) = (self.socket(), self.path("plugins_registry"));
+        let socket = self.socket();
+        let registry = self.path("plugins_registry");
         format!("--kubelet-registration-path={socket} --plugin-registration-path={registry}")
     }
 
@@ -102,8 +103,8 @@ impl TestNode {
 
     /// Starts a simulated kubelet with these additional flags, and waits until the kubelet runs.
     pub(crate) fn start_kubelet(&self, flags: &str) -> KubeletProcess {
-        let folder = self.path("");
-        let flags = format!("--root-dir {folder} --node-name node-1 -o json {flags}");
+        let directory = self.path("");
+        let flags = format!("--root-dir {directory} --node-name node-1 -o json {flags}");
         let kubelet = KubeletProcess(CliProcess::start(&format!("kubelet {flags}")));
         kubelet.wait_for_event("started", 1);
         kubelet
@@ -125,6 +126,7 @@ impl KubeletProcess {
     /// Returns all events with this name that the kubelet has printed so far.
     pub(crate) fn events(&self, name: &str) -> Vec<Value> {
         let output = self.0.stdout();
+        // The last line may still be incomplete.
         let lines = output.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         let events = lines.filter_map(|line| serde_json::from_str::<Value>(line).ok());
         events.filter(|event| event["event"] == name).collect()
@@ -134,5 +136,5 @@ impl KubeletProcess {
 /// Waits until the agent's `/registrationz` reports this state, such as `registered`.
 #[track_caller]
 pub(crate) fn wait_for_registration_state(agent: &CliProcess, state: &str) {
-    wait_for(|| agent.http_get("/registrationz").1.starts_with(state));
+    wait_for(|| agent.http_get("/registrationz").body.starts_with(state));
 }

@@ -10,7 +10,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 #[test]
 fn dependencies_between_workspace_crates_name_the_workspace_version() {
     let manifest = read_repository_file("Cargo.toml");
-    let lines: Vec<_> = manifest.lines().filter(|it| it.contains("path = \"crates/")).collect();
+    let lines: Vec<_> = manifest.lines().filter(|line| line.contains("path = \"crates/")).collect();
     assert!(!lines.is_empty());
     for line in lines {
         assert!(line.contains(&format!("version = \"{VERSION}\"")), "expected {VERSION} in {line}");
@@ -30,29 +30,31 @@ fn the_helm_chart_has_the_workspace_version() {
 fn image_tags_in_manifests_and_docs_equal_the_workspace_version() {
     let mut files =
         vec![repository_root().join("README.md"), repository_root().join("README.zh-CN.md")];
-    for folder in ["crates", "deploy", "docs"] {
-        find_docs_and_manifests(&repository_root().join(folder), &mut files);
+    for directory in ["crates", "deploy", "docs"] {
+        find_docs_and_manifests(&repository_root().join(directory), &mut files);
     }
-    // This page describes past releases.
+    // These pages describe past releases.
     let history = ["docs/upgrade.md", "docs/upgrade-reference.md"];
     files.retain(|file| !history.iter().any(|page| file.ends_with(page)));
-    let mut wrong = Vec::new();
+    let mut outdated_tags = Vec::new();
     for file in files {
         // Some charts take an image as `{repository: NAME, tag: VERSION}`.
         let text = fs::read_to_string(&file).unwrap().replace(", tag: ", ":");
-        for word in text.split(|it: char| !it.is_ascii_alphanumeric() && !"-.:$".contains(it)) {
+        let is_separator =
+            |character: char| !character.is_ascii_alphanumeric() && !"-.:$".contains(character);
+        for word in text.split(is_separator) {
             // The tags of Kubernetes' sidecars start with a "v".
             if let Some((name, tag)) = word.trim_end_matches(['.', ':']).split_once(':')
                 && (name.starts_with("csi-") || name.starts_with('$') || name == "livenessprobe")
-                && tag.starts_with(|it: char| it.is_ascii_digit())
+                && tag.starts_with(|character: char| character.is_ascii_digit())
                 && tag.contains('.')
                 && tag != VERSION
             {
-                wrong.push(format!("{word} in {}", file.display()));
+                outdated_tags.push(format!("{word} in {}", file.display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "expected {VERSION}, got {wrong:#?}");
+    assert!(outdated_tags.is_empty(), "expected {VERSION}, got {outdated_tags:#?}");
 }
 
 #[test]
@@ -65,12 +67,13 @@ fn the_dockerfile_uses_the_rust_version_of_cargo_toml() {
 }
 
 /// Adds all Markdown and YAML files in a directory and its subdirectories to `found`.
-fn find_docs_and_manifests(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn find_docs_and_manifests(directory: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             find_docs_and_manifests(&path, found);
-        } else if path.extension().is_some_and(|it| it == "md" || it == "yaml") {
+        } else if path.extension().is_some_and(|extension| extension == "md" || extension == "yaml")
+        {
             found.push(path);
         }
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use crate::cli_process::{CliProcess, binary_path, run_cli, wait_for};
+use crate::cli_process::{CliProcess, HttpResponse, binary_path, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 /// The commands that call a driver's socket, and exit with 2 if no driver responds.
@@ -25,9 +25,13 @@ fn assert_clients_exit_with_2(socket: &str, timeout: &str, texts: &[&str]) {
 
 /// Listens on a Unix socket in a background thread, and passes each connection to
 /// `handle_connection`.
-fn serve_connections(socket: &str, answer: impl Fn(UnixStream) + Send + 'static) {
+fn serve_connections(socket: &str, handle_connection: impl Fn(UnixStream) + Send + 'static) {
     let listener = UnixListener::bind(socket).unwrap();
-    thread::spawn(move || listener.incoming().for_each(|stream| answer(stream.unwrap())));
+    thread::spawn(move || {
+        for stream in listener.incoming() {
+            handle_connection(stream.unwrap());
+        }
+    });
 }
 
 #[test]
@@ -50,12 +54,12 @@ fn an_http1_server_on_the_driver_socket_is_named_in_the_error() {
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n");
     });
     assert_clients_exit_with_2(&node.socket(), "10s", &["HTTP/1.1", &node.socket()]);
-    // This breaks a rule.
+    // For `verify`, the wrong protocol is a failed rule, and not a connection error.
     run_cli(&format!("verify -e {}", node.socket())).assert_exit(1, &["CSI-ID-", "HTTP/1.1"]);
     let agent = node.start_agent("");
-    wait_for(|| agent.http_get("/registrationz").1.contains("HTTP/1.1"));
+    wait_for(|| agent.http_get("/registrationz").body.contains("HTTP/1.1"));
     wait_for_registration_state(&agent, "waiting_for_plugin");
-    assert_eq!(agent.http_get("/healthz").0, 500);
+    assert_eq!(agent.http_get("/healthz").status, 500);
 }
 
 #[test]
@@ -75,7 +79,7 @@ fn client_commands_time_out_if_the_server_never_responds() {
 #[test]
 fn calling_the_registration_socket_instead_of_the_driver_reports_unimplemented() {
     let node = TestNode::new();
-    let _plugin = node.start_driver();
+    let _driver = node.start_driver();
     let _agent = node.start_agent("");
     let socket = node.registration_socket();
     wait_for(|| Path::new(&socket).exists());
@@ -83,9 +87,9 @@ fn calling_the_registration_socket_instead_of_the_driver_reports_unimplemented()
         run_cli(&format!("{command} -e {socket}")).assert_exit(1, &["UNIMPLEMENTED"]);
     }
     let other = CliProcess::start(&format!("agent -e {socket} --http-endpoint 127.0.0.1:PORT"));
-    let (code, answer) = other.http_get("/healthz");
-    assert_eq!(code, 500);
-    assert!(answer.contains("UNIMPLEMENTED"), "{answer}");
+    let HttpResponse { status, body } = other.http_get("/healthz");
+    assert_eq!(status, 500);
+    assert!(body.contains("UNIMPLEMENTED"), "{body}");
 }
 
 #[test]
@@ -93,8 +97,8 @@ fn calling_the_registration_socket_instead_of_the_driver_reports_unimplemented()
 fn a_socket_of_another_user_gives_a_permission_error_with_mode_and_uid() {
     let node = TestNode::new();
     fs::set_permissions(node.path(""), fs::Permissions::from_mode(0o755)).unwrap();
-    let _plugin = node.start_driver();
-    // Others may not even reach the folder of the repository.
+    let _driver = node.start_driver();
+    // The binary is copied, because another user may have no access to the repository.
     let program = node.path("csi-identity");
     assert!(Command::new("cp").arg(binary_path()).arg(&program).status().unwrap().success());
     for command in CLIENT_COMMANDS {

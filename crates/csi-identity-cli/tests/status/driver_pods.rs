@@ -50,8 +50,8 @@ fn cluster_with_unready_pod(status: &Value) -> FakeCluster {
 /// Returns the status of a container that is waiting for this reason, and that last exited with
 /// code 2.
 fn waiting_container(name: &str, reason: &str) -> Value {
-    let last = json!({"terminated": {"exitCode": 2, "reason": "Error"}});
-    json!({"name": name, "image": IMAGE, "state": {"waiting": {"reason": reason, "message": "why"}}, "lastState": last})
+    let last_state = json!({"terminated": {"exitCode": 2, "reason": "Error"}});
+    json!({"name": name, "image": IMAGE, "state": {"waiting": {"reason": reason, "message": "why"}}, "lastState": last_state})
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn an_image_that_cannot_be_pulled_is_reported_and_not_used_in_the_debug_command(
 #[test]
 fn a_daemon_set_without_the_driver_name_is_matched_by_helm_release_or_to_the_only_driver() {
     let release = |name| json!({"meta.helm.sh/release-namespace": "storage", "meta.helm.sh/release-name": name});
-    for (of_driver, has_other_driver, code) in [
+    for (driver_annotations, has_other_driver, code) in [
         (release("acme"), true, 1),
         (release("other"), false, 0),
         (json!({}), false, 1),
@@ -87,7 +87,10 @@ fn a_daemon_set_without_the_driver_name_is_matched_by_helm_release_or_to_the_onl
         let pod = &mut daemon_set["spec"]["template"]["spec"];
         pod["volumes"][0]["hostPath"]["path"] = json!("/var/lib/kubelet/plugins/short");
         pod["containers"][0]["args"] = json!(["--kubelet-registration-path=/short/csi.sock"]);
-        cluster.add("csidrivers", json!({"metadata": {"name": DRIVER, "annotations": of_driver}}));
+        cluster.add(
+            "csidrivers",
+            json!({"metadata": {"name": DRIVER, "annotations": driver_annotations}}),
+        );
         if has_other_driver {
             cluster.add("csidrivers", json!({"metadata": {"name": "other.acme.io"}}));
         }

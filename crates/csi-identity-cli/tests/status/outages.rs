@@ -56,25 +56,25 @@ fn a_paused_controller_is_not_also_reported_as_having_no_leader() {
 
 #[test]
 fn mount_errors_that_differ_only_in_the_volume_are_merged_into_one_problem() {
-    for (names, causes, lines) in [
+    for (names, causes, expected_lines) in [
         (["a/1", "a/2", "a/3", "a/4"], ["timed out"; 4], 1),
         (["a/1", "a/2", "a/3", "a/4"], ["timed out", "timed out", "denied", "denied"], 2),
         (["ann", "bob", "eve", "joe"], ["timed out"; 4], 1),
     ] {
         let mut cluster = FakeCluster::with_nodes(&["a"]);
         for (index, (name, cause)) in names.iter().zip(causes).enumerate() {
-            let claim = format!("data-{index}");
-            cluster.add_bound_pvc(&claim);
-            let pod = &mut cluster.add_pod(&claim, Some("a"))["metadata"];
-            pod["name"] = json!(claim);
+            let pvc = format!("data-{index}");
+            cluster.add_bound_pvc(&pvc);
+            let pod = &mut cluster.add_pod(&pvc, Some("a"))["metadata"];
+            pod["name"] = json!(pvc);
             pod["uid"] = json!(format!("pod-{index}"));
             let error = format!("rpc error: code = Internal desc = cannot mount {name} {cause}");
-            let message = format!("MountVolume.SetUp failed for volume \"pv-{claim}\" : {error}");
+            let message = format!("MountVolume.SetUp failed for volume \"pv-{pvc}\" : {error}");
             cluster.add_event(&format!("pod-{index}"), ["Warning", "FailedMount", &message], NOW)
                 ["count"] = json!(5);
         }
         let problems = cluster.run_status("-o json").json()["drivers"][0]["problems"].take();
-        assert_eq!(problems.as_array().unwrap().len(), lines, "{problems}");
+        assert_eq!(problems.as_array().unwrap().len(), expected_lines, "{problems}");
     }
 }
 

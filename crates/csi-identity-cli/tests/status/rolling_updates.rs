@@ -25,62 +25,92 @@ fn a_node_pod_that_is_being_replaced_is_a_problem_only_after_a_minute() {
     }
     let cases: [StatusCase; 8] = [
         (|_| {}, 1, "stale identity on a"),
-        (|it| terminate_last_pod(it, NOW), 0, "while its pod starts or stops, stale identity on a"),
-        (|it| terminate_last_pod(it, "2020-01-02T11:59:29Z"), 1, "stale identity on a"),
-        (|it| remove_old_pod(it, NOW), 0, "the pod that published the identity was deleted"),
-        (|it| remove_old_pod(it, EARLIER), 1, "the pod that published the identity was deleted"),
         (
-            |it| replace_old_pod(it, "60s", "a"),
+            |cluster| terminate_last_pod(cluster, NOW),
+            0,
+            "while its pod starts or stops, stale identity on a",
+        ),
+        (|cluster| terminate_last_pod(cluster, "2020-01-02T11:59:29Z"), 1, "stale identity on a"),
+        (
+            |cluster| remove_old_pod(cluster, NOW),
             0,
             "the pod that published the identity was deleted",
         ),
         (
-            |it| replace_old_pod(it, "61s", "a"),
+            |cluster| remove_old_pod(cluster, EARLIER),
             1,
             "the pod that published the identity was deleted",
         ),
-        (|it| replace_old_pod(it, "5s", "b"), 1, "the pod that published the identity was deleted"),
+        (
+            |cluster| replace_old_pod(cluster, "60s", "a"),
+            0,
+            "the pod that published the identity was deleted",
+        ),
+        (
+            |cluster| replace_old_pod(cluster, "61s", "a"),
+            1,
+            "the pod that published the identity was deleted",
+        ),
+        (
+            |cluster| replace_old_pod(cluster, "5s", "b"),
+            1,
+            "the pod that published the identity was deleted",
+        ),
     ];
-    check_cases(|it| it.container_status_mut(0)["state"] = json!({"terminated": {}}), &cases);
+    check_cases(
+        |cluster| cluster.container_status_mut(0)["state"] = json!({"terminated": {}}),
+        &cases,
+    );
 }
 
 #[test]
 fn a_new_node_pod_is_no_problem_while_it_starts_but_is_a_problem_if_it_fails() {
     const LATER: &str = "2020-01-02T12:00:05Z";
-    let prepare = |it: &mut FakeCluster| {
-        it.last_mut("pods")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"] =
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.last_mut("pods")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"] =
             json!(NOW);
-        it.publish_identity_line(&format!(
+        cluster.publish_identity_line(&format!(
             "readiness: ready since {NOW}\nregistration: registered since {NOW}"
         ));
     };
     let cases: [StatusCase; 9] = [
-        (|it| it.container_status_mut(0)["ready"] = json!(false), 0, "its container is not ready"),
         (
-            |it| it.publish_identity_line(&format!("readiness: not_ready since {NOW}: starting")),
+            |cluster| cluster.container_status_mut(0)["ready"] = json!(false),
+            0,
+            "its container is not ready",
+        ),
+        (
+            |cluster| {
+                cluster
+                    .publish_identity_line(&format!("readiness: not_ready since {NOW}: starting"));
+            },
             0,
             "starting",
         ),
         (
-            |it| {
-                it.publish_identity_line(&format!("registration: waiting_for_kubelet since {NOW}"));
+            |cluster| {
+                cluster.publish_identity_line(&format!(
+                    "registration: waiting_for_kubelet since {NOW}"
+                ));
             },
             0,
             "not registered on a",
         ),
         (
-            |it| it.last_mut("csinodes")["spec"] = json!({}),
+            |cluster| cluster.last_mut("csinodes")["spec"] = json!({}),
             0,
             "the CSINode does not list the driver",
         ),
         (
-            |it| it.publish_identity_line(&format!("readiness: broken since {NOW}: no iscsid")),
+            |cluster| {
+                cluster.publish_identity_line(&format!("readiness: broken since {NOW}: no iscsid"));
+            },
             1,
             "no iscsid",
         ),
         (
-            |it| {
-                it.publish_identity_line(&format!(
+            |cluster| {
+                cluster.publish_identity_line(&format!(
                     "readiness: not_ready since {LATER}: array lost"
                 ));
             },
@@ -88,25 +118,27 @@ fn a_new_node_pod_is_no_problem_while_it_starts_but_is_a_problem_if_it_fails() {
             "array lost",
         ),
         (
-            |it| {
-                it.publish_identity_line(&format!("registration: refused since {NOW}: wrong name"));
+            |cluster| {
+                cluster.publish_identity_line(&format!(
+                    "registration: refused since {NOW}: wrong name"
+                ));
             },
             1,
             "wrong name",
         ),
         (
-            |it| {
-                it.container_status_mut(0)["ready"] = json!(false);
-                it.container_status_mut(0)["lastState"] =
+            |cluster| {
+                cluster.container_status_mut(0)["ready"] = json!(false);
+                cluster.container_status_mut(0)["lastState"] =
                     json!({"terminated": {"finishedAt": EARLIER}});
             },
             1,
             "its container is not ready",
         ),
         (
-            |it| {
-                it.container_status_mut(0)["ready"] = json!(false);
-                it.container_status_mut(0)["state"]["running"]["startedAt"] =
+            |cluster| {
+                cluster.container_status_mut(0)["ready"] = json!(false);
+                cluster.container_status_mut(0)["state"]["running"]["startedAt"] =
                     json!("2020-01-02T11:58:59Z");
             },
             1,
@@ -129,28 +161,28 @@ fn a_driver_on_no_node_is_no_problem_while_its_daemon_set_replaces_the_pods() {
     }
     let cases: [StatusCase; 4] = [
         (
-            |it| add_daemon_set(it, DRIVER, "SuccessfulDelete", NOW),
+            |cluster| add_daemon_set(cluster, DRIVER, "SuccessfulDelete", NOW),
             0,
             "DaemonSet storage/disk is starting",
         ),
         (
-            |it| add_daemon_set(it, DRIVER, "SuccessfulCreate", NOW),
+            |cluster| add_daemon_set(cluster, DRIVER, "SuccessfulCreate", NOW),
             0,
             "DaemonSet storage/disk is starting",
         ),
         (
-            |it| add_daemon_set(it, DRIVER, "SuccessfulCreate", EARLIER),
+            |cluster| add_daemon_set(cluster, DRIVER, "SuccessfulCreate", EARLIER),
             1,
             "not registered on any node",
         ),
         (
-            |it| add_daemon_set(it, "my.disk.acme.io", "SuccessfulCreate", NOW),
+            |cluster| add_daemon_set(cluster, "my.disk.acme.io", "SuccessfulCreate", NOW),
             1,
             "not registered on any node",
         ),
     ];
     check_cases(
-        |it| *it.last_mut("csinodes") = json!({"metadata": {"name": "a"}, "spec": {}}),
+        |cluster| *cluster.last_mut("csinodes") = json!({"metadata": {"name": "a"}, "spec": {}}),
         &cases,
     );
 }
@@ -161,26 +193,26 @@ fn an_unready_leader_is_no_problem_while_its_pod_starts_or_terminates() {
         cluster.last_mut("leases")["spec"]["holderIdentity"] = json!("");
         cluster
     }
-    let prepare = |it: &mut FakeCluster| {
-        it.add_lease("disk-acme-io", NOW);
-        it.last_mut("leases")["metadata"]["annotations"] =
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.add_lease("disk-acme-io", NOW);
+        cluster.last_mut("leases")["metadata"]["annotations"] =
             json!({"csi-identity/holder-not-ready": "ctl-0_f3a9"});
-        it.add("pods", json!({"cells": ["ctl-0", "Running"], "metadata": {"name": "ctl-0"}}));
+        cluster.add("pods", json!({"cells": ["ctl-0", "Running"], "metadata": {"name": "ctl-0"}}));
     };
     let cases: [StatusCase; 5] = [
         (|_| {}, 1, "not ready in the leader ctl-0"),
         (
-            |it| terminate_last_pod(it, NOW),
+            |cluster| terminate_last_pod(cluster, NOW),
             0,
             "while its pod starts or stops, not ready in the leader",
         ),
         (
-            |it| it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
+            |cluster| cluster.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
             0,
             "not ready in the leader",
         ),
-        (|it| terminate_last_pod(release_lease(it), NOW), 0, "none (provisioner)"),
-        (|it| terminate_last_pod(release_lease(it), EARLIER), 1, "has no leader"),
+        (|cluster| terminate_last_pod(release_lease(cluster), NOW), 0, "none (provisioner)"),
+        (|cluster| terminate_last_pod(release_lease(cluster), EARLIER), 1, "has no leader"),
     ];
     check_cases(prepare, &cases);
 }

@@ -30,35 +30,53 @@ fn a_snapshot_that_the_snapshot_controller_has_not_processed_is_reported() {
     let cases: [StatusCase; 10] = [
         (|_| {}, 1, UNPROCESSED_SNAPSHOT),
         (
-            |it| it.last_mut(SNAPSHOTS)["metadata"]["creationTimestamp"] = json!(NOW),
+            |cluster| cluster.last_mut(SNAPSHOTS)["metadata"]["creationTimestamp"] = json!(NOW),
             0,
             "not processed",
         ),
-        (|it| it.last_mut(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 0, NOTHING_WAITS),
-        (|it| it.last_mut(SNAPSHOT_CLASSES)["driver"] = json!("other.io"), 0, NOTHING_WAITS),
         (
-            |it| {
-                it.last_mut(SNAPSHOTS)["spec"] =
+            |cluster| cluster.last_mut(SNAPSHOTS)["status"] = json!({"readyToUse": true}),
+            0,
+            NOTHING_WAITS,
+        ),
+        (
+            |cluster| cluster.last_mut(SNAPSHOT_CLASSES)["driver"] = json!("other.io"),
+            0,
+            NOTHING_WAITS,
+        ),
+        (
+            |cluster| {
+                cluster.last_mut(SNAPSHOTS)["spec"] =
                     json!({"source": {"persistentVolumeClaimName": "data"}});
             },
             1,
             UNPROCESSED_SNAPSHOT,
         ),
         (
-            |it| it.last_mut(SNAPSHOTS)["spec"] = json!({}),
+            |cluster| cluster.last_mut(SNAPSHOTS)["spec"] = json!({}),
             0,
             "the driver of VolumeSnapshot shop/monday",
         ),
         (
-            |it| it.last_mut(SNAPSHOTS)["status"] = json!({"error": {"message": "no PVC"}}),
+            |cluster| {
+                cluster.last_mut(SNAPSHOTS)["status"] = json!({"error": {"message": "no PVC"}});
+            },
             1,
             "reports: no PVC",
         ),
-        (|it| it.missing = vec![SNAPSHOT_CONTENTS], 1, "needs the CRD volumesnapshotcontents"),
-        (|it| _ = add_snapshot_content(it, json!({"readyToUse": true})), 1, UNPROCESSED_SNAPSHOT),
         (
-            |it| {
-                add_snapshot_content(it, json!({"readyToUse": true}))["metadata"] =
+            |cluster| cluster.missing_crds = vec![SNAPSHOT_CONTENTS],
+            1,
+            "needs the CRD volumesnapshotcontents",
+        ),
+        (
+            |cluster| _ = add_snapshot_content(cluster, json!({"readyToUse": true})),
+            1,
+            UNPROCESSED_SNAPSHOT,
+        ),
+        (
+            |cluster| {
+                add_snapshot_content(cluster, json!({"readyToUse": true}))["metadata"] =
                     json!({"managedFields": [{"time": NOW}]});
             },
             0,
@@ -70,28 +88,28 @@ fn a_snapshot_that_the_snapshot_controller_has_not_processed_is_reported() {
 
 #[test]
 fn an_unprocessed_group_snapshot_gives_a_hint_about_the_feature_gate() {
-    let add_group = |it: &mut FakeCluster| {
-        it.add(
+    let add_group = |cluster: &mut FakeCluster| {
+        cluster.add(
             "volumegroupsnapshotclasses",
             json!({"metadata": {"name": "disk"}, "driver": DRIVER}),
         );
         let metadata = json!({"namespace": "shop", "name": "all", "creationTimestamp": EARLIER});
         let spec = json!({"volumeGroupSnapshotClassName": "disk"});
-        it.add("volumegroupsnapshots", json!({"metadata": metadata, "spec": spec}));
+        cluster.add("volumegroupsnapshots", json!({"metadata": metadata, "spec": spec}));
     };
     check_cases(|_| {}, &[(add_group, 1, "feature gate CSIVolumeGroupSnapshot")]);
 }
 
 #[test]
 fn a_waiting_restore_is_a_problem_unless_its_snapshot_is_in_progress() {
-    let prepare = |it: &mut FakeCluster| {
-        add_snapshot(it);
-        it.last_mut(SNAPSHOTS)["spec"] = json!({});
-        let claim = it.add_pvc("restore", &[]);
-        claim["metadata"]["creationTimestamp"] = json!(EARLIER);
-        claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] = json!("a");
-        claim["spec"]["dataSource"] = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"});
-        it.add_event(
+    let prepare = |cluster: &mut FakeCluster| {
+        add_snapshot(cluster);
+        cluster.last_mut(SNAPSHOTS)["spec"] = json!({});
+        let pvc = cluster.add_pvc("restore", &[]);
+        pvc["metadata"]["creationTimestamp"] = json!(EARLIER);
+        pvc["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] = json!("a");
+        pvc["spec"]["dataSource"] = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"});
+        cluster.add_event(
             "restore",
             ["Warning", "ProvisioningFailed", "snapshot monday is not Ready"],
             EARLIER,
@@ -99,13 +117,21 @@ fn a_waiting_restore_is_a_problem_unless_its_snapshot_is_in_progress() {
     };
     let cases: [StatusCase; 4] = [
         (
-            |it| _ = add_snapshot_content(it, json!({"creationTime": 1})),
+            |cluster| _ = add_snapshot_content(cluster, json!({"creationTime": 1})),
             0,
             "the snapshot was taken",
         ),
         (|_| {}, 1, UNPROCESSED_SNAPSHOT),
-        (|it| it.last_mut(SNAPSHOTS)["status"] = json!({"readyToUse": true}), 1, "has not retried"),
-        (|it| it.missing = vec![SNAPSHOTS], 1, "the CRD volumesnapshots is not installed"),
+        (
+            |cluster| cluster.last_mut(SNAPSHOTS)["status"] = json!({"readyToUse": true}),
+            1,
+            "has not retried",
+        ),
+        (
+            |cluster| cluster.missing_crds = vec![SNAPSHOTS],
+            1,
+            "the CRD volumesnapshots is not installed",
+        ),
     ];
     check_cases(prepare, &cases);
 }

@@ -15,34 +15,38 @@ fn add_tenant_lease(cluster: &mut FakeCluster, renewed: &str) {
 #[test]
 fn a_lease_outside_the_namespaces_of_the_driver_is_ignored() {
     type Evidence = fn(&mut FakeCluster);
-    let all: [Evidence; 3] = [
+    // Each function reveals in another way that the driver runs in the namespace `storage`.
+    let namespace_evidence: [Evidence; 3] = [
         |_| {},
-        |it| {
-            it.last_mut("csinodes")["metadata"]["annotations"] = json!({});
+        |cluster| {
+            cluster.last_mut("csinodes")["metadata"]["annotations"] = json!({});
             let path = "/var/lib/kubelet/plugins_registry";
-            it.last_mut("pods")["spec"]["volumes"] = json!([{"hostPath": {"path": path}}]);
+            cluster.last_mut("pods")["spec"]["volumes"] = json!([{"hostPath": {"path": path}}]);
         },
-        |it| {
-            it.last_mut("csinodes")["metadata"]["annotations"] = json!({});
+        |cluster| {
+            cluster.last_mut("csinodes")["metadata"]["annotations"] = json!({});
             let annotations = json!({"meta.helm.sh/release-namespace": "storage"});
-            it.add("csidrivers", json!({"metadata": {"name": DRIVER, "annotations": annotations}}));
+            cluster.add(
+                "csidrivers",
+                json!({"metadata": {"name": DRIVER, "annotations": annotations}}),
+            );
         },
     ];
     let cases: [StatusCase; 3] = [
-        (|it| add_tenant_lease(it, EARLIER), 0, TENANT_LEASE_IGNORED),
+        (|cluster| add_tenant_lease(cluster, EARLIER), 0, TENANT_LEASE_IGNORED),
         (
-            |it| {
-                add_tenant_lease(it, NOW);
-                it.add_lease("disk-acme-io", EARLIER);
+            |cluster| {
+                add_tenant_lease(cluster, NOW);
+                cluster.add_lease("disk-acme-io", EARLIER);
             },
             1,
             "Lease storage/disk-acme-io is not held",
         ),
         (
-            |it| {
-                add_tenant_lease(it, EARLIER);
+            |cluster| {
+                add_tenant_lease(cluster, EARLIER);
                 let annotations = json!({"csi-identity/namespace": "shop"});
-                it.add(
+                cluster.add(
                     "csidrivers",
                     json!({"metadata": {"name": DRIVER, "annotations": annotations}}),
                 );
@@ -51,7 +55,7 @@ fn a_lease_outside_the_namespaces_of_the_driver_is_ignored() {
             "Lease shop/disk-acme-io is not held",
         ),
     ];
-    for evidence in all {
+    for evidence in namespace_evidence {
         check_cases(evidence, &cases);
     }
 }

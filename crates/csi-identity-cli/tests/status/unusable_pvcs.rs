@@ -21,17 +21,21 @@ fn add_unscheduled_pod(cluster: &mut FakeCluster) {
 
 #[test]
 fn a_lost_pvc_is_a_problem_when_a_pod_needs_it() {
-    let prepare = |it: &mut FakeCluster| {
-        it.last_mut(PVCS)["status"]["phase"] = json!("Lost");
-        remove_last(it, PVS);
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.last_mut(PVCS)["status"]["phase"] = json!("Lost");
+        remove_last(cluster, PVS);
     };
     let cases: [StatusCase; 3] = [
         (|_| {}, 0, "PVC shop/data cannot be used: the PVC is Lost"),
-        (|it| _ = it.add_pod("data", None), 1, "shop/data of pod shop/web cannot be used since"),
         (
-            |it| {
-                it.add_pod("data", None);
-                it.last_mut(PVCS)["metadata"]["annotations"] =
+            |cluster| _ = cluster.add_pod("data", None),
+            1,
+            "shop/data of pod shop/web cannot be used since",
+        ),
+        (
+            |cluster| {
+                cluster.add_pod("data", None);
+                cluster.last_mut(PVCS)["metadata"]["annotations"] =
                     json!({"volume.kubernetes.io/storage-provisioner": "other.io"});
             },
             0,
@@ -49,11 +53,11 @@ fn a_terminating_pvc_that_blocks_a_new_pod_is_reported() {
         cluster.last_mut("pods")["spec"]["nodeName"] = json!("a");
     }
     let cases: [StatusCase; 4] = [
-        (|it| mark_pvc_deleted(it, EARLIER, PROTECTION), 1, "the PVC is being deleted"),
-        (|it| mark_pvc_deleted(it, NOW, PROTECTION), 0, "the PVC is being deleted"),
-        (|it| delete_pvc_of_scheduled_pod(it, PROTECTION), 0, NOTHING_WAITS),
+        (|cluster| mark_pvc_deleted(cluster, EARLIER, PROTECTION), 1, "the PVC is being deleted"),
+        (|cluster| mark_pvc_deleted(cluster, NOW, PROTECTION), 0, "the PVC is being deleted"),
+        (|cluster| delete_pvc_of_scheduled_pod(cluster, PROTECTION), 0, NOTHING_WAITS),
         (
-            |it| delete_pvc_of_scheduled_pod(it, "backup.io/keep"),
+            |cluster| delete_pvc_of_scheduled_pod(cluster, "backup.io/keep"),
             1,
             "its finalizers are: backup.io/keep",
         ),
@@ -70,45 +74,49 @@ fn a_missing_or_unbound_pvc_is_a_problem_only_if_it_is_known_to_belong_to_the_dr
     }
     let cases: [StatusCase; 8] = [
         (
-            |it| it.last_mut(PVCS)["status"]["phase"] = json!("Pending"),
+            |cluster| cluster.last_mut(PVCS)["status"]["phase"] = json!("Pending"),
             1,
             "its PV pv-data is missing",
         ),
         (
-            |it| {
-                it.last_mut(PVCS)["status"]["phase"] = json!("Pending");
-                it.last_mut(PVCS)["metadata"]["managedFields"] = json!([{"time": NOW}]);
+            |cluster| {
+                cluster.last_mut(PVCS)["status"]["phase"] = json!("Pending");
+                cluster.last_mut(PVCS)["metadata"]["managedFields"] = json!([{"time": NOW}]);
             },
             0,
             "the PVC is not bound",
         ),
-        (|it| remove_last(it, PVCS), 1, "the PVC does not exist"),
+        (|cluster| remove_last(cluster, PVCS), 1, "the PVC does not exist"),
         (
-            |it| {
-                remove_last(it, PVCS);
-                it.forbidden = vec!["v1/persistentvolumeclaims"];
+            |cluster| {
+                remove_last(cluster, PVCS);
+                cluster.forbidden_paths = vec!["v1/persistentvolumeclaims"];
             },
             0,
             NOTHING_WAITS,
         ),
         (
-            |it| it.last_mut(PVCS)["spec"] = json!(1),
+            |cluster| cluster.last_mut(PVCS)["spec"] = json!(1),
             0,
             "persistentvolumeclaims: cannot read shop/data",
         ),
         (
-            |it| {
-                remove_last(it, PVCS);
-                remove_last(it, PVS);
+            |cluster| {
+                remove_last(cluster, PVCS);
+                remove_last(cluster, PVS);
             },
             0,
             "Unknown:\n- the driver of PVC shop/data, which is stuck: the PVC does not exist",
         ),
-        (|it| unbind_pvc(it, "typo"), 0, "which is stuck: StorageClass typo does not exist"),
         (
-            |it| {
-                unbind_pvc(it, "disk");
-                it.last_mut("storageclasses")["volumeBindingMode"] = json!("Immediate");
+            |cluster| unbind_pvc(cluster, "typo"),
+            0,
+            "which is stuck: StorageClass typo does not exist",
+        ),
+        (
+            |cluster| {
+                unbind_pvc(cluster, "disk");
+                cluster.last_mut("storageclasses")["volumeBindingMode"] = json!("Immediate");
             },
             1,
             "the kube-controller-manager has not asked for a volume",
@@ -125,17 +133,18 @@ fn an_ephemeral_volume_is_a_problem_if_its_pvc_is_missing_or_has_another_owner()
         metadata["creationTimestamp"] = json!(EARLIER);
         metadata["ownerReferences"] = json!([{"uid": owner, "controller": true}]);
     }
-    let prepare = |it: &mut FakeCluster| {
+    let prepare = |cluster: &mut FakeCluster| {
         let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
-        it.last_mut("storageclasses")["metadata"]["annotations"] = annotations;
-        it.add_pod("", None)["spec"]["volumes"] = json!([{"name": "scratch", "ephemeral": {}}]);
+        cluster.last_mut("storageclasses")["metadata"]["annotations"] = annotations;
+        cluster.add_pod("", None)["spec"]["volumes"] =
+            json!([{"name": "scratch", "ephemeral": {}}]);
     };
     let cases: [StatusCase; 4] = [
-        (|it| add_ephemeral_pvc(it, "web"), 0, NOTHING_WAITS),
-        (|it| add_ephemeral_pvc(it, "earlier"), 1, "the pod does not own it"),
+        (|cluster| add_ephemeral_pvc(cluster, "web"), 0, NOTHING_WAITS),
+        (|cluster| add_ephemeral_pvc(cluster, "earlier"), 1, "the pod does not own it"),
         (|_| {}, 1, "Kubernetes has not created the PVC"),
         (
-            |it| it.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
+            |cluster| cluster.last_mut("pods")["metadata"]["creationTimestamp"] = json!(NOW),
             0,
             "has not created",
         ),
@@ -145,10 +154,10 @@ fn an_ephemeral_volume_is_a_problem_if_its_pvc_is_missing_or_has_another_owner()
 
 #[test]
 fn waiting_for_a_read_write_once_pod_pvc_that_is_in_use_is_no_problem() {
-    let refuse = |it: &mut FakeCluster| {
-        it.last_mut(PVCS)["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
+    let refuse = |cluster: &mut FakeCluster| {
+        cluster.last_mut(PVCS)["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
         let message = "PersistentVolumeClaim with ReadWriteOncePod access mode already in-use";
-        it.last_mut("pods")["status"]["conditions"] =
+        cluster.last_mut("pods")["status"]["conditions"] =
             json!([{"type": "PodScheduled", "message": message}]);
     };
     check_cases(add_unscheduled_pod, &[(refuse, 0, "another pod uses this ReadWriteOncePod PVC")]);
@@ -157,25 +166,30 @@ fn waiting_for_a_read_write_once_pod_pvc_that_is_in_use_is_no_problem() {
 #[test]
 fn an_infeasible_expansion_or_modification_is_a_problem_immediately() {
     fn request_modification(cluster: &mut FakeCluster, status: &str) {
-        let claim = cluster.last_mut(PVCS);
-        claim["spec"]["volumeAttributesClassName"] = json!("fast");
-        claim["status"]["modifyVolumeStatus"] =
+        let pvc = cluster.last_mut(PVCS);
+        pvc["spec"]["volumeAttributesClassName"] = json!("fast");
+        pvc["status"]["modifyVolumeStatus"] =
             json!({"targetVolumeAttributesClassName": "fast", "status": status});
     }
-    let prepare = |it: &mut FakeCluster| {
-        it.last_mut(PVCS)["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
-        it.last_mut(PVCS)["status"]["conditions"] = json!([{"type": "FileSystemResizePending"}]);
+    let prepare = |cluster: &mut FakeCluster| {
+        cluster.last_mut(PVCS)["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
+        cluster.last_mut(PVCS)["status"]["conditions"] =
+            json!([{"type": "FileSystemResizePending"}]);
     };
     let cases: [StatusCase; 3] = [
         (
-            |it| request_modification(it, "Infeasible"),
+            |cluster| request_modification(cluster, "Infeasible"),
             1,
             "the driver refuses VolumeAttributesClass fast",
         ),
-        (|it| request_modification(it, "Pending"), 0, "VolumeAttributesClass fast does not exist"),
         (
-            |it| {
-                it.last_mut(PVCS)["status"]["allocatedResourceStatuses"] =
+            |cluster| request_modification(cluster, "Pending"),
+            0,
+            "VolumeAttributesClass fast does not exist",
+        ),
+        (
+            |cluster| {
+                cluster.last_mut(PVCS)["status"]["allocatedResourceStatuses"] =
                     json!({"storage": "NodeResizeInfeasible"});
             },
             1,
