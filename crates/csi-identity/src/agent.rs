@@ -1,5 +1,11 @@
 //! Registers a driver with the kubelet and reports its health, in the driver's process or next to it.
 
+mod health;
+pub(crate) mod monitor;
+pub(crate) mod options;
+pub(crate) mod prober;
+pub(crate) mod registration;
+
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,9 +17,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::health::{self, Health};
-use crate::prober::Prober;
-use crate::registration::Registrar;
+use self::health::Health;
+use self::prober::Prober;
+use self::registration::Registrar;
 use crate::signals::until_signal;
 use crate::{AgentOptions, Checks, Error, Metrics, Monitor, ReadinessHandle, Status};
 

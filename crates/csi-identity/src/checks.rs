@@ -1,9 +1,9 @@
 //! Background checks that set the readiness.
 
+mod actions;
+mod blocking_call;
+mod check_set;
 mod network;
-mod probes;
-mod set;
-mod thread;
 #[cfg(feature = "https")]
 mod tls;
 
@@ -20,10 +20,10 @@ use hyper::Uri;
 use hyper::http::uri::Authority;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use self::actions::{Function, Probe};
+use self::blocking_call::OneAtATime;
+pub use self::check_set::Checks;
 use self::network::Http;
-use self::probes::{Function, Probe};
-pub use self::set::Checks;
-use self::thread::OneAtATime;
 use crate::{InvalidValue, Readiness};
 
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -18,9 +18,9 @@ use grpc_socket::{Channel, ConnectError, ConnectOptions, Endpoint};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
+use crate::identity::service::FAULTS;
 use crate::metrics::{Counted, Metrics};
-use crate::readiness::one_line;
-use crate::service::FAULTS;
+use crate::text::one_line;
 
 /// Tells an agent that no kubelet is calling.
 const USER_AGENT: &str = "csi-identity";

@@ -1,7 +1,5 @@
 //! Why a driver or an agent stopped.
 
-use crate::InvalidValue;
-
 /// Error returned by [`Plugin::run`](crate::Plugin::run) and [`Agent::run`](crate::Agent::run).
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -36,4 +34,19 @@ pub enum Error {
     /// A second signal arrived before all calls had finished.
     #[error("stopped by a second signal")]
     Aborted,
+}
+
+/// Error returned for a value that CSI or Kubernetes would reject.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid {what} {value:?}: expected {expected}")]
+pub struct InvalidValue {
+    what: &'static str,
+    value: String,
+    expected: &'static str,
+}
+
+impl InvalidValue {
+    pub(crate) fn new(what: &'static str, value: &str, expected: &'static str) -> Self {
+        Self { what, value: value.to_owned(), expected }
+    }
 }

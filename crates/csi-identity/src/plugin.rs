@@ -19,11 +19,11 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 
 pub use self::storage_service::{Declared, StorageService};
-use crate::agent_options::READINESS_WAIT;
-use crate::capabilities::Capabilities;
-use crate::locks::Locks;
-use crate::prober::Prober;
-use crate::storage::Managed;
+use crate::agent::options::READINESS_WAIT;
+use crate::agent::prober::Prober;
+use crate::identity::capabilities::Capabilities;
+use crate::storage::locks::Locks;
+use crate::storage::managed_service::Managed;
 use crate::{
     AgentOptions, Check, Checks, ControllerCapability, InvalidValue, Metrics, Monitor,
     NodeCapability, PluginInfo, ReadinessHandle, Service, VolumeExpansion, check_label_syntax,

@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::thread::{OneAtATime, on_thread};
+use super::blocking_call::{OneAtATime, on_thread};
 #[cfg(feature = "https")]
 use super::tls::Tls;
 

@@ -11,11 +11,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::{Declared, Options, Plugin};
-use crate::node::{node_key, topology_warnings};
-use crate::node_service::DefaultNode;
-use crate::readiness::SHUTTING_DOWN;
-use crate::service::{IdentityService, gate};
+use crate::identity::readiness::SHUTTING_DOWN;
+use crate::identity::service::IdentityService;
 use crate::signals::until_signal;
+use crate::storage::default_node::DefaultNode;
+use crate::storage::node_info::{node_key, topology_warnings};
+use crate::storage::readiness_gate::gate;
 use crate::{Agent, AgentOptions, Error, InvalidValue, Readiness, check_label};
 
 impl Plugin {

@@ -2,7 +2,7 @@
 
 use csi_proto::csi::v1::Topology;
 
-use crate::locks::Locks;
+use crate::storage::locks::Locks;
 use crate::{NodeCapability, Plugin, VolumeExpansion};
 
 /// A Controller or Node service that knows its capabilities, for [`Plugin::with`].

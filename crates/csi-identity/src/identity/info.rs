@@ -5,20 +5,7 @@ use std::str::FromStr;
 
 use csi_proto::csi::v1::GetPluginInfoResponse;
 
-/// Error returned for a value that CSI or Kubernetes would reject.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid {what} {value:?}: expected {expected}")]
-pub struct InvalidValue {
-    what: &'static str,
-    value: String,
-    expected: &'static str,
-}
-
-impl InvalidValue {
-    pub(crate) fn new(what: &'static str, value: &str, expected: &'static str) -> Self {
-        Self { what, value: value.to_owned(), expected }
-    }
-}
+use crate::InvalidValue;
 
 /// What GetPluginInfo returns.
 #[derive(Clone, Debug, PartialEq)]

@@ -30,7 +30,7 @@ use tokio::time::timeout;
 
 use self::connections::Activity;
 pub(crate) use self::connections::bind;
-use crate::prober::{Prober, is_alive, is_ready};
+use crate::agent::prober::{Prober, is_alive, is_ready};
 use crate::{AgentOptions, Metrics, State, Status};
 
 /// How long a client may take to send a request, also after its last one.

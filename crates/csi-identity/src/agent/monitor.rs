@@ -7,7 +7,7 @@ use std::time::Duration;
 use grpc_socket::Endpoint;
 use tokio::sync::watch;
 
-use crate::prober::Prober;
+use crate::agent::prober::Prober;
 use crate::{Metrics, Readiness, Status};
 
 /// Follows the readiness and the registration of one driver.

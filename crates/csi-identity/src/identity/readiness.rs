@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use crate::text::one_line;
+
 /// The readiness of a driver or one of its parts. The reason is human-readable text.
 ///
 /// | situation | value | Probe returns | `/livez` |
@@ -273,13 +275,6 @@ impl Default for ReadinessHandle {
             fail_while_starting: false,
         }))
     }
-}
-
-/// Makes a reason fit into a gRPC status and a log line. Some clients refuse long statuses.
-pub(crate) fn one_line(text: &str) -> String {
-    let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    line.truncate(line.floor_char_boundary(1024));
-    line
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use tokio::sync::{SetOnce, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::readiness::one_line;
-use crate::service::RESTART_HELPS;
+use crate::identity::service::RESTART_HELPS;
+use crate::text::one_line;
 use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
 
 /// Whether the driver is ready or still starting, or why it is neither.

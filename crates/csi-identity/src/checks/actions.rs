@@ -19,8 +19,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::blocking_call::{OneAtATime, on_thread};
 use super::network::{Http, connect};
-use super::thread::{OneAtATime, on_thread};
 use crate::{CallError, Client, Mounts};
 
 #[derive(Clone, Debug, PartialEq)]

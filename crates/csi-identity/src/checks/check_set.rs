@@ -8,7 +8,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use super::{Check, Verdict};
-use crate::readiness::{NOT_CHECKED, one_line};
+use crate::identity::readiness::NOT_CHECKED;
+use crate::text::one_line;
 use crate::{Fault, Metrics, Readiness, ReadinessHandle};
 
 type Named = (String, Check);

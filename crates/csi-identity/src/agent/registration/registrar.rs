@@ -21,12 +21,12 @@ use tokio::time::{sleep_until, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status as GrpcStatus};
 
-use super::plugin_check::{PluginCheck, host_registry, socket_name};
+use super::driver_check::{PluginCheck, host_registry, socket_name};
 use super::state_file::StateFile;
 use super::{Event, KubeletCall, Registration, State, Status};
-use crate::agent_options::READINESS_WAIT;
+use crate::agent::options::READINESS_WAIT;
+use crate::agent::prober::Prober;
 use crate::client::is_ours;
-use crate::prober::Prober;
 use crate::{AgentOptions, Error, PluginName};
 
 /// Registers a driver with the kubelet and keeps it registered.

@@ -8,7 +8,7 @@ use csi_proto::csi::v1::node_service_capability::{Rpc, Type};
 use csi_proto::csi::v1::*;
 use tonic::{Code, Request, Response, Status};
 
-use crate::readiness::one_line;
+use crate::text::one_line;
 use crate::{Fault, NodeCapability, ReadinessHandle};
 
 /// The API server refuses a CSINode with more entries, or with a longer reason.

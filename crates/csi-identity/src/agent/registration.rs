@@ -7,8 +7,8 @@
 //! The [`Registrar`] turns what happens to the driver, the socket and timers into [`Event`]s. After
 //! each one it creates, replaces or removes the socket to match [`Registration::socket`].
 
-mod plugin_check;
-mod socket;
+mod driver_check;
+mod registrar;
 mod state_file;
 
 use std::fmt;
@@ -18,9 +18,9 @@ use csi_proto::csi::v1::NodeGetInfoResponse;
 use serde::{Deserialize, Serialize};
 
 use crate::PluginName;
-use crate::readiness::one_line;
+use crate::text::one_line;
 
-pub(crate) use socket::Registrar;
+pub(crate) use registrar::Registrar;
 
 /// Pauses after a refusal.
 const MIN_PAUSE: Duration = Duration::from_millis(500);

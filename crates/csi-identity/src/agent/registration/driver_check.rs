@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 
 use super::{PluginDetails, PluginError};
+use crate::agent::prober::Prober;
 use crate::backoff::{FileId, file_id};
-use crate::node::topology_warnings;
-use crate::prober::Prober;
+use crate::storage::node_info::topology_warnings;
 use crate::{Backoff, CallError, Client, PluginInfo, PluginName, check_node};
 
 /// A kubelet gives NodeGetInfo this much time.

@@ -14,3 +14,10 @@ pub fn printable(text: &str) -> String {
     };
     text.chars().map(escape).collect()
 }
+
+/// Makes a reason fit into a gRPC status and a log line. Some clients refuse long statuses.
+pub(crate) fn one_line(text: &str) -> String {
+    let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    line.truncate(line.floor_char_boundary(1024));
+    line
+}

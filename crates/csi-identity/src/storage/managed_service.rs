@@ -1,0 +1,354 @@
+//! What every Controller and Node service needs: declared capabilities, checked requests, one
+//! operation at a time per volume, and a log without secrets.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use csi_proto::csi::v1::controller_server::Controller;
+pub use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerCapability;
+use csi_proto::csi::v1::node_server::Node;
+pub use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeCapability;
+use csi_proto::csi::v1::*;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status};
+
+use super::request_checks::{Field, check};
+use crate::code_name;
+use crate::storage::locks::{Lock, Locks};
+
+/// Metadata key in a GetCapacity response. Its UTF-8 value says why the StorageClass cannot have
+/// volumes in this topology. The provisioner of `csi-controllers` shows it on a PVC that fits on no
+/// node.
+#[doc(hidden)]
+pub const NO_CAPACITY: &str = "csi-identity-no-capacity-bin";
+
+/// How long a caller waits. Kubernetes waits no longer, and repeats the call.
+const TIME_LIMIT: Duration = Duration::from_secs(120);
+
+/// How long the call for a pod waits for its volume. The kubelet makes those of all pods at once, and
+/// would double its backoff after each ABORTED.
+const POD_WAIT: Duration = Duration::from_secs(20);
+
+/// A driver's Controller or Node service, with everything around its methods.
+pub(crate) struct Managed<S, C> {
+    service: Arc<S>,
+    capabilities: Vec<C>,
+    /// None if the service takes the locks itself.
+    locks: Option<Locks>,
+}
+
+impl<S, C> Managed<S, C> {
+    /// Services that share volumes have to share the locks.
+    pub(crate) fn new(
+        service: S,
+        capabilities: impl IntoIterator<Item = C>,
+        locks: Option<&Locks>,
+    ) -> Self {
+        let capabilities = capabilities.into_iter().collect();
+        Self { service: Arc::new(service), capabilities, locks: locks.cloned() }
+    }
+
+    /// Keeps other calls from changing both volumes, and from copying the changed one.
+    async fn lock(
+        &self,
+        changed: Option<&str>,
+        copied: Option<&str>,
+        wait: Duration,
+    ) -> Result<Vec<Lock>, Status> {
+        let (Some(locks), Some(changed)) = (&self.locks, changed) else { return Ok(Vec::new()) };
+        let mut held = vec![locks.lock(changed, wait).await?];
+        // A snapshot may have the name of its volume.
+        if let Some(copied) = copied.filter(|copied| *copied != changed) {
+            held.push(locks.share(copied, Duration::ZERO).await?);
+        }
+        Ok(held)
+    }
+}
+
+/// Implements a service for [`Managed`]. Each method has the capability that it needs, the fields
+/// that must be set, the fields with the volumes and snapshots that it changes or copies, and how
+/// long it waits for them.
+macro_rules! manage {
+    (
+        $service:ident, $capability:ident, $capabilities:ident($message:ident, $module:ident),
+        $capabilities_request:ident -> $capabilities_response:ident;
+        $($method:ident($request:ident) -> $response:ident {
+            $(needs $needs:ident;)?
+            $(requires $($required:ident),+;)?
+            $(changes $changed:ident;)?
+            $(copies $copied:ident;)?
+            $(waits $wait:ident;)?
+            $(default $default:expr;)?
+        })*
+    ) => {
+        #[tonic::async_trait]
+        impl<S: $service> $service for Managed<S, $capability> {
+            async fn $capabilities(
+                &self,
+                _: Request<$capabilities_request>,
+            ) -> Result<Response<$capabilities_response>, Status> {
+                let capabilities = self.capabilities.iter().map(|&capability| $message {
+                    r#type: Some($module::Type::Rpc($module::Rpc { r#type: capability.into() })),
+                });
+                Ok(Response::new($capabilities_response { capabilities: capabilities.collect() }))
+            }
+
+            $(async fn $method(
+                &self,
+                request: Request<$request>,
+            ) -> Result<Response<$response>, Status> {
+                let name = stringify!($request).trim_end_matches("Request");
+                $(if !self.capabilities.contains(&$capability::$needs) {
+                    let capability = $capability::$needs.as_str_name();
+                    let reason = format!("{name} needs the capability {capability}");
+                    return Err(Status::unimplemented(reason));
+                })?
+                tracing::debug!(call = name, request = ?request.get_ref(), "call started");
+                let fields: &[(&str, &dyn Field)] =
+                    &[$($((stringify!($required), &request.get_ref().$required)),+)?];
+                let changed = None::<&str> $(.or(request.get_ref().$changed.volume()))?;
+                let copied = None::<&str> $(.or(request.get_ref().$copied.volume()))?;
+                let volumes = Vec::from_iter(changed.into_iter().chain(copied)).join(" ");
+                let (start, wait) = (Instant::now(), Duration::ZERO $(.max($wait))?);
+                let lock = match check(fields) {
+                    Ok(()) => self.lock(changed, copied, wait).await,
+                    Err(error) => Err(error),
+                };
+                let lock = lock.inspect_err(|status| log(name, "", start.elapsed(), Some(status)))?;
+                let service = Arc::clone(&self.service);
+                let result = run(name, volumes, lock, async move || service.$method(request).await).await;
+                $(if result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented) {
+                    return Ok(Response::new($default));
+                })?
+                result
+            })*
+        }
+    };
+}
+
+manage! {
+    Controller, ControllerCapability,
+    controller_get_capabilities(ControllerServiceCapability, controller_service_capability),
+    ControllerGetCapabilitiesRequest -> ControllerGetCapabilitiesResponse;
+
+    create_volume(CreateVolumeRequest) -> CreateVolumeResponse {
+        needs CreateDeleteVolume;
+        requires name, volume_capabilities;
+        changes name;
+        copies volume_content_source;
+    }
+    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse {
+        needs CreateDeleteVolume;
+        requires volume_id;
+        changes volume_id;
+    }
+    controller_publish_volume(ControllerPublishVolumeRequest) -> ControllerPublishVolumeResponse {
+        needs PublishUnpublishVolume;
+        requires volume_id, node_id, volume_capability;
+        changes volume_id;
+    }
+    controller_unpublish_volume(ControllerUnpublishVolumeRequest) -> ControllerUnpublishVolumeResponse {
+        needs PublishUnpublishVolume;
+        requires volume_id;
+        changes volume_id;
+    }
+    validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse {
+        requires volume_id, volume_capabilities;
+        // Every Controller service has to answer this one.
+        default ValidateVolumeCapabilitiesResponse {
+            confirmed: None,
+            message: "this driver does not check capabilities".to_owned(),
+        };
+    }
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse {
+        needs ListVolumes;
+    }
+    get_capacity(GetCapacityRequest) -> GetCapacityResponse {
+        needs GetCapacity;
+    }
+    create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse {
+        needs CreateDeleteSnapshot;
+        requires name, source_volume_id;
+        changes name;
+        copies source_volume_id;
+    }
+    delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse {
+        needs CreateDeleteSnapshot;
+        requires snapshot_id;
+        changes snapshot_id;
+    }
+    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse {
+        needs ListSnapshots;
+    }
+    get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse {
+        needs GetSnapshot;
+        requires snapshot_id;
+    }
+    controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse {
+        needs ExpandVolume;
+        requires volume_id, capacity_range;
+        changes volume_id;
+    }
+    controller_get_volume(ControllerGetVolumeRequest) -> ControllerGetVolumeResponse {
+        needs GetVolume;
+        requires volume_id;
+    }
+    controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse {
+        needs ModifyVolume;
+        requires volume_id;
+        changes volume_id;
+    }
+    controller_get_volume_health(ControllerGetVolumeHealthRequest) -> ControllerGetVolumeHealthResponse {
+        needs GetVolumeHealth;
+        requires volume_id;
+    }
+    controller_list_volume_health(ControllerListVolumeHealthRequest) -> ControllerListVolumeHealthResponse {
+        needs ListVolumeHealth;
+    }
+    controller_get_node_info(ControllerGetNodeInfoRequest) -> ControllerGetNodeInfoResponse {
+        needs GetNodeInfo;
+        requires node_id;
+    }
+}
+
+manage! {
+    Node, NodeCapability,
+    node_get_capabilities(NodeServiceCapability, node_service_capability),
+    NodeGetCapabilitiesRequest -> NodeGetCapabilitiesResponse;
+
+    node_stage_volume(NodeStageVolumeRequest) -> NodeStageVolumeResponse {
+        needs StageUnstageVolume;
+        requires volume_id, staging_target_path, volume_capability;
+        changes volume_id;
+    }
+    node_unstage_volume(NodeUnstageVolumeRequest) -> NodeUnstageVolumeResponse {
+        needs StageUnstageVolume;
+        requires volume_id, staging_target_path;
+        changes volume_id;
+    }
+    node_publish_volume(NodePublishVolumeRequest) -> NodePublishVolumeResponse {
+        requires volume_id, target_path, volume_capability;
+        changes volume_id;
+        waits POD_WAIT;
+    }
+    node_unpublish_volume(NodeUnpublishVolumeRequest) -> NodeUnpublishVolumeResponse {
+        requires volume_id, target_path;
+        changes volume_id;
+        waits POD_WAIT;
+    }
+    node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse {
+        needs ExpandVolume;
+        requires volume_id, volume_path;
+        changes volume_id;
+    }
+    node_get_volume_stats(NodeGetVolumeStatsRequest) -> NodeGetVolumeStatsResponse {
+        needs GetVolumeStats;
+        requires volume_id, volume_path;
+    }
+    node_get_volume_health(NodeGetVolumeHealthRequest) -> NodeGetVolumeHealthResponse {
+        needs GetVolumeHealth;
+        requires volume_id;
+    }
+    node_get_storage_health(NodeGetStorageHealthRequest) -> NodeGetStorageHealthResponse {
+        needs GetStorageHealth;
+    }
+    node_get_info(NodeGetInfoRequest) -> NodeGetInfoResponse {}
+}
+
+/// Runs a method on its own thread, where it may block. If it takes too long, the caller gets an
+/// error, and the method keeps its lock until it ends.
+///
+/// Tokio would wait for its own threads at the end, and a hanging mount never returns.
+async fn run<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>(
+    name: &'static str,
+    volumes: String,
+    lock: Vec<Lock>,
+    method: impl FnOnce() -> F + Send + 'static,
+) -> Result<Response<T>, Status> {
+    let runtime = Handle::current();
+    let (sender, result) = oneshot::channel();
+    let start = Instant::now();
+    // For most codes, Kubernetes assumes that nothing has happened, and cleans nothing up. So these
+    // errors have one for which it repeats the call.
+    let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let result = runtime.block_on(method());
+        log(name, &volumes, start.elapsed(), result.as_ref().err());
+        // First, so that the caller's next call finds the volume free.
+        drop(lock);
+        // The caller may have given up.
+        let _ = sender.send(result);
+    });
+    thread.map_err(|error| Status::unavailable(format!("cannot run {name}: {error}")))?;
+    match timeout(TIME_LIMIT, result).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_)) => Err(Status::unavailable(format!("{name} panicked"))),
+        Err(_) => {
+            let limit = humantime::format_duration(TIME_LIMIT);
+            Err(Status::deadline_exceeded(format!("{name} is still running after {limit}")))
+        }
+    }
+}
+
+/// Calls that change nothing are frequent, so only their errors are worth a line.
+fn log(call: &str, volumes: &str, took: Duration, error: Option<&Status>) {
+    match error {
+        // Drivers leave out optional methods.
+        Some(error) if error.code() != Code::Unimplemented => {
+            let code = code_name(error.code());
+            tracing::warn!(call, volumes, ?took, code, error = error.message(), "call failed");
+        }
+        None if !volumes.is_empty() => {
+            tracing::info!(call, volumes, ?took, code = "OK", "call finished");
+        }
+        _ => tracing::debug!(call, ?took, "call finished"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_method_that_hangs_keeps_its_lock_but_not_its_caller() {
+        let locks = Locks::default();
+        let lock = async || locks.lock("volume-1", Duration::ZERO).await;
+        let (release, hangs) = mpsc::channel::<()>();
+        let (ended, end) = oneshot::channel::<()>();
+        // Time is made up, so the limit is reached at once.
+        let result =
+            run("NodeStageVolume", String::new(), vec![lock().await.unwrap()], async move || {
+                let _ended = ended;
+                let _ = hangs.recv();
+                Ok(Response::new(()))
+            });
+        let error = result.await.unwrap_err();
+        assert_eq!(
+            (error.code(), error.message()),
+            (Code::DeadlineExceeded, "NodeStageVolume is still running after 2m")
+        );
+        assert_eq!(lock().await.err().unwrap().code(), Code::Aborted);
+
+        drop(release);
+        let _ = end.await;
+        while lock().await.is_err() {
+            thread::yield_now();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_call_for_a_pod_waits_for_a_short_one() {
+        let locks = Locks::default();
+        let hold = async |seconds| {
+            let _lock = locks.lock("volume-1", POD_WAIT).await.map_err(|it| it.code())?;
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        };
+        let answers = tokio::join!(biased; hold(5), hold(5), hold(60), hold(1));
+        assert_eq!(answers, (Ok(()), Ok(()), Ok(()), Err(Code::Aborted)));
+    }
+}

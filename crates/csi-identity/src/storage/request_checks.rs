@@ -1,0 +1,74 @@
+//! Checks that a request has its required fields, and finds the volumes that a request names.
+
+use csi_proto::csi::v1::volume_content_source::Type as Source;
+use csi_proto::csi::v1::{CapacityRange, VolumeCapability, VolumeContentSource, volume_capability};
+use tonic::Status;
+
+/// A field of a request.
+pub(super) trait Field: Sync {
+    /// Why a caller has to set it differently.
+    fn problem(&self) -> Option<&'static str>;
+
+    /// The volume or snapshot that it names.
+    fn volume(&self) -> Option<&str> {
+        None
+    }
+}
+
+impl Field for String {
+    fn problem(&self) -> Option<&'static str> {
+        self.is_empty().then_some("is missing")
+    }
+
+    fn volume(&self) -> Option<&str> {
+        Some(self)
+    }
+}
+
+impl Field for VolumeCapability {
+    fn problem(&self) -> Option<&'static str> {
+        if self.access_type.is_none() {
+            return Some("has no access type");
+        }
+        let mode = self.access_mode.unwrap_or_default().mode();
+        (mode == volume_capability::access_mode::Mode::Unknown).then_some("has no access mode")
+    }
+}
+
+impl Field for Option<VolumeCapability> {
+    fn problem(&self) -> Option<&'static str> {
+        self.as_ref().map_or(Some("is missing"), Field::problem)
+    }
+}
+
+impl Field for Vec<VolumeCapability> {
+    fn problem(&self) -> Option<&'static str> {
+        if self.is_empty() { Some("is missing") } else { self.iter().find_map(Field::problem) }
+    }
+}
+
+impl Field for Option<CapacityRange> {
+    fn problem(&self) -> Option<&'static str> {
+        self.is_none().then_some("is missing")
+    }
+}
+
+impl Field for Option<VolumeContentSource> {
+    fn problem(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn volume(&self) -> Option<&str> {
+        Some(match self.as_ref()?.r#type.as_ref()? {
+            Source::Snapshot(source) => &source.snapshot_id,
+            Source::Volume(source) => &source.volume_id,
+        })
+    }
+}
+
+pub(super) fn check(fields: &[(&str, &dyn Field)]) -> Result<(), Status> {
+    match fields.iter().find_map(|(name, field)| Some((name, field.problem()?))) {
+        Some((name, problem)) => Err(Status::invalid_argument(format!("{name} {problem}"))),
+        None => Ok(()),
+    }
+}
