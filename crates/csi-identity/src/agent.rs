@@ -17,11 +17,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::health::Health;
+use self::health::HealthServer;
 use self::prober::Prober;
 use self::registration::Registrar;
 use crate::signals::until_signal;
-use crate::{AgentOptions, Checks, Error, Metrics, Monitor, ReadinessHandle, Status};
+use crate::{AgentOptions, AgentStatus, Checks, Error, Metrics, Monitor, ReadinessHandle};
 
 /// Registers the driver at an endpoint and reports its health, until it is stopped.
 ///
@@ -30,7 +30,7 @@ use crate::{AgentOptions, Checks, Error, Metrics, Monitor, ReadinessHandle, Stat
 #[derive(Debug)]
 pub struct Agent {
     registrar: Option<Registrar>,
-    health: Arc<Health>,
+    health: Arc<HealthServer>,
     monitor: Monitor,
     checks: Checks,
     listeners: Vec<TcpListener>,
@@ -46,11 +46,11 @@ impl Agent {
     pub async fn bind(plugin: Endpoint, options: AgentOptions) -> Result<Self, Error> {
         let prober = Prober::default();
         prober.set_target(plugin.clone(), options.probe_timeout, Handle::try_current().ok());
-        Self::bind_with(plugin, options, Monitor::with_prober(prober)).await
+        Self::bind_with_monitor(plugin, options, Monitor::with_prober(prober)).await
     }
 
     /// Shares its Probes and metrics with the driver.
-    pub(crate) async fn bind_with(
+    pub(crate) async fn bind_with_monitor(
         plugin: Endpoint,
         options: AgentOptions,
         monitor: Monitor,
@@ -69,13 +69,13 @@ impl Agent {
         let registrar = options.registers().then(new_registrar);
         let status = registrar.as_ref().map(Registrar::status);
         let checks = Checks::new(prober.checks.clone(), prober.metrics.clone());
-        let health = Arc::new(Health::new(prober, &options, status));
+        let health = Arc::new(HealthServer::new(prober, &options, status));
         Ok(Self { registrar, health, monitor, checks, listeners, is_in_plugin: false })
     }
 
     /// For an agent in the driver's own process. If only a new container helps, it lets `/livez`
     /// fail, so that the driver works until the restart. Without HTTP it ends.
-    pub(crate) fn in_plugin(self) -> Self {
+    pub(crate) fn in_driver_process(self) -> Self {
         Self { is_in_plugin: true, ..self }
     }
 
@@ -94,7 +94,7 @@ impl Agent {
     }
 
     /// Returns a receiver for the registration state, or `None` if registration is off.
-    pub fn status(&self) -> Option<watch::Receiver<Status>> {
+    pub fn status(&self) -> Option<watch::Receiver<AgentStatus>> {
         self.registrar.as_ref().map(Registrar::status)
     }
 
@@ -149,7 +149,7 @@ impl Agent {
         }
         let mut checks = JoinSet::new();
         checks.spawn(self.checks.run());
-        checks.spawn(self.monitor.prober.follow_checks());
+        checks.spawn(self.monitor.prober.publish_check_changes());
         let mut shutdown = pin!(shutdown);
         let result = match self.registrar {
             Some(registrar) => registrar.run(&mut shutdown).await,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use grpc_socket::Endpoint;
 use tokio::time::{Instant, sleep};
 
-const FIRST: Duration = Duration::from_millis(100);
+const FIRST_DELAY: Duration = Duration::from_millis(100);
 
 /// Device, inode and time of the last change, because inodes are reused.
 pub(crate) type FileId = (u64, u64, i64, i64);
@@ -30,7 +30,7 @@ impl Backoff {
 
     /// Creates the backoff before the first call.
     pub fn new(endpoint: Endpoint) -> Self {
-        Self { socket: file_id(endpoint.path()), endpoint, pause: FIRST }
+        Self { socket: file_id(endpoint.path()), endpoint, pause: FIRST_DELAY }
     }
 
     /// Waits until the next call is due, but not longer than `longest`.
@@ -39,7 +39,7 @@ impl Backoff {
         let due = Instant::now() + pause;
         self.pause = pause * 2;
         while Instant::now() < due {
-            sleep(FIRST).await;
+            sleep(FIRST_DELAY).await;
             if file_id(self.endpoint.path()) != self.socket {
                 return *self = Self::new(self.endpoint.clone());
             }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pauses_grow_until_the_socket_is_new() {
+    async fn delays_double_up_to_the_maximum_and_reset_when_the_socket_changes() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("csi.sock");
         let mut backoff = Backoff::new(Endpoint::from_path(&path).unwrap());

@@ -20,16 +20,16 @@ use hyper::Uri;
 use hyper::http::uri::Authority;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use self::actions::{Function, Probe};
-use self::blocking_call::OneAtATime;
+use self::actions::{CheckAction, CheckFunction};
+use self::blocking_call::BlockingCallLock;
 pub use self::check_set::Checks;
-use self::network::Http;
+use self::network::HttpCheck;
 use crate::{InvalidValue, Readiness};
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whether a check passes, or why it fails.
-type Verdict = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 /// Something the driver depends on, checked in the background while the driver runs.
 ///
@@ -52,7 +52,7 @@ type Verdict = Result<(), String>;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Check {
     /// At least one. The check passes if any of them does.
-    probes: Vec<Probe>,
+    probes: Vec<CheckAction>,
     interval: Duration,
     timeout: Duration,
     failure_threshold: u32,
@@ -83,7 +83,7 @@ impl Check {
     pub fn tcp(address: &str) -> Result<Self, InvalidValue> {
         match address.parse::<Authority>() {
             Ok(address) if address.port_u16().is_some() && !address.host().is_empty() => {
-                Ok(Self::new(Probe::Tcp(address)))
+                Ok(Self::new(CheckAction::Tcp(address)))
             }
             _ => Err(InvalidValue::new("address", address, "host:port")),
         }
@@ -114,13 +114,13 @@ impl Check {
         if !is_https && url.scheme_str() != Some("http") {
             return Err(invalid());
         }
-        Ok(Self::new(Probe::Http(Box::new(Http {
+        Ok(Self::new(CheckAction::Http(Box::new(HttpCheck {
             url,
             address,
             status: None,
             body: None,
             #[cfg(feature = "https")]
-            tls: is_https.then(tls::Tls::default),
+            tls: is_https.then(tls::TlsSettings::default),
         }))))
     }
 
@@ -130,28 +130,28 @@ impl Check {
     /// The last line of the command's stderr becomes the reason of a failure. Anyone who can reach the
     /// HTTP port can read that reason, so the line must not contain secrets.
     pub fn exec<T: Into<OsString>>(command: impl IntoIterator<Item = T>) -> Self {
-        Self::new(Probe::Exec(command.into_iter().map(Into::into).collect()))
+        Self::new(CheckAction::Exec(command.into_iter().map(Into::into).collect()))
     }
 
     /// Passes if something exists at a path.
     pub fn path(path: impl Into<PathBuf>) -> Self {
-        Self::new(Probe::Path(path.into()))
+        Self::new(CheckAction::Path(path.into()))
     }
 
     /// Passes if a filesystem is mounted at a path.
     pub fn mount(path: impl Into<PathBuf>) -> Self {
-        Self::new(Probe::Mount { path: path.into(), fs_type: None })
+        Self::new(CheckAction::Mount { path: path.into(), fs_type: None })
     }
 
     /// Passes if a function returns `Ok`. It may block.
     pub fn function(check: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
-        Self::new(Probe::Function(Function(Arc::new(check))))
+        Self::new(CheckAction::Function(CheckFunction(Arc::new(check))))
     }
 
     /// Passes if a gRPC server on a Unix socket reports that it is ready. The check calls CSI's
     /// Probe, or `grpc.health.v1` if the server has no Probe.
     pub fn grpc(endpoint: Endpoint) -> Self {
-        Self::new(Probe::Grpc { endpoint, health_service: None })
+        Self::new(CheckAction::Grpc { endpoint, health_service: None })
     }
 
     /// Makes the check pass if either `self` or `other` passes, for example for an array with two
@@ -169,14 +169,14 @@ impl Check {
         self
     }
 
-    fn new(probe: Probe) -> Self {
+    fn new(probe: CheckAction) -> Self {
         let on_failure = match probe {
-            Probe::Function(_) => OnFailure::Error,
+            CheckAction::Function(_) => OnFailure::Error,
             _ => OnFailure::NotReady,
         };
         Self {
             probes: vec![probe],
-            interval: INTERVAL,
+            interval: DEFAULT_INTERVAL,
             timeout: Duration::from_secs(5),
             failure_threshold: 3,
             success_threshold: 1,
@@ -188,14 +188,14 @@ impl Check {
     /// Sets the status that an [`http`](Self::http) check expects, such as 401 for a server that
     /// requires a login.
     pub fn status(mut self, expected: u16) -> Self {
-        self.http_probes().for_each(|http| http.status = Some(expected));
+        self.http_checks().for_each(|http| http.status = Some(expected));
         self
     }
 
     /// Sets text that the response to an [`http`](Self::http) check must contain. At most 64 KiB
     /// are read.
     pub fn body(mut self, expected: &str) -> Self {
-        self.http_probes().for_each(|http| http.body = Some(expected.to_owned()));
+        self.http_checks().for_each(|http| http.body = Some(expected.to_owned()));
         self
     }
 
@@ -212,7 +212,7 @@ impl Check {
     #[cfg(feature = "https")]
     #[doc(hidden)]
     pub fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        self.http_probes().filter_map(|http| http.tls.as_mut()?.ca_file.as_mut())
+        self.http_checks().filter_map(|http| http.tls.as_mut()?.ca_file.as_mut())
     }
 
     /// Fails if a CA file cannot be read, or has no certificate.
@@ -237,7 +237,7 @@ impl Check {
     /// Sets the filesystem type that a [`mount`](Self::mount) check expects, such as `xfs`.
     pub fn fs_type(mut self, expected: &str) -> Self {
         for probe in &mut self.probes {
-            if let Probe::Mount { fs_type, .. } = probe {
+            if let CheckAction::Mount { fs_type, .. } = probe {
                 *fs_type = Some(expected.to_owned());
             }
         }
@@ -248,7 +248,7 @@ impl Check {
     /// calling Probe. An empty name means the whole server.
     pub fn health_service(mut self, name: &str) -> Self {
         for probe in &mut self.probes {
-            if let Probe::Grpc { health_service, .. } = probe {
+            if let CheckAction::Grpc { health_service, .. } = probe {
                 *health_service = Some(name.to_owned());
             }
         }
@@ -258,7 +258,7 @@ impl Check {
     /// Sets the time between two runs. The default is 5 seconds. As in Kubernetes, zero means the
     /// default.
     pub fn interval(mut self, interval: Duration) -> Self {
-        self.interval = if interval.is_zero() { INTERVAL } else { interval };
+        self.interval = if interval.is_zero() { DEFAULT_INTERVAL } else { interval };
         self
     }
 
@@ -295,35 +295,35 @@ impl Check {
         self
     }
 
-    fn http_probes(&mut self) -> impl Iterator<Item = &mut Http> {
+    fn http_checks(&mut self) -> impl Iterator<Item = &mut HttpCheck> {
         self.probes.iter_mut().filter_map(|probe| match probe {
-            Probe::Http(http) => Some(&mut **http),
+            CheckAction::Http(http) => Some(&mut **http),
             _ => None,
         })
     }
 
     #[cfg(feature = "https")]
-    fn with_tls(mut self, change: impl FnMut(&mut tls::Tls)) -> Self {
-        self.http_probes().filter_map(|http| http.tls.as_mut()).for_each(change);
+    fn with_tls(mut self, change: impl FnMut(&mut tls::TlsSettings)) -> Self {
+        self.http_checks().filter_map(|http| http.tls.as_mut()).for_each(change);
         self
     }
 
     /// Checks until the future is dropped, and publishes each result that counts.
-    async fn run(&self, mut publish: impl FnMut(Verdict)) -> Infallible {
-        let turns = Vec::from_iter(self.probes.iter().map(|_| OneAtATime::default()));
-        let mut streak = Streak::default();
+    async fn run(&self, mut publish: impl FnMut(CheckResult)) -> Infallible {
+        let turns = Vec::from_iter(self.probes.iter().map(|_| BlockingCallLock::default()));
+        let mut streak = ResultStreak::default();
         let mut ticks = interval(self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
             let result = self.run_once(&turns).await;
-            if self.counts(&mut streak, result.is_ok()) {
+            if self.record_result(&mut streak, result.is_ok()) {
                 publish(result);
             }
         }
     }
 
-    async fn run_once(&self, turns: &[OneAtATime]) -> Verdict {
+    async fn run_once(&self, turns: &[BlockingCallLock]) -> CheckResult {
         let mut runs = FuturesUnordered::new();
         for (index, (probe, turns)) in self.probes.iter().zip(turns).enumerate() {
             runs.push(async move { (index, timeout(self.timeout, probe.run(turns)).await) });
@@ -343,17 +343,17 @@ impl Check {
     }
 
     /// Whether enough results in a row agree with this one.
-    fn counts(&self, streak: &mut Streak, has_passed: bool) -> bool {
+    fn record_result(&self, streak: &mut ResultStreak, has_passed: bool) -> bool {
         streak.changes = if has_passed == streak.passing { 0 } else { streak.changes + 1 };
         let threshold = if has_passed { self.success_threshold } else { self.failure_threshold };
         if streak.changes >= threshold {
-            *streak = Streak { passing: has_passed, changes: 0 };
+            *streak = ResultStreak { passing: has_passed, changes: 0 };
         }
         has_passed == streak.passing
     }
 
     /// What a failure means for the driver.
-    fn unready(&self, reason: String, has_started: bool) -> Readiness {
+    fn readiness_after_failure(&self, reason: String, has_started: bool) -> Readiness {
         match self.on_failure {
             OnFailure::Error if has_started => Readiness::broken(reason),
             _ => Readiness::Starting(reason),
@@ -363,7 +363,7 @@ impl Check {
 
 /// Results in a row.
 #[derive(Debug, Default)]
-struct Streak {
+struct ResultStreak {
     passing: bool,
     /// How many of the latest results disagree with `passing`.
     changes: u32,
@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_count_when_enough_in_a_row_agree() {
+    fn a_changed_result_is_published_only_after_the_failure_or_success_threshold() {
         let check = |failures, successes| {
             Check::path("/x").failure_threshold(failures).success_threshold(successes)
         };
@@ -386,16 +386,16 @@ mod tests {
             (check(1, 3), "+++-++-+++", "..+-..-..+"),
             (check(0, 0), "+-", "+-"),
         ] {
-            let mut streak = Streak::default();
-            let known = results
-                .chars()
-                .map(|result| if check.counts(&mut streak, result == '+') { result } else { '.' });
+            let mut streak = ResultStreak::default();
+            let known = results.chars().map(|result| {
+                if check.record_result(&mut streak, result == '+') { result } else { '.' }
+            });
             assert_eq!(known.collect::<String>(), expected, "{check:?}");
         }
     }
 
     #[test]
-    fn a_failure_is_an_error_only_if_a_restart_helps_and_after_the_start() {
+    fn a_failed_check_makes_the_driver_broken_only_with_on_failure_error_and_after_startup() {
         let (path, function) = (|| Check::path("/x"), || Check::function(|| Ok(())));
         let error = |check: Check| check.on_failure(OnFailure::Error);
         let starting = || Readiness::waiting("refused");
@@ -407,7 +407,7 @@ mod tests {
             (function(), true, not_ready()),
             (function().on_failure(OnFailure::NotReady), true, starting()),
         ] {
-            assert_eq!(check.unready("refused".into(), has_started), expected);
+            assert_eq!(check.readiness_after_failure("refused".into(), has_started), expected);
         }
     }
 }

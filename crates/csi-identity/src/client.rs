@@ -18,7 +18,7 @@ use grpc_socket::{Channel, ConnectError, ConnectOptions, Endpoint};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-use crate::identity::service::FAULTS;
+use crate::identity::service::FAULTS_KEY;
 use crate::metrics::{Counted, Metrics};
 use crate::text::one_line;
 
@@ -86,7 +86,7 @@ impl Client {
     /// Returns a [`CallError`] if the driver does not respond or returns an error.
     pub async fn plugin_info(&self) -> Result<GetPluginInfoResponse, CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
-        self.answer(client.get_plugin_info(GetPluginInfoRequest {})).await
+        self.wait_for_message(client.get_plugin_info(GetPluginInfoRequest {})).await
     }
 
     /// Calls GetPluginCapabilities.
@@ -96,7 +96,7 @@ impl Client {
     /// Returns a [`CallError`] if the driver does not respond or returns an error.
     pub async fn capabilities(&self) -> Result<GetPluginCapabilitiesResponse, CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
-        self.answer(client.get_plugin_capabilities(GetPluginCapabilitiesRequest {})).await
+        self.wait_for_message(client.get_plugin_capabilities(GetPluginCapabilitiesRequest {})).await
     }
 
     /// Calls Probe and returns its field `ready`. `None` means that the driver is ready.
@@ -117,8 +117,8 @@ impl Client {
     /// Returns the errors of [`probe`](Self::probe).
     pub async fn probe_with_faults(&self) -> Result<(Option<bool>, Option<String>), CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
-        let response = self.response(client.probe(ProbeRequest {})).await?;
-        let faults = response.metadata().get_bin(FAULTS).and_then(|it| it.to_bytes().ok());
+        let response = self.wait_for_response(client.probe(ProbeRequest {})).await?;
+        let faults = response.metadata().get_bin(FAULTS_KEY).and_then(|it| it.to_bytes().ok());
         let faults = faults.map(|it| String::from_utf8_lossy(&it).replace(char::is_control, " "));
         Ok((response.get_ref().ready, faults.as_deref().map(one_line)))
     }
@@ -131,7 +131,7 @@ impl Client {
     /// a Node service returns UNIMPLEMENTED.
     pub async fn node_info(&self) -> Result<NodeGetInfoResponse, CallError> {
         let mut client = NodeClient::new(self.channel.clone());
-        self.answer(client.node_get_info(NodeGetInfoRequest::default())).await
+        self.wait_for_message(client.node_get_info(NodeGetInfoRequest::default())).await
     }
 
     /// Calls GetInfo on a registration socket. An [`Agent`](crate::Agent) does not mistake this
@@ -145,17 +145,17 @@ impl Client {
         let mut client = RegistrationClient::new(self.channel.clone());
         let mut request = Request::new(InfoRequest {});
         request.metadata_mut().insert("user-agent", MetadataValue::from_static(USER_AGENT));
-        self.answer(client.get_info(request)).await
+        self.wait_for_message(client.get_info(request)).await
     }
 
-    async fn answer<T>(
+    async fn wait_for_message<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, CallError> {
-        self.response(call).await.map(Response::into_inner)
+        self.wait_for_response(call).await.map(Response::into_inner)
     }
 
-    async fn response<T>(
+    async fn wait_for_response<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Response<T>, CallError> {
@@ -170,7 +170,7 @@ impl Client {
 }
 
 /// Whether [`Client::registration_info`] made this call, and not a kubelet.
-pub(crate) fn is_ours<T>(request: &Request<T>) -> bool {
+pub(crate) fn is_sent_by_csi_identity<T>(request: &Request<T>) -> bool {
     request.metadata().get("user-agent").is_some_and(|agent| agent == USER_AGENT)
 }
 

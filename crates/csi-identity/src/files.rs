@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_may_reach_the_limit_but_not_exceed_it() {
+    fn a_file_at_the_size_limit_is_read_and_a_larger_file_is_rejected() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
         assert_eq!(read_limited(&file, 1).unwrap().len(), 1 << 20);

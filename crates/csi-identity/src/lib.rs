@@ -132,7 +132,7 @@ mod timeout;
 pub use agent::Agent;
 pub use agent::monitor::Monitor;
 pub use agent::options::{AgentOptions, RegisterWhen, parse_duration};
-pub use agent::registration::{State, Status};
+pub use agent::registration::{AgentStatus, RegistrationState};
 pub use backoff::Backoff;
 pub use checks::{Check, Checks, OnFailure};
 #[cfg(feature = "clap")]
@@ -157,3 +157,7 @@ pub use text::printable;
 pub use timeout::run_with_timeout;
 pub use tokio;
 pub use tonic;
+
+// These are the earlier names of two types. Rust cannot deprecate a re-export.
+#[doc(hidden)]
+pub use agent::registration::{AgentStatus as Status, RegistrationState as State};

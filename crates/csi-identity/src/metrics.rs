@@ -18,7 +18,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
-use tonic::{Code, Status as GrpcStatus};
+use tonic::{Code, Status};
 
 /// Upper bounds in seconds. These are the ones of csi-lib-utils, so that its dashboards fit.
 const OPERATION_BUCKETS: [f64; 13] =
@@ -45,9 +45,9 @@ type Labels<const N: usize> = [(&'static str, String); N];
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Default)]
-pub struct Metrics(Arc<Shared>);
+pub struct Metrics(Arc<MetricsState>);
 
-struct Shared {
+struct MetricsState {
     registry: Registry,
     operations: Family<Labels<3>, Histogram>,
     probes: Histogram,
@@ -59,10 +59,10 @@ struct Shared {
     plugin: Family<Labels<2>, Gauge>,
     /// Name of the driver, once it is known.
     driver: Mutex<Option<String>>,
-    more: Mutex<Vec<WriteText>>,
+    more: Mutex<Vec<MetricsWriter>>,
 }
 
-type WriteText = Box<dyn Fn(&mut String) + Send + Sync>;
+type MetricsWriter = Box<dyn Fn(&mut String) + Send + Sync>;
 
 impl Metrics {
     pub(crate) const CONTENT_TYPE: &'static str = prometheus_text::CONTENT_TYPE;
@@ -94,7 +94,7 @@ impl Metrics {
     }
 
     /// Name of the driver, once it is known.
-    pub(crate) fn driver(&self) -> Option<String> {
+    pub(crate) fn driver_name(&self) -> Option<String> {
         lock(&self.0.driver).clone()
     }
 
@@ -108,7 +108,7 @@ impl Metrics {
     }
 
     /// None removes the check.
-    pub(crate) fn set_check(&self, name: &str, is_passing: Option<bool>) {
+    pub(crate) fn set_check_passing(&self, name: &str, is_passing: Option<bool>) {
         let name = name.to_owned();
         match is_passing {
             Some(passes) => _ = self.0.checks.get_or_create(&[("check", name)]).set(passes.into()),
@@ -130,12 +130,12 @@ impl Metrics {
                 text.push('\n');
             }
         }
-        process::write(&mut text);
+        process::append_process_metrics(&mut text);
         text
     }
 }
 
-impl Default for Shared {
+impl Default for MetricsState {
     fn default() -> Self {
         let operations =
             Family::<_, Histogram>::new_with_constructor(|| Histogram::new(OPERATION_BUCKETS));
@@ -216,15 +216,15 @@ where
     A::Error: Into<StdError>,
 {
     type Response = Response<Body>;
-    type Error = GrpcStatus;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, GrpcStatus>> + Send>>;
+    type Error = Status;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Status>> + Send>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), GrpcStatus>> {
-        self.service.poll_ready(context).map_err(|error| GrpcStatus::from_error(error.into()))
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.service.poll_ready(context).map_err(|error| Status::from_error(error.into()))
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let mut call = Call {
+        let mut call = InFlightCall {
             metrics: self.metrics.clone(),
             method: request.uri().path().to_owned(),
             started: Instant::now(),
@@ -232,41 +232,41 @@ where
         };
         let answer = self.service.call(request);
         Box::pin(async move {
-            let answer = answer.await.map_err(|error| call.fail(error.into()))?;
+            let answer = answer.await.map_err(|error| call.record_error(error.into()))?;
             let (head, body) = answer.into_parts();
             let body = Body::new(body);
             // An error without a message has its code here.
-            call.code = code(&head.headers);
+            call.code = grpc_code(&head.headers);
             if body.is_end_stream() {
                 call.code.get_or_insert(Code::Unknown);
             }
-            Ok(Response::from_parts(head, Body::new(Answer { body, call })))
+            Ok(Response::from_parts(head, Body::new(CountedBody { body, call })))
         })
     }
 }
 
 /// A call in flight. It is counted when it is dropped.
-struct Call {
+struct InFlightCall {
     metrics: Metrics,
     method: String,
     started: Instant,
     code: Option<Code>,
 }
 
-impl Call {
-    fn fail(&mut self, error: StdError) -> GrpcStatus {
-        let status = GrpcStatus::from_error(error);
+impl InFlightCall {
+    fn record_error(&mut self, error: StdError) -> Status {
+        let status = Status::from_error(error);
         self.code = Some(status.code());
         status
     }
 }
 
-impl Drop for Call {
+impl Drop for InFlightCall {
     fn drop(&mut self) {
         let labels = [
-            ("driver_name", self.metrics.driver().unwrap_or_else(|| "unknown-driver".into())),
+            ("driver_name", self.metrics.driver_name().unwrap_or_else(|| "unknown-driver".into())),
             ("method_name", std::mem::take(&mut self.method)),
-            ("grpc_status_code", go_name(self.code.unwrap_or(Code::DeadlineExceeded))),
+            ("grpc_status_code", go_code_name(self.code.unwrap_or(Code::DeadlineExceeded))),
         ];
         let took = self.started.elapsed().as_secs_f64();
         self.metrics.0.operations.get_or_create_owned(&labels).observe(took);
@@ -274,28 +274,28 @@ impl Drop for Call {
 }
 
 /// The body of an answer. The code of the call comes after the message.
-struct Answer {
+struct CountedBody {
     body: Body,
-    call: Call,
+    call: InFlightCall,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for CountedBody {
     type Data = Bytes;
-    type Error = GrpcStatus;
+    type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, GrpcStatus>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         Poll::Ready(match frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
-                    self.call.code = code(trailers);
+                    self.call.code = grpc_code(trailers);
                 }
                 Some(Ok(frame))
             }
-            Some(Err(error)) => Some(Err(self.call.fail(error.into()))),
+            Some(Err(error)) => Some(Err(self.call.record_error(error.into()))),
             None => {
                 self.call.code.get_or_insert(Code::Unknown);
                 None
@@ -312,12 +312,12 @@ impl HttpBody for Answer {
     }
 }
 
-fn code(headers: &HeaderMap) -> Option<Code> {
+fn grpc_code(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }
 
 /// The name of a gRPC code in Go, which is what csi-lib-utils writes.
-fn go_name(code: Code) -> String {
+fn go_code_name(code: Code) -> String {
     match code {
         Code::Ok => "OK".into(),
         Code::Cancelled => "Canceled".into(),

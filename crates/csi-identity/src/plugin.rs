@@ -19,11 +19,11 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 
 pub use self::storage_service::{Declared, StorageService};
-use crate::agent::options::READINESS_WAIT;
+use crate::agent::options::DEFAULT_READINESS_WAIT;
 use crate::agent::prober::Prober;
 use crate::identity::capabilities::Capabilities;
 use crate::storage::locks::Locks;
-use crate::storage::managed_service::Managed;
+use crate::storage::managed_service::ManagedService;
 use crate::{
     AgentOptions, Check, Checks, ControllerCapability, InvalidValue, Metrics, Monitor,
     NodeCapability, PluginInfo, ReadinessHandle, Service, VolumeExpansion, check_label_syntax,
@@ -136,7 +136,7 @@ impl Plugin {
             monitor: Monitor::with_prober(Prober::new(metrics, Some(readiness.clone()))),
             readiness,
             gate_on_readiness: false,
-            readiness_wait: READINESS_WAIT,
+            readiness_wait: DEFAULT_READINESS_WAIT,
             grpc_health: false,
             has_health_calls: true,
         })
@@ -213,7 +213,7 @@ impl Plugin {
         capabilities: impl IntoIterator<Item = ControllerCapability>,
         service: impl Controller,
     ) -> Self {
-        let service = Managed::new(service, capabilities, Some(&self.locks));
+        let service = ManagedService::new(service, capabilities, Some(&self.locks));
         self.controller(service)
     }
 
@@ -225,7 +225,7 @@ impl Plugin {
         capabilities: impl IntoIterator<Item = ControllerCapability>,
         service: impl Controller,
     ) -> Self {
-        self.controller(Managed::new(service, capabilities, None))
+        self.controller(ManagedService::new(service, capabilities, None))
     }
 
     /// Serves your own implementation of the Node service with these capabilities.
@@ -240,7 +240,7 @@ impl Plugin {
         service: impl Node,
     ) -> Self {
         let capabilities = self.node_capabilities.insert(capabilities.into_iter().collect());
-        let service = Managed::new(service, capabilities.clone(), Some(&self.locks));
+        let service = ManagedService::new(service, capabilities.clone(), Some(&self.locks));
         self.node(service)
     }
 

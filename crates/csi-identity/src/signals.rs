@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_second_signal_ends_what_does_not_stop() {
+    async fn a_second_sigterm_aborts_a_shutdown_that_hangs() {
         let terminate = || kill_process(getpid(), Signal::TERM).unwrap();
         let result = until_signal(async |shutdown| {
             terminate();

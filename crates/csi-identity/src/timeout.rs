@@ -36,16 +36,18 @@ pub fn run_with_timeout<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
-    fn returns_the_result_from_a_named_thread() {
-        let name = run_with_timeout("worker", LONG, || thread::current().name().map(str::to_owned));
+    fn work_runs_on_a_thread_with_the_given_name_and_its_result_is_returned() {
+        let name = run_with_timeout("worker", LONG_TIMEOUT, || {
+            thread::current().name().map(str::to_owned)
+        });
         assert_eq!(name.unwrap().as_deref(), Some("worker"));
     }
 
     #[test]
-    fn a_late_call_times_out_and_keeps_running() {
+    fn slow_work_returns_timed_out_while_its_thread_keeps_running() {
         let (release, blocked) = mpsc::channel::<()>();
         let result = run_with_timeout("worker", Duration::from_millis(1), move || blocked.recv());
         assert_eq!(result.unwrap_err().kind(), ErrorKind::TimedOut);
@@ -53,8 +55,9 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_not_a_timeout() {
-        let error = run_with_timeout::<()>("worker", LONG, || panic!("on purpose")).unwrap_err();
+    fn a_panic_in_the_work_returns_an_error_other_than_timed_out() {
+        let error =
+            run_with_timeout::<()>("worker", LONG_TIMEOUT, || panic!("on purpose")).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Other);
     }
 }

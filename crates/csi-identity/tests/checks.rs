@@ -11,13 +11,13 @@ use std::time::Duration;
 use csi_identity::{Check, Endpoint, Listener, OnFailure, Readiness};
 use tonic::service::Routes;
 
-use crate::{Running, eventually, plugin};
+use crate::{RunningPlugin, eventually, new_plugin};
 
 /// Runs a check until it has a result.
-pub(crate) async fn result(check: Check) -> Readiness {
-    let plugin = plugin().check("it", check);
+pub(crate) async fn first_check_result(check: Check) -> Readiness {
+    let plugin = new_plugin().check("it", check);
     let readiness = plugin.readiness();
-    let running = Running::start(plugin);
+    let running = RunningPlugin::start(plugin);
     let unknown = readiness.get();
     let result = eventually(async || Some(readiness.get()).filter(|now| *now != unknown)).await;
     running.stop().await;
@@ -25,7 +25,7 @@ pub(crate) async fn result(check: Check) -> Readiness {
 }
 
 /// Answers every request with this status, and "all is well".
-fn web_server(status: &'static str) -> String {
+fn start_web_server(status: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
@@ -39,16 +39,16 @@ fn web_server(status: &'static str) -> String {
 }
 
 #[tokio::test]
-async fn each_kind_passes_and_fails() {
+async fn each_kind_of_check_passes_for_a_healthy_target_and_otherwise_reports_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing");
     let port = TcpListener::bind("127.0.0.1:0").unwrap();
     let open = port.local_addr().unwrap().to_string();
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let (good, bad) = (web_server("200 OK"), web_server("503 Service Unavailable"));
+    let (good, bad) = (start_web_server("200 OK"), start_web_server("503 Service Unavailable"));
     let http = |url: &str| Check::http(url).unwrap();
-    let ready = Running::start(plugin());
-    let starting = Running::start(plugin().check("disk", Check::path(&missing)));
+    let ready = RunningPlugin::start(new_plugin());
+    let starting = RunningPlugin::start(new_plugin().check("disk", Check::path(&missing)));
     let other = Endpoint::from_path(folder.path().join("other.sock")).unwrap();
     let listener = Listener::bind(&other, &Default::default()).unwrap();
     let health = Routes::new(tonic_health::server::health_reporter().1);
@@ -83,7 +83,7 @@ async fn each_kind_passes_and_fails() {
         (Check::grpc("/no/csi.sock".parse().unwrap()), Some("/no")),
     ] {
         let description = format!("{check:?}");
-        let result = result(check.timeout(Duration::from_secs(5))).await;
+        let result = first_check_result(check.timeout(Duration::from_secs(5))).await;
         match (result, failure) {
             (Readiness::Ready, None) => {}
             (Readiness::Starting(reason), Some(expected)) if reason.contains(expected) => {}
@@ -93,7 +93,7 @@ async fn each_kind_passes_and_fails() {
 }
 
 #[test]
-fn addresses_are_checked_at_once() {
+fn creating_a_check_with_an_invalid_address_or_url_fails() {
     for invalid in ["array", "array:", "array:x", ":3260", ""] {
         let error = Check::tcp(invalid).unwrap_err().to_string();
         assert_eq!(error, format!("invalid address {invalid:?}: expected host:port"));
@@ -113,13 +113,13 @@ fn addresses_are_checked_at_once() {
 }
 
 #[tokio::test]
-async fn probe_follows_a_check() {
+async fn probe_reports_ready_only_while_the_check_passes() {
     let folder = tempfile::tempdir().unwrap();
     let pool = folder.path().join("pool");
     let quick = |check: Check| check.interval(Duration::from_millis(5)).failure_threshold(2);
-    let waiting = Running::start(plugin().check("pool", quick(Check::path(&pool))));
+    let waiting = RunningPlugin::start(new_plugin().check("pool", quick(Check::path(&pool))));
     let failing = quick(Check::path(&pool)).on_failure(OnFailure::Error);
-    let failing = Running::start(plugin().check("pool", failing));
+    let failing = RunningPlugin::start(new_plugin().check("pool", failing));
     let failure = format!("pool: {}: No such file or directory (os error 2)", pool.display());
 
     for plugin in [&waiting, &failing] {
@@ -136,14 +136,14 @@ async fn probe_follows_a_check() {
 }
 
 #[tokio::test]
-async fn a_command_is_killed_with_what_it_started() {
+async fn an_exec_check_that_times_out_kills_the_command_and_its_child_processes() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pids");
     let script = format!("sleep 1000 & echo $$ $! > {}; wait", file.display());
     let check = Check::exec(["sh", "-c", &script]).timeout(Duration::from_millis(200));
-    let plugin = plugin().check("it", check.interval(Duration::from_millis(1)));
+    let plugin = new_plugin().check("it", check.interval(Duration::from_millis(1)));
     let readiness = plugin.readiness();
-    let running = Running::start(plugin);
+    let running = RunningPlugin::start(plugin);
 
     let started = async || fs::read_to_string(&file).ok().filter(|pids| pids.ends_with('\n'));
     for pid in eventually(started).await.split_whitespace() {

@@ -10,13 +10,13 @@ use csi_identity::{CallError, Client, Endpoint, Listener};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use crate::{LIMIT, Running, plugin};
+use crate::{RunningPlugin, TEST_TIMEOUT, new_plugin};
 
 /// A Node service that never answers, and says when it is called.
-struct Hanging(mpsc::Sender<()>);
+struct HangingNodeService(mpsc::Sender<()>);
 
 #[tonic::async_trait]
-impl Node for Hanging {
+impl Node for HangingNodeService {
     async fn node_get_info(
         &self,
         _: Request<NodeGetInfoRequest>,
@@ -27,7 +27,7 @@ impl Node for Hanging {
 }
 
 #[tokio::test]
-async fn an_error_that_nobody_can_read_is_an_error() {
+async fn malformed_status_details_cause_an_error_instead_of_a_panic() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
     let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
@@ -38,13 +38,13 @@ async fn an_error_that_nobody_can_read_is_an_error() {
     ];
     let plugin = Router::new().fallback(async move || answer);
     tokio::spawn(grpc_socket::serve(listener, plugin.into(), Default::default(), pending()));
-    let error = Client::new(endpoint, LIMIT).probe().await.unwrap_err();
+    let error = Client::new(endpoint, TEST_TIMEOUT).probe().await.unwrap_err();
     assert_eq!(error.to_string(), "no answer: the driver's error cannot be read");
 }
 
 #[tokio::test]
-async fn errors_tell_who_failed() {
-    let plugin_without_node = Running::start(plugin());
+async fn call_errors_distinguish_a_grpc_status_a_missing_socket_a_timeout_and_a_lost_connection() {
+    let plugin_without_node = RunningPlugin::start(new_plugin());
     let error = plugin_without_node.client.node_info().await.unwrap_err();
     assert!(matches!(error, CallError::Status(_)), "{error:?}");
     assert!(error.to_string().starts_with("UNIMPLEMENTED"), "{error}");
@@ -55,7 +55,7 @@ async fn errors_tell_who_failed() {
     assert!(matches!(error, CallError::Connect(_)), "{error:?}");
 
     let (called, mut calls) = mpsc::channel(2);
-    let hanging = Running::start(plugin().node(Hanging(called)));
+    let hanging = RunningPlugin::start(new_plugin().node(HangingNodeService(called)));
     let client = Client::new(hanging.endpoint.clone(), Duration::from_millis(50));
     let error = client.node_info().await.unwrap_err();
     assert_eq!(error.to_string(), "no answer within 50ms");

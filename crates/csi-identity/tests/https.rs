@@ -13,18 +13,18 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::checks::result;
+use crate::checks::first_check_result;
 
-fn file(name: &str) -> PathBuf {
+fn certificate_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/certificates").join(name)
 }
 
 /// A check of a server with this certificate. The server closes its connections without warning.
-fn server(certificate: &str) -> Check {
+fn check_of_new_server(certificate: &str) -> Check {
     #[allow(deprecated, reason = "the client has no other provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let key = PrivateKeyDer::from_pem_file(file("server.key")).unwrap();
-    let chain = vec![CertificateDer::from_pem_file(file(certificate)).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(certificate_path("server.key")).unwrap();
+    let chain = vec![CertificateDer::from_pem_file(certificate_path(certificate)).unwrap()];
     let key = CertifiedKey::new(chain, provider.key_provider.load_private_key(key).unwrap());
     let config =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -44,15 +44,16 @@ fn server(certificate: &str) -> Check {
 }
 
 #[tokio::test]
-async fn only_a_trusted_server_passes() {
-    let trusting = |certificate, trusted| server(certificate).ca_file(file(trusted));
+async fn an_https_check_passes_only_for_a_trusted_certificate_or_without_verification() {
+    let trusting =
+        |certificate, trusted| check_of_new_server(certificate).ca_file(certificate_path(trusted));
     let named = |check: Check| check.server_name("array.example.org");
     for (check, failure) in [
         (named(trusting("server.crt", "ca.crt")), None),
         (named(trusting("server.crt", "server.crt")), None),
         (trusting("self-signed.crt", "self-signed.crt"), None),
-        (server("expired.crt").insecure_skip_verify(), None),
-        (server("version-1.crt").insecure_skip_verify(), None),
+        (check_of_new_server("expired.crt").insecure_skip_verify(), None),
+        (check_of_new_server("version-1.crt").insecure_skip_verify(), None),
         (trusting("server.crt", "ca.crt"), Some("set server_name")),
         (named(trusting("self-signed.crt", "self-signed.crt")), None),
         (trusting("server.crt", "server.crt"), None),
@@ -60,14 +61,14 @@ async fn only_a_trusted_server_passes() {
         (trusting("ca.crt", "ca.crt"), Some("BadSignature")),
         (named(trusting("server.crt", "self-signed.crt")), Some("into ca_file")),
         (trusting("self-signed.crt", "ca.crt"), Some("into ca_file")),
-        (server("self-signed.crt"), Some("ca_file")),
+        (check_of_new_server("self-signed.crt"), Some("ca_file")),
         (trusting("version-1.crt", "version-1.crt"), None),
         (trusting("version-1.crt", "ca.crt"), Some("into ca_file")),
         (trusting("expired.crt", "expired.crt"), Some("expired")),
         (trusting("server.crt", "server.key"), Some("expected a certificate in PEM format")),
         (trusting("server.crt", "missing.crt"), Some("missing.crt: No such file")),
     ] {
-        match (result(check.clone()).await, failure) {
+        match (first_check_result(check.clone()).await, failure) {
             (Readiness::Ready, None) => {}
             (Readiness::Starting(reason), Some(expected)) if reason.contains(expected) => {}
             (readiness, _) => panic!("{check:?}: expected {failure:?}, got {readiness:?}"),

@@ -21,10 +21,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A plugin that is served in the background.
-struct Running {
+struct RunningPlugin {
     client: Client,
     endpoint: Endpoint,
     stop: oneshot::Sender<()>,
@@ -32,25 +32,25 @@ struct Running {
     _folder: TempDir,
 }
 
-impl Running {
+impl RunningPlugin {
     fn start(plugin: Plugin) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
         let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
         let (stop, stopped) = oneshot::channel();
         let serving = tokio::spawn(plugin.serve(listener, async { _ = stopped.await }));
-        let client = Client::new(endpoint.clone(), LIMIT);
+        let client = Client::new(endpoint.clone(), TEST_TIMEOUT);
         Self { client, endpoint, stop, serving, _folder: folder }
     }
 
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        timeout(LIMIT, self.serving).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.serving).await.unwrap().unwrap().unwrap();
         assert!(!self.endpoint.path().exists());
     }
 }
 
-fn plugin() -> Plugin {
+fn new_plugin() -> Plugin {
     Plugin::new("disk.acme.io", "1.2.3").unwrap()
 }
 
@@ -64,5 +64,5 @@ async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(LIMIT, answer).await.expect("no answer in time")
+    timeout(TEST_TIMEOUT, answer).await.expect("no answer in time")
 }

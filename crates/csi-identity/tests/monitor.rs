@@ -6,43 +6,45 @@ use std::time::Duration;
 
 use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::{ProbeRequest, ProbeResponse};
-use csi_identity::{Agent, AgentOptions, Listener, Metrics, Monitor, Options, Readiness, State};
+use csi_identity::{
+    Agent, AgentOptions, Listener, Metrics, Monitor, Options, Readiness, RegistrationState,
+};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use crate::health::get;
-use crate::registration::Node;
-use crate::{LIMIT, plugin};
+use crate::health::http_get;
+use crate::registration::TestNode;
+use crate::{TEST_TIMEOUT, new_plugin};
 
-const INTERVAL: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 async fn keep_probing(monitor: Monitor) {
-    monitor.keep_probing(INTERVAL).await;
+    monitor.keep_probing(PROBE_INTERVAL).await;
 }
 
-async fn wait_for<T>(mut values: watch::Receiver<T>, test: impl FnMut(&T) -> bool) {
-    let found = matches!(timeout(LIMIT, values.wait_for(test)).await, Ok(Ok(_)));
+async fn wait_for_value<T>(mut values: watch::Receiver<T>, test: impl FnMut(&T) -> bool) {
+    let found = matches!(timeout(TEST_TIMEOUT, values.wait_for(test)).await, Ok(Ok(_)));
     assert!(found);
 }
 
-async fn expect(monitor: &Monitor, readiness: Readiness) {
-    wait_for(monitor.readiness(), |it| it.as_ref() == Some(&readiness)).await;
+async fn wait_for_readiness(monitor: &Monitor, readiness: Readiness) {
+    wait_for_value(monitor.readiness(), |it| it.as_ref() == Some(&readiness)).await;
 }
 
 /// Counts Probes, and answers them once it is released.
 #[derive(Clone)]
-struct HeldPlugin {
+struct PausedDriver {
     probes: watch::Sender<u32>,
     hold: Arc<Semaphore>,
 }
 
-impl HeldPlugin {
-    fn start(node: &Node) -> Self {
+impl PausedDriver {
+    fn start(node: &TestNode) -> Self {
         let plugin = Self { probes: watch::Sender::new(0), hold: Arc::new(Semaphore::new(0)) };
-        let listener = Listener::bind(&node.plugin_socket(), &Default::default()).unwrap();
+        let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let routes = Routes::new(IdentityServer::new(plugin.clone()));
         tokio::spawn(grpc_socket::serve(listener, routes, Default::default(), pending()));
         plugin
@@ -53,12 +55,12 @@ impl HeldPlugin {
     }
 
     async fn wait_for_probes(&self, count: u32) {
-        wait_for(self.probes.subscribe(), |probes| *probes >= count).await;
+        wait_for_value(self.probes.subscribe(), |probes| *probes >= count).await;
     }
 }
 
 #[tonic::async_trait]
-impl Identity for HeldPlugin {
+impl Identity for PausedDriver {
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         self.probes.send_modify(|probes| *probes += 1);
         let _ = self.hold.acquire().await;
@@ -67,70 +69,70 @@ impl Identity for HeldPlugin {
 }
 
 #[tokio::test]
-async fn follows_a_plugin_without_http_or_registration() {
-    let (node, plugin) = (Node::new(), plugin());
+async fn the_monitor_reports_readiness_changes_of_a_driver_without_http_or_registration() {
+    let (node, plugin) = (TestNode::new(), new_plugin());
     let (monitor, readiness) = (plugin.monitor(), plugin.readiness());
     tokio::spawn(keep_probing(monitor.clone()));
     tokio::task::yield_now().await;
     assert_eq!(*monitor.readiness().borrow(), None);
 
-    let options = Options { endpoint: node.plugin_socket(), ..Options::default() };
+    let options = Options { endpoint: node.driver_socket(), ..Options::default() };
     tokio::spawn(plugin.run_until(options, pending()));
-    expect(&monitor, Readiness::Ready).await;
+    wait_for_readiness(&monitor, Readiness::Ready).await;
     readiness.set("array", Readiness::waiting("reading volumes"));
-    expect(&monitor, Readiness::waiting("array: reading volumes")).await;
+    wait_for_readiness(&monitor, Readiness::waiting("array: reading volumes")).await;
     readiness.set("array", Readiness::broken("connection refused"));
-    expect(&monitor, Readiness::broken("array: connection refused")).await;
+    wait_for_readiness(&monitor, Readiness::broken("array: connection refused")).await;
     assert_eq!(*monitor.registration().borrow(), None);
 }
 
 #[tokio::test]
-async fn a_missing_plugin_is_not_ready_until_it_starts() {
-    let node = Node::new();
-    let monitor = Monitor::new(node.plugin_socket(), LIMIT, Metrics::default());
+async fn the_monitor_reports_a_missing_driver_as_broken_until_the_driver_starts() {
+    let node = TestNode::new();
+    let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
     tokio::spawn(keep_probing(monitor.clone()));
-    wait_for(monitor.readiness(), |it| it.as_ref().is_some_and(Readiness::is_broken)).await;
-    node.start(plugin());
-    expect(&monitor, Readiness::Ready).await;
+    wait_for_value(monitor.readiness(), |it| it.as_ref().is_some_and(Readiness::is_broken)).await;
+    node.serve_plugin(new_plugin());
+    wait_for_readiness(&monitor, Readiness::Ready).await;
 }
 
 #[tokio::test]
-async fn callers_share_probes_and_see_only_changes() {
-    let node = Node::new();
-    let plugin = HeldPlugin::start(&node);
+async fn monitor_clones_share_probe_calls_and_are_notified_only_of_changes() {
+    let node = TestNode::new();
+    let plugin = PausedDriver::start(&node);
     plugin.release();
-    let monitor = Monitor::new(node.plugin_socket(), LIMIT, Metrics::default());
+    let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
     let started = Instant::now();
     for _ in 0..10 {
         tokio::spawn(keep_probing(monitor.clone()));
     }
-    expect(&monitor, Readiness::Ready).await;
+    wait_for_readiness(&monitor, Readiness::Ready).await;
     let readiness = monitor.readiness();
     plugin.wait_for_probes(10).await;
-    assert!(started.elapsed() >= INTERVAL * 9);
+    assert!(started.elapsed() >= PROBE_INTERVAL * 9);
     assert!(!readiness.has_changed().unwrap());
 }
 
 #[tokio::test]
-async fn probes_go_on_after_a_runtime_was_dropped() {
-    let node = Node::new();
-    let plugin = HeldPlugin::start(&node);
-    let monitor = Monitor::new(node.plugin_socket(), LIMIT, Metrics::default());
+async fn probing_continues_after_the_runtime_of_another_monitor_clone_is_dropped() {
+    let node = TestNode::new();
+    let plugin = PausedDriver::start(&node);
+    let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
     let other = Runtime::new().unwrap();
     other.spawn(keep_probing(monitor.clone()));
     plugin.wait_for_probes(1).await;
     tokio::spawn(keep_probing(monitor.clone()));
     tokio::task::spawn_blocking(|| drop(other)).await.unwrap();
     plugin.release();
-    expect(&monitor, Readiness::Ready).await;
+    wait_for_readiness(&monitor, Readiness::Ready).await;
 }
 
 #[tokio::test]
-async fn health_does_not_depend_on_the_runtime_of_another_caller() {
-    let node = Node::new();
-    let plugin = HeldPlugin::start(&node);
+async fn healthz_passes_while_the_runtime_of_a_monitor_clone_is_stalled() {
+    let node = TestNode::new();
+    let plugin = PausedDriver::start(&node);
     let options = AgentOptions { http_endpoint: Some("127.0.0.1:0".into()), ..Default::default() };
-    let agent = Agent::bind(node.plugin_socket(), options).await.unwrap();
+    let agent = Agent::bind(node.driver_socket(), options).await.unwrap();
     let (monitor, address) = (agent.monitor(), agent.http_address().unwrap());
     tokio::spawn(agent.run_until(pending()));
 
@@ -143,21 +145,24 @@ async fn health_does_not_depend_on_the_runtime_of_another_caller() {
     });
     let stalled = stalled.await.unwrap();
     plugin.release();
-    assert_eq!(get(address, "/healthz").await.0, 200);
+    assert_eq!(http_get(address, "/healthz").await.0, 200);
     stalled.shutdown_background();
 }
 
 #[tokio::test]
-async fn shows_the_registration_and_its_probe() {
-    let (node, plugin) = (Node::new(), plugin().node_id("node-1").unwrap());
+async fn the_monitor_reports_the_registration_state_and_readiness_until_the_driver_stops() {
+    let (node, plugin) = (TestNode::new(), new_plugin().node_id("node-1").unwrap());
     let monitor = plugin.monitor();
-    let options =
-        Options { endpoint: node.plugin_socket(), agent: node.options(), ..Options::default() };
+    let options = Options {
+        endpoint: node.driver_socket(),
+        agent: node.agent_options(),
+        ..Options::default()
+    };
     let running = tokio::spawn(plugin.run_until(options, pending()));
-    node.decide("").await;
+    node.notify_registration_status("").await;
     let state = monitor.registration().borrow().as_ref().map(|status| status.state);
-    assert_eq!(state, Some(State::Registered));
+    assert_eq!(state, Some(RegistrationState::Registered));
     assert_eq!(*monitor.readiness().borrow(), Some(Readiness::Ready));
     running.abort();
-    wait_for(monitor.registration(), Option::is_none).await;
+    wait_for_value(monitor.registration(), Option::is_none).await;
 }

@@ -14,21 +14,21 @@ use grpc_socket::Channel;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::{Code, Request, Response, Status};
 
-use crate::{LIMIT, Running, eventually, plugin};
+use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin};
 
 /// A driver that implements nothing.
-struct Disks;
+struct EmptyDriver;
 
-impl Controller for Disks {}
-impl GroupController for Disks {}
-impl Node for Disks {}
-impl SnapshotMetadata for Disks {}
+impl Controller for EmptyDriver {}
+impl GroupController for EmptyDriver {}
+impl Node for EmptyDriver {}
+impl SnapshotMetadata for EmptyDriver {}
 
 #[tokio::test]
-async fn identity_answers_what_was_declared() {
-    let plugin = plugin().manifest("url", "https://acme.io").unwrap();
+async fn get_plugin_info_and_probe_return_the_declared_info_and_readiness() {
+    let plugin = new_plugin().manifest("url", "https://acme.io").unwrap();
     let readiness = plugin.readiness();
-    let plugin = Running::start(plugin);
+    let plugin = RunningPlugin::start(plugin);
     let info = plugin.client.plugin_info().await.unwrap();
     assert_eq!((&*info.name, &*info.vendor_version), ("disk.acme.io", "1.2.3"));
     assert_eq!(info.manifest["url"], "https://acme.io");
@@ -43,30 +43,33 @@ async fn identity_answers_what_was_declared() {
 }
 
 #[tokio::test]
-async fn capabilities_follow_from_the_services() {
+async fn get_plugin_capabilities_reports_the_added_services_and_declared_features() {
     use plugin_capability::{Type, service, volume_expansion};
     for (plugin, expected) in [
-        (plugin(), &[][..]),
-        (plugin().node(Disks), &[]),
-        (plugin().node(Disks).served_elsewhere(Service::Controller), &["CONTROLLER_SERVICE"]),
+        (new_plugin(), &[][..]),
+        (new_plugin().node(EmptyDriver), &[]),
         (
-            plugin().controller(Disks).volume_expansion(VolumeExpansion::Online),
+            new_plugin().node(EmptyDriver).served_elsewhere(Service::Controller),
+            &["CONTROLLER_SERVICE"],
+        ),
+        (
+            new_plugin().controller(EmptyDriver).volume_expansion(VolumeExpansion::Online),
             &["CONTROLLER_SERVICE", "ONLINE"],
         ),
         (
-            plugin().group_controller(Disks).snapshot_metadata(Disks),
+            new_plugin().group_controller(EmptyDriver).snapshot_metadata(EmptyDriver),
             &["GROUP_CONTROLLER_SERVICE", "SNAPSHOT_METADATA_SERVICE"],
         ),
         (
-            plugin().node(Disks).topology("topology.acme.io/zone", "z1").unwrap(),
+            new_plugin().node(EmptyDriver).topology("topology.acme.io/zone", "z1").unwrap(),
             &["VOLUME_ACCESSIBILITY_CONSTRAINTS"],
         ),
         (
-            plugin().controller(Disks).accessibility_constraints(),
+            new_plugin().controller(EmptyDriver).accessibility_constraints(),
             &["CONTROLLER_SERVICE", "VOLUME_ACCESSIBILITY_CONSTRAINTS"],
         ),
     ] {
-        let answer = Running::start(plugin).client.capabilities().await.unwrap();
+        let answer = RunningPlugin::start(plugin).client.capabilities().await.unwrap();
         let names = answer.capabilities.iter().map(|it| match it.r#type.unwrap() {
             Type::Service(it) => service::Type::try_from(it.r#type).unwrap().as_str_name(),
             Type::VolumeExpansion(it) => {
@@ -78,10 +81,10 @@ async fn capabilities_follow_from_the_services() {
 }
 
 /// Knows its own node ID.
-struct OwnNode;
+struct NodeWithOwnId;
 
 #[tonic::async_trait]
-impl Node for OwnNode {
+impl Node for NodeWithOwnId {
     async fn node_get_info(
         &self,
         _: Request<NodeGetInfoRequest>,
@@ -91,19 +94,19 @@ impl Node for OwnNode {
 }
 
 #[tokio::test]
-async fn node_info_comes_from_the_driver_or_the_options() {
+async fn node_get_info_uses_the_drivers_implementation_or_else_the_declared_node_id() {
     let declared = || {
-        let plugin = plugin().node_id("node-1").unwrap().max_volumes(16);
+        let plugin = new_plugin().node_id("node-1").unwrap().max_volumes(16);
         plugin.topology("topology.acme.io/zone", "z1").unwrap()
     };
     for (plugin, node_id) in [
         (declared(), Ok("node-1")),
-        (declared().node(Disks), Ok("node-1")),
-        (declared().node(OwnNode), Ok("own")),
-        (plugin(), Err(Code::Unimplemented)),
-        (plugin().node(Disks), Err(Code::FailedPrecondition)),
+        (declared().node(EmptyDriver), Ok("node-1")),
+        (declared().node(NodeWithOwnId), Ok("own")),
+        (new_plugin(), Err(Code::Unimplemented)),
+        (new_plugin().node(EmptyDriver), Err(Code::FailedPrecondition)),
     ] {
-        let plugin = Running::start(plugin);
+        let plugin = RunningPlugin::start(plugin);
         match (plugin.client.node_info().await, node_id) {
             (Ok(info), Ok(node_id)) => {
                 assert_eq!(info.node_id, node_id);
@@ -122,14 +125,14 @@ async fn node_info_comes_from_the_driver_or_the_options() {
 }
 
 #[tokio::test]
-async fn local_volumes_have_a_topology_that_names_the_node() {
-    let zone = || plugin().topology("acme.io/zone", "z1").unwrap();
+async fn local_volumes_add_a_node_topology_segment_unless_a_segment_already_names_the_node() {
+    let zone = || new_plugin().topology("acme.io/zone", "z1").unwrap();
     for (plugin, expected) in [
-        (plugin(), vec!["topology.disk.acme.io/node"]),
+        (new_plugin(), vec!["topology.disk.acme.io/node"]),
         (zone(), vec!["acme.io/node", "acme.io/zone"]),
         (zone().topology("acme.io/host", "node-1").unwrap(), vec!["acme.io/host", "acme.io/zone"]),
     ] {
-        let plugin = Running::start(plugin.local_volumes().node_id("node-1").unwrap());
+        let plugin = RunningPlugin::start(plugin.local_volumes().node_id("node-1").unwrap());
         let topology = plugin.client.node_info().await.unwrap().accessible_topology.unwrap();
         let mut keys = Vec::from_iter(topology.segments.into_keys());
         keys.sort();
@@ -138,10 +141,10 @@ async fn local_volumes_have_a_topology_that_names_the_node() {
 }
 
 #[tokio::test]
-async fn another_service_shares_the_socket_and_does_not_wait_for_readiness() {
+async fn a_non_csi_service_on_the_drivers_socket_responds_while_the_driver_is_not_ready() {
     let (_, service) = tonic_health::server::health_reporter();
-    let starting = plugin().check("never", csi_identity::Check::path("/nonexistent"));
-    let plugin = Running::start(starting.gate_on_readiness().service(service));
+    let starting = new_plugin().check("never", csi_identity::Check::path("/nonexistent"));
+    let plugin = RunningPlugin::start(starting.gate_on_readiness().service(service));
     let channel = grpc_socket::Channel::new(plugin.endpoint.clone(), &Default::default());
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
     client.check(tonic_health::pb::HealthCheckRequest::default()).await.unwrap();
@@ -149,12 +152,12 @@ async fn another_service_shares_the_socket_and_does_not_wait_for_readiness() {
 }
 
 #[tokio::test]
-async fn contradictions_are_reported_before_there_is_a_socket() {
+async fn an_invalid_node_id_is_rejected_before_the_socket_is_created() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
     for (plugin, node_id, expected) in [
-        (plugin(), "", "invalid node ID \"\": expected 1 to 256 bytes"),
-        (plugin().local_volumes(), "node 1", "invalid topology value \"node 1\""),
+        (new_plugin(), "", "invalid node ID \"\": expected 1 to 256 bytes"),
+        (new_plugin().local_volumes(), "node 1", "invalid topology value \"node 1\""),
     ] {
         let options = Options {
             endpoint: endpoint.clone(),
@@ -168,20 +171,20 @@ async fn contradictions_are_reported_before_there_is_a_socket() {
 }
 
 #[tokio::test]
-async fn a_topology_that_some_clusters_accept_is_served() {
-    let reserved = plugin().topology("topology.kubernetes.io/protocol.iscsi", "csi.huawei.com");
-    for plugin in [plugin().accessibility_constraints(), reserved.unwrap()] {
-        let plugin = Running::start(plugin.node_id("node-1").unwrap());
+async fn a_driver_with_a_missing_topology_or_a_reserved_topology_key_still_starts() {
+    let reserved = new_plugin().topology("topology.kubernetes.io/protocol.iscsi", "csi.huawei.com");
+    for plugin in [new_plugin().accessibility_constraints(), reserved.unwrap()] {
+        let plugin = RunningPlugin::start(plugin.node_id("node-1").unwrap());
         assert_eq!(plugin.client.node_info().await.unwrap().node_id, "node-1");
         plugin.stop().await;
     }
 }
 
 #[tokio::test]
-async fn the_gate_lets_pods_leave() {
-    let plugin = plugin().controller(Disks).node(Disks).gate_on_readiness();
+async fn the_readiness_gate_rejects_create_and_publish_but_allows_unpublish_unstage_and_health() {
+    let plugin = new_plugin().controller(EmptyDriver).node(EmptyDriver).gate_on_readiness();
     let readiness = plugin.readiness();
-    let plugin = Running::start(plugin);
+    let plugin = RunningPlugin::start(plugin);
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
     let mut controller = ControllerClient::new(channel.clone());
     let mut node = NodeClient::new(channel);
@@ -226,9 +229,9 @@ async fn the_gate_lets_pods_leave() {
 }
 
 /// The process of an example. It is killed if the test fails.
-struct Example(Child);
+struct ExampleProcess(Child);
 
-impl Example {
+impl ExampleProcess {
     fn start(name: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
         let tests = std::env::current_exe().unwrap();
         let program = tests.parent().unwrap().with_file_name("examples").join(name);
@@ -242,7 +245,7 @@ impl Example {
     }
 }
 
-impl Drop for Example {
+impl Drop for ExampleProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -251,10 +254,10 @@ impl Drop for Example {
 
 /// Runs `examples/driver.rs`, which is on the front page of the documentation.
 #[tokio::test]
-async fn the_example_runs_until_sigterm() {
+async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-    let driver = Example::start("driver", |command| {
+    let driver = ExampleProcess::start("driver", |command| {
         command
             .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string()])
             .args(["--register", "--register-when", "serving", "--plugin-registration-path"])
@@ -263,7 +266,7 @@ async fn the_example_runs_until_sigterm() {
             .arg(folder.path().join("data"))
     });
 
-    let client = Client::new(endpoint.clone(), LIMIT);
+    let client = Client::new(endpoint.clone(), TEST_TIMEOUT);
     let info = eventually(async || client.plugin_info().await.ok()).await;
     assert_eq!(info.name, "disk.acme.io");
     assert_eq!(client.node_info().await.unwrap().node_id, "node-1");
@@ -278,13 +281,14 @@ async fn the_example_runs_until_sigterm() {
 }
 
 #[tokio::test]
-async fn the_identity_example_answers_as_the_readme_says() {
+async fn the_identity_example_returns_the_responses_that_the_readme_shows() {
     let folder = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-    let plugin =
-        Example::start("identity", |command| command.env("CSI_ENDPOINT", endpoint.to_string()));
+    let plugin = ExampleProcess::start("identity", |command| {
+        command.env("CSI_ENDPOINT", endpoint.to_string())
+    });
 
-    let client = Client::new(endpoint, LIMIT);
+    let client = Client::new(endpoint, TEST_TIMEOUT);
     eventually(async || client.probe().await.ok().filter(|ready| *ready == Some(true))).await;
     let (info, answer) = (client.plugin_info().await, client.capabilities().await);
     assert!(plugin.terminate().await.success());

@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::node_server::{Node as NodeService, NodeServer};
 use csi_identity::proto::csi::v1::*;
-use csi_identity::{Agent, AgentOptions, Listener, Readiness, ServeOptions, State};
+use csi_identity::{Agent, AgentOptions, Listener, Readiness, RegistrationState, ServeOptions};
 use tokio::time::sleep;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::eventually;
-use crate::health::get;
-use crate::registration::Node;
+use crate::health::http_get;
+use crate::registration::TestNode;
 
 const HANGS: Option<Duration> = Some(Duration::from_secs(600));
 const FAILS: Option<Duration> = None;
 
 /// One of its methods succeeds after a delay, or fails.
 #[derive(Clone)]
-struct Driver {
+struct SlowDriver {
     method: &'static str,
     delay: Option<Duration>,
     calls: Arc<Mutex<Vec<Instant>>>,
 }
 
-impl Driver {
-    fn start(node: &Node, method: &'static str, delay: Option<Duration>) -> Self {
+impl SlowDriver {
+    fn start(node: &TestNode, method: &'static str, delay: Option<Duration>) -> Self {
         let driver = Self { method, delay, calls: Arc::default() };
-        let listener = Listener::bind(&node.plugin_socket(), &Default::default()).unwrap();
+        let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let routes = Routes::new(IdentityServer::new(driver.clone()))
             .add_service(NodeServer::new(driver.clone()));
         tokio::spawn(grpc_socket::serve(listener, routes, ServeOptions::default(), pending()));
@@ -52,7 +52,7 @@ impl Driver {
 }
 
 #[tonic::async_trait]
-impl Identity for Driver {
+impl Identity for SlowDriver {
     async fn get_plugin_info(
         &self,
         _: Request<GetPluginInfoRequest>,
@@ -69,7 +69,7 @@ impl Identity for Driver {
 }
 
 #[tonic::async_trait]
-impl NodeService for Driver {
+impl NodeService for SlowDriver {
     async fn node_get_info(
         &self,
         _: Request<NodeGetInfoRequest>,
@@ -82,60 +82,62 @@ impl NodeService for Driver {
     }
 }
 
-async fn agent(node: &Node, register: bool) -> Agent {
+async fn bind_agent(node: &TestNode, register: bool) -> Agent {
     let options = AgentOptions {
         register,
-        plugin_registration_path: node.plugin_socket().path().parent().unwrap().into(),
+        plugin_registration_path: node.driver_socket().path().parent().unwrap().into(),
         http_endpoint: Some("127.0.0.1:0".into()),
         timeout: Duration::from_secs(60),
         probe_timeout: Duration::from_millis(500),
         ..AgentOptions::default()
     };
-    Agent::bind(node.plugin_socket(), options).await.unwrap()
+    Agent::bind(node.driver_socket(), options).await.unwrap()
 }
 
 #[tokio::test]
-async fn an_outage_delays_the_registration_only_briefly() {
+async fn a_driver_whose_calls_fail_or_hang_is_offered_to_the_kubelet_after_the_readiness_wait() {
     for (method, delay) in [("Probe", FAILS), ("Probe", HANGS), ("NodeGetInfo", HANGS)] {
-        let node = Node::new();
-        Driver::start(&node, method, delay);
+        let node = TestNode::new();
+        SlowDriver::start(&node, method, delay);
         let (start, limit) = (Instant::now(), Duration::from_millis(500));
-        let agent = agent(&node, true).await.wait_for_readiness(limit);
+        let agent = bind_agent(&node, true).await.wait_for_readiness(limit);
         let status = agent.status().unwrap();
         tokio::spawn(agent.run_until(pending()));
-        eventually(async || (status.borrow().state == State::WaitingForKubelet).then_some(()))
-            .await;
+        eventually(async || {
+            (status.borrow().state == RegistrationState::WaitingForKubelet).then_some(())
+        })
+        .await;
         assert!(start.elapsed() >= limit, "{method}");
     }
 }
 
 #[tokio::test]
-async fn the_registration_backs_off_beyond_a_second() {
+async fn registration_retries_a_failing_probe_or_node_get_info_with_a_growing_backoff() {
     for method in ["Probe", "NodeGetInfo"] {
-        let node = Node::new();
-        let driver = Driver::start(&node, method, FAILS);
-        tokio::spawn(agent(&node, true).await.run_until(pending()));
+        let node = TestNode::new();
+        let driver = SlowDriver::start(&node, method, FAILS);
+        tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
         assert!(driver.time_for_calls(5).await >= Duration::from_secs(3), "{method}");
     }
 }
 
 #[tokio::test]
-async fn periodic_probes_back_off_after_errors() {
-    let node = Node::new();
-    let driver = Driver::start(&node, "Probe", FAILS);
-    let monitor = agent(&node, false).await.monitor();
+async fn periodic_probe_calls_back_off_while_probe_returns_errors() {
+    let node = TestNode::new();
+    let driver = SlowDriver::start(&node, "Probe", FAILS);
+    let monitor = bind_agent(&node, false).await.monitor();
     tokio::spawn(async move { monitor.keep_probing(Duration::from_millis(100)).await });
     assert!(driver.time_for_calls(5).await >= Duration::from_secs(1));
 }
 
 #[tokio::test]
-async fn a_slow_probe_is_ready_for_the_controllers_although_a_health_request_gives_up() {
-    let node = Node::new();
-    Driver::start(&node, "Probe", Some(Duration::from_secs(2)));
-    let agent = agent(&node, false).await;
+async fn an_allowed_slow_probe_makes_the_monitor_ready_although_healthz_times_out() {
+    let node = TestNode::new();
+    SlowDriver::start(&node, "Probe", Some(Duration::from_secs(2)));
+    let agent = bind_agent(&node, false).await;
     let (address, monitor) = (agent.http_address().unwrap(), agent.monitor());
     monitor.allow_slow_probes(Duration::from_secs(60));
     tokio::spawn(agent.run_until(pending()));
-    assert_eq!(get(address, "/healthz").await.2, "no answer within 500ms");
+    assert_eq!(http_get(address, "/healthz").await.2, "no answer within 500ms");
     assert_eq!(eventually(async || monitor.readiness().borrow().clone()).await, Readiness::Ready);
 }

@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
-use crate::{LIMIT, Running, eventually, plugin};
+use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin};
 
 /// A driver that answers every call it gets.
-struct Disks;
+struct SucceedingController;
 
 #[tonic::async_trait]
-impl Controller for Disks {
+impl Controller for SucceedingController {
     async fn create_volume(
         &self,
         _: Request<CreateVolumeRequest>,
@@ -45,7 +45,7 @@ impl Controller for Disks {
     }
 }
 
-fn create(name: &str, capabilities: Vec<VolumeCapability>) -> CreateVolumeRequest {
+fn create_request(name: &str, capabilities: Vec<VolumeCapability>) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
         volume_capabilities: capabilities,
@@ -53,7 +53,7 @@ fn create(name: &str, capabilities: Vec<VolumeCapability>) -> CreateVolumeReques
     }
 }
 
-fn block_volume() -> VolumeCapability {
+fn block_capability() -> VolumeCapability {
     VolumeCapability {
         access_type: Some(AccessType::Block(BlockVolume {})),
         access_mode: Some(AccessMode { mode: Mode::SingleNodeWriter.into() }),
@@ -61,28 +61,32 @@ fn block_volume() -> VolumeCapability {
 }
 
 #[tokio::test]
-async fn requests_are_checked_before_the_driver_sees_them() {
+async fn requests_with_missing_fields_or_an_undeclared_capability_are_rejected() {
     let capabilities = [ControllerCapability::CreateDeleteVolume];
-    let plugin = Running::start(plugin().controller_with(capabilities, Disks));
+    let plugin =
+        RunningPlugin::start(new_plugin().controller_with(capabilities, SucceedingController));
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
     let mut client = ControllerClient::new(channel);
     let answer = client.controller_get_capabilities(ControllerGetCapabilitiesRequest {}).await;
     let answer = answer.unwrap().into_inner().capabilities;
     assert_eq!(answer.len(), 1);
 
-    let whole = block_volume();
+    let whole = block_capability();
     let no_mode = VolumeCapability { access_mode: None, ..whole.clone() };
     let no_type = VolumeCapability { access_type: None, ..whole.clone() };
     for (request, expected) in [
-        (create("", vec![whole.clone()]), "name is missing"),
-        (create("pvc-1", vec![]), "volume_capabilities is missing"),
-        (create("pvc-1", vec![whole.clone(), no_mode]), "volume_capabilities has no access mode"),
-        (create("pvc-1", vec![no_type]), "volume_capabilities has no access type"),
+        (create_request("", vec![whole.clone()]), "name is missing"),
+        (create_request("pvc-1", vec![]), "volume_capabilities is missing"),
+        (
+            create_request("pvc-1", vec![whole.clone(), no_mode]),
+            "volume_capabilities has no access mode",
+        ),
+        (create_request("pvc-1", vec![no_type]), "volume_capabilities has no access type"),
     ] {
         let error = client.create_volume(request).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::InvalidArgument, expected));
     }
-    client.create_volume(create("pvc-1", vec![whole])).await.unwrap();
+    client.create_volume(create_request("pvc-1", vec![whole])).await.unwrap();
 
     // The driver has the method, but has not declared it.
     let error = client.list_volumes(ListVolumesRequest::default()).await.unwrap_err();
@@ -94,10 +98,10 @@ async fn requests_are_checked_before_the_driver_sees_them() {
 }
 
 /// A driver with a bug.
-struct Panics;
+struct PanickingController;
 
 #[tonic::async_trait]
-impl Controller for Panics {
+impl Controller for PanickingController {
     async fn delete_volume(
         &self,
         _: Request<DeleteVolumeRequest>,
@@ -107,9 +111,10 @@ impl Controller for Panics {
 }
 
 #[tokio::test]
-async fn after_a_panic_kubernetes_repeats_the_call() {
+async fn a_panic_in_the_driver_returns_unavailable_and_unlocks_the_volume() {
     let capabilities = [ControllerCapability::CreateDeleteVolume];
-    let plugin = Running::start(plugin().controller_with(capabilities, Panics));
+    let plugin =
+        RunningPlugin::start(new_plugin().controller_with(capabilities, PanickingController));
     let mut client =
         ControllerClient::new(Channel::new(plugin.endpoint.clone(), &Default::default()));
     for _ in 0..2 {
@@ -121,8 +126,8 @@ async fn after_a_panic_kubernetes_repeats_the_call() {
 }
 
 #[tokio::test]
-async fn a_driver_need_not_check_capabilities() {
-    let plugin = Running::start(plugin().controller_with([], Panics));
+async fn validate_volume_capabilities_returns_unconfirmed_if_the_driver_does_not_implement_it() {
+    let plugin = RunningPlugin::start(new_plugin().controller_with([], PanickingController));
     let mut client =
         ControllerClient::new(Channel::new(plugin.endpoint.clone(), &Default::default()));
     let capability = VolumeCapability {
@@ -140,10 +145,10 @@ async fn a_driver_need_not_check_capabilities() {
 }
 
 /// A driver whose copies take until the sender is dropped.
-struct Copies(Mutex<Receiver<()>>);
+struct BlockingController(Mutex<Receiver<()>>);
 
 #[tonic::async_trait]
-impl Controller for Copies {
+impl Controller for BlockingController {
     async fn create_volume(
         &self,
         _: Request<CreateVolumeRequest>,
@@ -169,16 +174,16 @@ impl Controller for Copies {
 }
 
 #[tokio::test]
-async fn a_volume_is_copied_many_times_at_once_but_not_changed_meanwhile() {
+async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_source() {
     use volume_content_source::{SnapshotSource, Type, VolumeSource};
     let (end_copies, copies) = channel();
     let (end_mount, mount) = channel();
     let capabilities =
         [ControllerCapability::CreateDeleteVolume, ControllerCapability::CreateDeleteSnapshot];
-    let plugin = plugin()
-        .controller_with(capabilities, Copies(copies.into()))
-        .node_with([NodeCapability::StageUnstageVolume], Hangs(mount.into()));
-    let plugin = Running::start(plugin);
+    let plugin = new_plugin()
+        .controller_with(capabilities, BlockingController(copies.into()))
+        .node_with([NodeCapability::StageUnstageVolume], BlockingNode(mount.into()));
+    let plugin = RunningPlugin::start(plugin);
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
     let (controller, node) = (ControllerClient::new(channel.clone()), NodeClient::new(channel));
     let delete = async |volume_id: &str| {
@@ -191,7 +196,7 @@ async fn a_volume_is_copied_many_times_at_once_but_not_changed_meanwhile() {
     };
     let copy = |name: &str, source: Type| CreateVolumeRequest {
         volume_content_source: Some(VolumeContentSource { r#type: Some(source) }),
-        ..create(name, vec![block_volume()])
+        ..create_request(name, vec![block_capability()])
     };
     let volume = || Type::Volume(VolumeSource { volume_id: "source".into() });
     let snapshot = || Type::Snapshot(SnapshotSource { snapshot_id: "snapshot".into() });
@@ -224,13 +229,13 @@ async fn a_volume_is_copied_many_times_at_once_but_not_changed_meanwhile() {
     // Volumes and snapshots share their locks.
     assert_eq!(delete("snapshot").await, Code::Aborted);
     drop(end_copies);
-    timeout(LIMIT, running.join_all()).await.unwrap();
+    timeout(TEST_TIMEOUT, running.join_all()).await.unwrap();
     assert_eq!(delete("source").await, Code::Ok);
 
     let stage = NodeStageVolumeRequest {
         volume_id: "source".into(),
         staging_target_path: "/staging".into(),
-        volume_capability: Some(block_volume()),
+        volume_capability: Some(block_capability()),
         ..Default::default()
     };
     let mut staging = JoinSet::new();
@@ -243,16 +248,16 @@ async fn a_volume_is_copied_many_times_at_once_but_not_changed_meanwhile() {
     };
     assert_eq!(create().await, Code::Aborted);
     drop(end_mount);
-    timeout(LIMIT, staging.join_all()).await.unwrap();
+    timeout(TEST_TIMEOUT, staging.join_all()).await.unwrap();
     assert_eq!(create().await, Code::Ok);
     plugin.stop().await;
 }
 
 /// A driver whose mounts hang.
-struct Hangs(Mutex<Receiver<()>>);
+struct BlockingNode(Mutex<Receiver<()>>);
 
 #[tonic::async_trait]
-impl Node for Hangs {
+impl Node for BlockingNode {
     async fn node_stage_volume(
         &self,
         _: Request<NodeStageVolumeRequest>,
@@ -270,21 +275,21 @@ impl Node for Hangs {
 }
 
 #[tokio::test]
-async fn a_mount_that_hangs_blocks_only_its_volume() {
+async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volume() {
     let (release, hangs) = channel();
     let capabilities = [NodeCapability::StageUnstageVolume, NodeCapability::GetVolumeStats];
     // The services share their locks.
-    let plugin = plugin()
-        .controller_with([ControllerCapability::CreateDeleteVolume], Disks)
-        .node_with(capabilities, Hangs(hangs.into()));
-    let plugin = Running::start(plugin);
+    let plugin = new_plugin()
+        .controller_with([ControllerCapability::CreateDeleteVolume], SucceedingController)
+        .node_with(capabilities, BlockingNode(hangs.into()));
+    let plugin = RunningPlugin::start(plugin);
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
     let (mut controller, mut node) =
         (ControllerClient::new(channel.clone()), NodeClient::new(channel));
     let stage = NodeStageVolumeRequest {
         volume_id: "volume-1".into(),
         staging_target_path: "/staging".into(),
-        volume_capability: Some(block_volume()),
+        volume_capability: Some(block_capability()),
         ..Default::default()
     };
     let staging = tokio::spawn({
@@ -316,17 +321,17 @@ async fn a_mount_that_hangs_blocks_only_its_volume() {
 }
 
 #[tokio::test]
-async fn the_health_of_the_storage_comes_from_checks_and_faults() {
+async fn node_get_storage_health_reports_failed_checks_and_faults() {
     use StorageHealthErrorType::{StorageDegraded, StorageUnreachable};
     use csi_identity::{Check, Fault};
 
-    struct Plain;
-    impl Node for Plain {}
+    struct EmptyNode;
+    impl Node for EmptyNode {}
 
-    let declared = plugin().node_with([], Plain).check("array", Check::path("/nowhere"));
+    let declared = new_plugin().node_with([], EmptyNode).check("array", Check::path("/nowhere"));
     let readiness = declared.readiness();
     readiness.set_fault("pool fast", Some(Fault::Degraded("voll, überall".into())));
-    let running = Running::start(declared.gate_on_readiness());
+    let running = RunningPlugin::start(declared.gate_on_readiness());
     let mut client = NodeClient::new(Channel::new(running.endpoint.clone(), &Default::default()));
     let capabilities = client.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap();
     assert_eq!(capabilities.get_ref().capabilities.len(), 1);
@@ -340,7 +345,8 @@ async fn the_health_of_the_storage_comes_from_checks_and_faults() {
     let faults = running.client.probe_with_faults().await.unwrap().1;
     assert_eq!(faults.as_deref(), Some("pool fast: voll, überall"));
 
-    let running = Running::start(plugin().node_with([], Plain).without_health_calls());
+    let running =
+        RunningPlugin::start(new_plugin().node_with([], EmptyNode).without_health_calls());
     let mut client = NodeClient::new(Channel::new(running.endpoint.clone(), &Default::default()));
     let capabilities = client.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap();
     assert_eq!(capabilities.get_ref().capabilities, []);

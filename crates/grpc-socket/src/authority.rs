@@ -12,7 +12,7 @@ use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::UnixStream;
 
-pub(crate) use editor::RequestEditor;
+pub(crate) use editor::AuthorityEditor;
 
 use crate::Endpoint;
 
@@ -67,7 +67,7 @@ pub(crate) fn replace_placeholder(server: UnixStream, authority: String) -> Dupl
         let (mut from_client, mut to_client) = tokio::io::split(relay);
         let (mut from_server, mut to_server) = server.into_split();
         let requests = async {
-            let mut editor = RequestEditor::replace(authority);
+            let mut editor = AuthorityEditor::replace(authority);
             let mut buffer = vec![0; 16 * 1024];
             loop {
                 let len = from_client.read(&mut buffer).await?;

@@ -29,7 +29,7 @@ use tower::Service;
 
 use crate::authority::{placeholder, replace_placeholder};
 use crate::connection::peek;
-use crate::path_error::explain;
+use crate::path_error::explain_path_error;
 use crate::{Authority, Endpoint};
 
 /// How to connect to a socket.
@@ -97,9 +97,9 @@ impl ConnectError {
     }
 
     /// Explains an error of `connect`.
-    fn new(endpoint: &Endpoint, error: &io::Error) -> Self {
+    fn from_io_error(endpoint: &Endpoint, error: &io::Error) -> Self {
         let path = endpoint.path().to_owned();
-        let reason = explain(&path, error);
+        let reason = explain_path_error(&path, error);
         match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
                 Self::NotFound { path, reason }
@@ -120,20 +120,20 @@ impl ConnectError {
 /// UNAVAILABLE while the server cannot be reached; [`ConnectError::of`] has the reason. Clones
 /// share the connection.
 #[derive(Clone, Debug)]
-pub struct Channel(Arc<Shared>);
+pub struct Channel(Arc<ChannelState>);
 
 #[derive(Debug)]
-struct Shared {
+struct ChannelState {
     endpoint: Endpoint,
     options: ConnectOptions,
     /// The authority of requests, before it is replaced by the one in `options`.
     authority: uri::Authority,
-    session: Mutex<Option<Session>>,
+    session: Mutex<Option<Http2Connection>>,
 }
 
 /// A connection to a server.
 #[derive(Clone, Debug)]
-struct Session {
+struct Http2Connection {
     requests: SendRequest<Body>,
     closed: CancellationToken,
 }
@@ -148,7 +148,7 @@ impl Channel {
             other => placeholder(&other.text(&endpoint)).parse().unwrap_or(localhost),
         };
         let options = options.clone();
-        Self(Arc::new(Shared { endpoint, options, authority, session: Mutex::default() }))
+        Self(Arc::new(ChannelState { endpoint, options, authority, session: Mutex::default() }))
     }
 
     /// Returns the server's endpoint.
@@ -162,7 +162,7 @@ impl Channel {
     ///
     /// Returns a [`ConnectError`] that says why the server cannot be reached.
     pub async fn connect(&self) -> Result<(), ConnectError> {
-        self.0.session().await.map(drop)
+        self.0.get_or_connect().await.map(drop)
     }
 
     /// Waits until the connection is lost. Returns at once if it was never open.
@@ -189,7 +189,7 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-impl Shared {
+impl ChannelState {
     async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Status> {
         let mut uri = mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(Scheme::HTTP);
@@ -197,33 +197,33 @@ impl Shared {
         // Valid, since a gRPC request always has a path.
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
 
-        let mut session = self.session().await.map_err(unreachable)?;
+        let mut session = self.get_or_connect().await.map_err(unreachable_status)?;
         let mut error = match session.requests.try_send_request(request).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
         // If the server was about to stop, it may not have seen the request. Try the next server.
         let Some(request) = error.take_message() else {
-            return Err(lost(error.into_error()));
+            return Err(connection_lost_status(error.into_error()));
         };
-        let mut session = self.session().await.map_err(unreachable)?;
-        session.requests.send_request(request).await.map_err(lost)
+        let mut session = self.get_or_connect().await.map_err(unreachable_status)?;
+        session.requests.send_request(request).await.map_err(connection_lost_status)
     }
 
     /// The current connection, or a new one.
-    async fn session(&self) -> Result<Session, ConnectError> {
+    async fn get_or_connect(&self) -> Result<Http2Connection, ConnectError> {
         let mut current = self.session.lock().await;
         if let Some(session) = &*current
             && !session.requests.is_closed()
         {
             return Ok(session.clone());
         }
-        Ok(current.insert(self.dial().await?).clone())
+        Ok(current.insert(self.open_connection().await?).clone())
     }
 
-    async fn dial(&self) -> Result<Session, ConnectError> {
+    async fn open_connection(&self) -> Result<Http2Connection, ConnectError> {
         let ConnectOptions { timeout, authority } = self.options;
-        let failed = |error: io::Error| ConnectError::new(&self.endpoint, &error);
+        let failed = |error: io::Error| ConnectError::from_io_error(&self.endpoint, &error);
         let not_grpc = |reason| {
             let path = self.endpoint.path().to_owned();
             ConnectError::NotGrpc { path, reason }
@@ -241,7 +241,7 @@ impl Shared {
             .map_err(|error| not_grpc(error.to_string()))?;
         // A relay would take the answer away.
         if authority == Authority::Localhost {
-            check_answer(socket, timeout).await.map_err(not_grpc)?;
+            check_http2_response(socket, timeout).await.map_err(not_grpc)?;
         }
         start.send_replace(true);
         let closed = CancellationToken::new();
@@ -252,7 +252,7 @@ impl Shared {
                 tracing::debug!(%error, "connection lost");
             }
         });
-        Ok(Session { requests, closed })
+        Ok(Http2Connection { requests, closed })
     }
 }
 
@@ -276,7 +276,7 @@ where
 }
 
 /// Checks that a server answers in HTTP/2. Leaves the answer in the socket.
-async fn check_answer(socket: OwnedFd, limit: Duration) -> Result<(), String> {
+async fn check_http2_response(socket: OwnedFd, limit: Duration) -> Result<(), String> {
     let socket = UnixStream::from_std(socket.into()).map_err(|error| error.to_string())?;
     let mut answer = [0; 32];
     match timeout(limit, peek(&socket, &mut answer)).await {
@@ -296,14 +296,14 @@ fn is_socket(path: &Path) -> bool {
 }
 
 /// The status of a call that was not sent.
-fn unreachable(error: ConnectError) -> Status {
+fn unreachable_status(error: ConnectError) -> Status {
     let mut status = Status::unavailable(error.to_string());
     status.set_source(Arc::new(error));
     status
 }
 
 /// The status of a call that was sent, but not answered.
-fn lost(error: hyper::Error) -> Status {
+fn connection_lost_status(error: hyper::Error) -> Status {
     let reset = error.source().and_then(|source| source.downcast_ref::<h2::Error>());
     if let Some(reason) = reset.filter(|error| error.is_reset()).and_then(h2::Error::reason) {
         // The server gave up this call alone.

@@ -11,7 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::{Connected, UdsConnectInfo};
 
-use crate::authority::RequestEditor;
+use crate::authority::AuthorityEditor;
 
 /// A connection of a gRPC client, for any HTTP/2 server.
 ///
@@ -20,17 +20,21 @@ use crate::authority::RequestEditor;
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
-    requests: RequestEditor,
+    requests: AuthorityEditor,
     limits: Option<(Pin<Box<WaitForCancellationFutureOwned>>, OwnedSemaphorePermit)>,
 }
 
 impl Connection {
     pub(crate) fn new(stream: UnixStream) -> Self {
-        Self { stream, requests: RequestEditor::repair(), limits: None }
+        Self { stream, requests: AuthorityEditor::repair(), limits: None }
     }
 
     /// Makes the connection fail once `cut` is cancelled. The permit is held until it is closed.
-    pub(crate) fn limit(&mut self, cut: &CancellationToken, permit: OwnedSemaphorePermit) {
+    pub(crate) fn attach_to_server(
+        &mut self,
+        cut: &CancellationToken,
+        permit: OwnedSemaphorePermit,
+    ) {
         let cut = Box::pin(cut.clone().cancelled_owned());
         self.limits = Some((cut, permit));
     }
@@ -40,7 +44,7 @@ impl Connection {
     }
 
     /// Lets the server wait for the client only until the connection is cut.
-    fn or_cut<T>(
+    fn fail_if_aborted<T>(
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<T>>,
@@ -78,7 +82,7 @@ impl AsyncRead for Connection {
         let start = buf.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(cx, buf);
         self.requests.edit(&mut buf.filled_mut()[start..]);
-        self.or_cut(cx, result)
+        self.fail_if_aborted(cx, result)
     }
 }
 
@@ -89,7 +93,7 @@ impl AsyncWrite for Connection {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.or_cut(cx, result)
+        self.fail_if_aborted(cx, result)
     }
 
     fn poll_write_vectored(
@@ -98,7 +102,7 @@ impl AsyncWrite for Connection {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.or_cut(cx, result)
+        self.fail_if_aborted(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -44,7 +44,7 @@ impl Endpoint {
         if path.to_str().is_none() {
             return invalid(&value, "valid UTF-8");
         }
-        Self::new(&value, &value)
+        Self::validate_path(&value, &value)
     }
 
     /// The path of the socket. It is valid UTF-8.
@@ -58,7 +58,7 @@ impl Endpoint {
     }
 
     /// Checks a path that was given as part of `value`.
-    fn new(value: &str, path: &str) -> Result<Self, InvalidEndpoint> {
+    fn validate_path(value: &str, path: &str) -> Result<Self, InvalidEndpoint> {
         if !path.starts_with('/') {
             return invalid(value, "an absolute path, such as unix:///run/csi/csi.sock");
         }
@@ -87,15 +87,15 @@ impl FromStr for Endpoint {
             if value.contains(':') && !value.starts_with('/') {
                 return invalid(value, "a Unix socket, such as unix:///run/csi/csi.sock");
             }
-            return Self::new(value, value);
+            return Self::validate_path(value, value);
         };
         match rest.strip_prefix("//") {
             // In `unix://run/csi.sock`, `run` is the name of a host.
             Some(path) if !path.starts_with('/') && !path.is_empty() => {
                 invalid(value, &format!("three slashes, as in unix:///{path}"))
             }
-            Some(path) => Self::new(value, path),
-            None => Self::new(value, rest),
+            Some(path) => Self::validate_path(value, path),
+            None => Self::validate_path(value, rest),
         }
     }
 }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_endpoints() {
+    fn all_spellings_of_a_socket_path_and_the_longest_path_are_accepted() {
         for value in
             ["unix:///run/a.sock", "unix:/run/a.sock", "/run/a.sock", "unix:////run//a.sock"]
         {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_endpoints() {
+    fn an_invalid_endpoint_is_rejected_with_the_expected_form() {
         let too_long = format!("/{}", "x".repeat(107));
         for (value, expected) in [
             ("", "an absolute path, such as unix:///run/csi/csi.sock"),

@@ -23,7 +23,7 @@ use rustix::net::SocketAddrUnix;
 use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::Stream;
 
-use crate::path_error::explain;
+use crate::path_error::explain_path_error;
 use crate::{Connection, Endpoint};
 
 /// Name of a socket that is not ready. Only created or removed while the directory is locked.
@@ -79,8 +79,8 @@ pub enum BindError {
 }
 
 impl BindError {
-    fn new(endpoint: &Endpoint, error: io::Error) -> Self {
-        let reason = explain(endpoint.directory(), &error);
+    fn from_io_error(endpoint: &Endpoint, error: io::Error) -> Self {
+        let reason = explain_path_error(endpoint.directory(), &error);
         Self::Failed { path: endpoint.path().to_owned(), reason }
     }
 }
@@ -137,15 +137,15 @@ impl Listener {
         options: &BindOptions,
         keep_hidden: bool,
     ) -> Result<Self, BindError> {
-        let failed = |error| BindError::new(endpoint, error);
-        let _lock = lock(endpoint.directory()).map_err(failed)?;
+        let failed = |error| BindError::from_io_error(endpoint, error);
+        let _lock = lock_directory(endpoint.directory()).map_err(failed)?;
         // Leave the directory alone if this cannot work.
-        is_stale(endpoint)?;
+        has_stale_socket(endpoint)?;
         let hidden = endpoint.directory().join(HIDDEN_NAME);
         let bind = || {
-            let (socket, file) = listen(&hidden, options).map_err(failed)?;
-            if !(keep_hidden && publish_and_keep(&hidden, endpoint)?) {
-                publish(&hidden, endpoint)?;
+            let (socket, file) = create_listening_socket(&hidden, options).map_err(failed)?;
+            if !(keep_hidden && link_to_final_path(&hidden, endpoint)?) {
+                move_to_final_path(&hidden, endpoint)?;
             }
             Ok(Self {
                 endpoint: endpoint.clone(),
@@ -171,12 +171,12 @@ impl Listener {
     /// Fails if the system call fails, for example because the process has too many open files.
     pub async fn accept(&self) -> io::Result<Connection> {
         let (stream, _) = self.socket.accept().await?;
-        self.remove_hidden();
+        self.remove_hidden_name();
         Ok(Connection::new(stream))
     }
 
     /// Whether clients still find this socket at its path.
-    pub(crate) fn has_path(&self) -> bool {
+    pub(crate) fn is_at_its_path(&self) -> bool {
         file_id(self.endpoint.path()) == Some(self.file)
     }
 
@@ -186,13 +186,13 @@ impl Listener {
         Ok(())
     }
 
-    fn remove_hidden(&self) {
+    fn remove_hidden_name(&self) {
         if self.hidden_file.is_none() || self.is_hidden_removed.swap(true, Ordering::Relaxed) {
             return;
         }
         let hidden = self.endpoint.directory().join(HIDDEN_NAME);
         // If this fails, the next socket in the directory removes it.
-        if let Ok(_lock) = lock(self.endpoint.directory())
+        if let Ok(_lock) = lock_directory(self.endpoint.directory())
             && file_id(&hidden) == self.hidden_file
         {
             let _ = fs::remove_file(hidden);
@@ -205,17 +205,17 @@ impl Stream for Listener {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let (stream, _) = ready!(self.socket.poll_accept(cx))?;
-        self.remove_hidden();
+        self.remove_hidden_name();
         Poll::Ready(Some(Ok(Connection::new(stream))))
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.remove_hidden();
+        self.remove_hidden_name();
         // If another process keeps the lock, remove the file all the same.
-        let _lock = lock(self.endpoint.directory());
-        if self.has_path()
+        let _lock = lock_directory(self.endpoint.directory());
+        if self.is_at_its_path()
             && let Err(error) = fs::remove_file(self.endpoint.path())
         {
             tracing::warn!(endpoint = %self.endpoint, %error, "cannot remove socket");
@@ -224,7 +224,7 @@ impl Drop for Listener {
 }
 
 /// Locks a directory until the returned file is closed.
-fn lock(directory: &Path) -> io::Result<File> {
+fn lock_directory(directory: &Path) -> io::Result<File> {
     let file = File::open(directory)?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
@@ -242,15 +242,15 @@ fn lock(directory: &Path) -> io::Result<File> {
 }
 
 /// Whether a socket that no process listens on is at the path. Anything else there is an error.
-fn is_stale(endpoint: &Endpoint) -> Result<bool, BindError> {
+fn has_stale_socket(endpoint: &Endpoint) -> Result<bool, BindError> {
     let path = endpoint.path();
     match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.file_type().is_socket() => {}
         Ok(_) => return Err(BindError::NotASocket { path: path.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(BindError::new(endpoint, error)),
+        Err(error) => return Err(BindError::from_io_error(endpoint, error)),
     }
-    let user = match peer_of(path) {
+    let user = match listening_process_id(path) {
         Ok(Some(pid @ 1..)) => format!("process {pid}"),
         Ok(_) => "a process in another container".to_owned(),
         Err(Errno::CONNREFUSED) => return Ok(true),
@@ -258,8 +258,10 @@ fn is_stale(endpoint: &Endpoint) -> Result<bool, BindError> {
         // Its backlog is full, or it is not a stream socket.
         Err(Errno::AGAIN | Errno::PROTOTYPE) => "another process".to_owned(),
         Err(errno) => {
-            let reason =
-                format!("cannot find out if it is in use: {}", explain(path, &errno.into()));
+            let reason = format!(
+                "cannot find out if it is in use: {}",
+                explain_path_error(path, &errno.into())
+            );
             return Err(BindError::Failed { path: path.to_owned(), reason });
         }
     };
@@ -267,7 +269,7 @@ fn is_stale(endpoint: &Endpoint) -> Result<bool, BindError> {
 }
 
 /// The process that listens on a socket. It is 0 or `None` if it cannot be seen from here.
-fn peer_of(path: &Path) -> Result<Option<i32>, Errno> {
+fn listening_process_id(path: &Path) -> Result<Option<i32>, Errno> {
     let socket = socket::new()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     let peer = UnixStream::from_std(socket.into()).and_then(|stream| stream.peer_cred());
@@ -276,7 +278,10 @@ fn peer_of(path: &Path) -> Result<Option<i32>, Errno> {
 
 /// Binds a socket and opens it to the clients in `options`. Returns the device and inode of its
 /// file, too.
-fn listen(path: &Path, options: &BindOptions) -> io::Result<(UnixListener, (u64, u64))> {
+fn create_listening_socket(
+    path: &Path,
+    options: &BindOptions,
+) -> io::Result<(UnixListener, (u64, u64))> {
     // A process that was killed may have left one.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -300,10 +305,10 @@ fn listen(path: &Path, options: &BindOptions) -> io::Result<(UnixListener, (u64,
 }
 
 /// Moves a socket to its final path.
-fn publish(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
+fn move_to_final_path(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
     let path = endpoint.path();
     loop {
-        let renamed = if is_stale(endpoint)? {
+        let renamed = if has_stale_socket(endpoint)? {
             rustix::fs::rename(hidden, path)
         } else {
             match rustix::fs::renameat_with(CWD, hidden, CWD, path, RenameFlags::NOREPLACE) {
@@ -317,16 +322,18 @@ fn publish(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
         match renamed {
             // A process that does not use the lock was faster. Look again.
             Err(Errno::EXIST) => {}
-            renamed => return renamed.map_err(|errno| BindError::new(endpoint, errno.into())),
+            renamed => {
+                return renamed.map_err(|errno| BindError::from_io_error(endpoint, errno.into()));
+            }
         }
     }
 }
 
 /// Gives a socket its final path, and leaves a file under the hidden name at all times. Returns
 /// whether that worked: some file systems cannot do it.
-fn publish_and_keep(hidden: &Path, endpoint: &Endpoint) -> Result<bool, BindError> {
+fn link_to_final_path(hidden: &Path, endpoint: &Endpoint) -> Result<bool, BindError> {
     let path = endpoint.path();
-    Ok(if is_stale(endpoint)? {
+    Ok(if has_stale_socket(endpoint)? {
         // In this order, watchers see the final path last.
         rustix::fs::renameat_with(CWD, path, CWD, hidden, RenameFlags::EXCHANGE).is_ok()
     } else {

@@ -11,7 +11,7 @@ use rustix::process::{getegid, geteuid};
 ///
 /// Names the first element that is missing or is not a directory. For a missing permission, names
 /// the owner and mode of the element that refused it, and this process's own IDs.
-pub(crate) fn explain(path: &Path, error: &io::Error) -> String {
+pub(crate) fn explain_path_error(path: &Path, error: &io::Error) -> String {
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     // From the root to the path itself.
     let mut elements: Vec<&Path> = path.ancestors().collect();

@@ -21,10 +21,10 @@ use crate::connection::peek;
 use crate::{Connection, Endpoint, Listener};
 
 /// How often to check that clients still find the socket.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause after a failed accept, which normally means that the process has too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Calls in flight on one connection.
 const MAX_CONCURRENT_STREAMS: u32 = 128;
@@ -98,11 +98,11 @@ pub async fn serve(
     options: ServeOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    run(listener, routes, options, pin!(shutdown)).await
+    serve_non_generic(listener, routes, options, pin!(shutdown)).await
 }
 
 /// Not generic, so that the HTTP/2 server is compiled once and not in every crate that serves.
-async fn run(
+async fn serve_non_generic(
     listener: Listener,
     routes: Routes,
     options: ServeOptions,
@@ -125,7 +125,7 @@ async fn run(
 
     tokio::select! {
         () = shutdown => {}
-        () = accept(listener, &options, &cut, accepted) => {
+        () = accept_connections(listener, &options, &cut, accepted) => {
             return Err(ServeError::SocketDeleted(endpoint));
         }
         result = &mut server => return result.map_err(ServeError::Server),
@@ -140,7 +140,7 @@ async fn run(
 }
 
 /// Passes connections on to the server, until the socket is deleted and must not be restored.
-async fn accept(
+async fn accept_connections(
     mut listener: Listener,
     options: &ServeOptions,
     cut: &CancellationToken,
@@ -150,31 +150,31 @@ async fn accept(
     let permits = Arc::new(Semaphore::new(limits.max_connections.min(Semaphore::MAX_PERMITS)));
     // Connections whose clients have not sent anything yet.
     let mut silent = JoinSet::new();
-    let mut check = interval(CHECK_INTERVAL);
-    let mut warnings = Warnings::default();
+    let mut check = interval(SOCKET_CHECK_INTERVAL);
+    let mut warnings = RateLimitedWarnings::default();
     loop {
         tokio::select! {
             connection = listener.accept() => match connection {
-                Ok(mut connection) => match admit(&connection, limits, &permits) {
+                Ok(mut connection) => match admit_connection(&connection, limits, &permits) {
                     Ok(permit) => {
-                        connection.limit(cut, permit);
-                        silent.spawn(until_it_sends(connection, limits.preface_timeout));
+                        connection.attach_to_server(cut, permit);
+                        silent.spawn(wait_for_first_byte(connection, limits.preface_timeout));
                     }
                     Err(reason) => warnings.log(&listener, "connection refused", &reason),
                 },
                 Err(error) => {
                     warnings.log(&listener, "accept failed, retrying", &error);
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(connection) = silent.join_next() => {
                 if let Ok(Some(connection)) = connection {
-                    // Fails if the server has ended, which `run` notices.
+                    // Fails if the server has ended, which `serve_non_generic` notices.
                     let _ = accepted.send(connection).await;
                 }
             }
             _ = check.tick() => {
-                if listener.has_path() {
+                if listener.is_at_its_path() {
                     continue;
                 }
                 if !options.restore_socket {
@@ -192,7 +192,7 @@ async fn accept(
 }
 
 /// Checks whether a client may connect now.
-fn admit(
+fn admit_connection(
     connection: &Connection,
     limits: &Limits,
     permits: &Arc<Semaphore>,
@@ -210,7 +210,7 @@ fn admit(
 }
 
 /// Waits until the client has sent something. Returns `None` if it does not.
-async fn until_it_sends(connection: Connection, limit: Duration) -> Option<Connection> {
+async fn wait_for_first_byte(connection: Connection, limit: Duration) -> Option<Connection> {
     let mut first = [0];
     let len = timeout(limit, peek(connection.stream(), &mut first)).await.ok()?.ok()?;
     (len > 0).then_some(connection)
@@ -218,9 +218,9 @@ async fn until_it_sends(connection: Connection, limit: Duration) -> Option<Conne
 
 /// Logs at most one warning a minute, so that clients cannot fill the log.
 #[derive(Default)]
-struct Warnings(Option<Instant>);
+struct RateLimitedWarnings(Option<Instant>);
 
-impl Warnings {
+impl RateLimitedWarnings {
     fn log(&mut self, listener: &Listener, message: &str, reason: &dyn Display) {
         if self.0.is_none_or(|last| last.elapsed() >= Duration::from_secs(60)) {
             tracing::warn!(endpoint = %listener.endpoint(), %reason, "{message}");

@@ -29,7 +29,7 @@ pub struct PathWatch {
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "polling needs no path"))]
     path: PathBuf,
     #[cfg(target_os = "linux")]
-    inotify: Option<inotify::Inotify>,
+    inotify: Option<inotify::InotifyWatch>,
 }
 
 impl PathWatch {
@@ -42,7 +42,7 @@ impl PathWatch {
         let path = path.into();
         Self {
             #[cfg(target_os = "linux")]
-            inotify: inotify::Inotify::watch(&path)
+            inotify: inotify::InotifyWatch::watch(&path)
                 .inspect_err(|error| tracing::info!(path = %path.display(), %error, "polling"))
                 .ok(),
             path,

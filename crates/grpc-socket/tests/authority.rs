@@ -9,7 +9,7 @@ use proptest::sample::Index;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::{bind, client, endpoint, within};
+use crate::{bind, client, endpoint, with_timeout};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -23,12 +23,12 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
-type Field = (String, String);
+type HeaderField = (String, String);
 
 /// A request, and one of the many ways to write it.
 #[derive(Clone, Debug)]
-struct Sent {
-    fields: Vec<Field>,
+struct TestRequest {
+    fields: Vec<HeaderField>,
     /// How the encoder writes each field.
     flags: Vec<u8>,
     table_size: Option<u32>,
@@ -38,7 +38,7 @@ struct Sent {
     has_priority: bool,
 }
 
-fn authority() -> impl Strategy<Value = String> {
+fn any_authority() -> impl Strategy<Value = String> {
     prop_oneof![
         "localhost|\\[::1\\]:80|[a-z0-9.-]{1,20}(:[0-9]{1,4})?",
         // Paths, as they are sent by Go since 1.29 of the kubelet, by Go before that, and by Python.
@@ -48,8 +48,8 @@ fn authority() -> impl Strategy<Value = String> {
     ]
 }
 
-fn sent(path: &'static str) -> impl Strategy<Value = Sent> {
-    let pseudo = authority().prop_map(|authority| {
+fn any_request(path: &'static str) -> impl Strategy<Value = TestRequest> {
+    let pseudo = any_authority().prop_map(|authority| {
         [
             (":method", "POST".into()),
             (":scheme", "http".into()),
@@ -77,7 +77,7 @@ fn sent(path: &'static str) -> impl Strategy<Value = Sent> {
         any::<Option<u8>>(),
         any::<bool>(),
     )
-        .prop_map(|(fields, flags, table_size, cuts, padding, has_priority)| Sent {
+        .prop_map(|(fields, flags, table_size, cuts, padding, has_priority)| TestRequest {
             fields,
             flags,
             table_size,
@@ -92,8 +92,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&len[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-impl Sent {
-    fn write(&self, encoder: &mut Encoder<'_>, stream: u32) -> Vec<u8> {
+impl TestRequest {
+    fn encode(&self, encoder: &mut Encoder<'_>, stream: u32) -> Vec<u8> {
         let mut block = Vec::new();
         if let Some(size) = self.table_size {
             encoder.update_max_dynamic_size(size, &mut block).unwrap();
@@ -134,7 +134,7 @@ impl Sent {
 }
 
 /// Decodes the header blocks of a client.
-fn read(bytes: &[u8]) -> Vec<Vec<Field>> {
+fn decode_requests(bytes: &[u8]) -> Vec<Vec<HeaderField>> {
     let mut rest = bytes.strip_prefix(PREFACE).unwrap();
     let (mut decoder, mut block, mut requests) = (Decoder::default(), Vec::new(), Vec::new());
     while let [len0, len1, len2, kind, flags, _, _, _, _, after @ ..] = rest {
@@ -162,7 +162,7 @@ fn read(bytes: &[u8]) -> Vec<Vec<Field>> {
 }
 
 /// What a server gets when a client writes `bytes`, if it reads them in pieces of these sizes.
-async fn receive(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
+async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let listener = bind(&endpoint);
@@ -185,7 +185,7 @@ async fn receive(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
 }
 
 /// How many requests an h2 server accepts, up to the one for `/last`.
-async fn accepted(bytes: &[u8]) -> usize {
+async fn count_accepted_requests(bytes: &[u8]) -> usize {
     let (mut client, server) = tokio::io::duplex(1 << 20);
     client.write_all(bytes).await.unwrap();
     let mut server = h2::server::handshake(server).await.unwrap();
@@ -201,7 +201,7 @@ async fn accepted(bytes: &[u8]) -> usize {
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_all().build().unwrap().block_on(within(future))
+    runtime.enable_all().build().unwrap().block_on(with_timeout(future))
 }
 
 // Set PROPTEST_CASES for more.
@@ -209,19 +209,19 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_time: 30_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_request_is_accepted(
-        mut requests in vec(sent("/csi.v1.Identity/Probe"), 0..12),
-        last in sent("/last"),
+    fn h2_accepts_every_edited_request_and_only_invalid_authorities_change(
+        mut requests in vec(any_request("/csi.v1.Identity/Probe"), 0..12),
+        last in any_request("/last"),
         sizes in vec(1..1000_usize, 1..5),
     ) {
         requests.push(last);
         let mut encoder = Encoder::with_dynamic_size(4096);
         let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
         for (request, stream) in requests.iter().zip((1..).step_by(2)) {
-            bytes.extend(request.write(&mut encoder, stream));
+            bytes.extend(request.encode(&mut encoder, stream));
         }
-        let received = block_on(receive(&bytes, &sizes));
-        for (request, fields) in requests.iter().zip(read(&received)) {
+        let received = block_on(send_through_listener(&bytes, &sizes));
+        for (request, fields) in requests.iter().zip(decode_requests(&received)) {
             prop_assert_eq!(request.fields.len(), fields.len());
             for ((name, sent), (received_name, received)) in request.fields.iter().zip(&fields) {
                 prop_assert_eq!(name, received_name);
@@ -232,18 +232,18 @@ proptest! {
                 }
             }
         }
-        prop_assert_eq!(block_on(accepted(&received)), requests.len());
+        prop_assert_eq!(block_on(count_accepted_requests(&received)), requests.len());
     }
 
     #[test]
-    fn malformed_connections_pass(bytes in vec(any::<u8>(), 0..1000), sizes in vec(1..100_usize, 1)) {
+    fn malformed_http2_data_passes_through_with_its_length_unchanged(bytes in vec(any::<u8>(), 0..1000), sizes in vec(1..100_usize, 1)) {
         let bytes = [PREFACE, &frame(HEADERS, 0, 1, &bytes), &bytes].concat();
-        prop_assert_eq!(block_on(receive(&bytes, &sizes)).len(), bytes.len());
+        prop_assert_eq!(block_on(send_through_listener(&bytes, &sizes)).len(), bytes.len());
     }
 }
 
 #[tokio::test]
-async fn clients_send_what_was_asked_for() {
+async fn a_channel_sends_the_configured_authority() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let listener = UnixListener::bind(endpoint.path()).unwrap();
@@ -258,11 +258,11 @@ async fn clients_send_what_was_asked_for() {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
         let mut bytes = Vec::new();
-        while bytes.len() < PREFACE.len() || read(&bytes).is_empty() {
-            within(stream.read_buf(&mut bytes)).await.unwrap();
+        while bytes.len() < PREFACE.len() || decode_requests(&bytes).is_empty() {
+            with_timeout(stream.read_buf(&mut bytes)).await.unwrap();
         }
         let authority = (":authority".to_owned(), expected.to_owned());
-        assert!(read(&bytes)[0].contains(&authority), "{expected}");
+        assert!(decode_requests(&bytes)[0].contains(&authority), "{expected}");
         call.abort();
     }
 }

@@ -11,17 +11,17 @@ use csi_proto::pluginregistration::v1::InfoRequest;
 use csi_proto::pluginregistration::v1::registration_client::RegistrationClient;
 use grpc_socket::{Channel, ConnectOptions, Endpoint, PathWatch, ServeOptions};
 
-use crate::{Server, unprivileged, within};
+use crate::{TestServer, run_unprivileged, with_timeout};
 
-async fn error_at(path: &Path) -> String {
+async fn connect_error(path: &Path) -> String {
     let options =
         ConnectOptions { timeout: Duration::from_millis(100), ..ConnectOptions::default() };
     let channel = Channel::new(Endpoint::from_path(path).unwrap(), &options);
-    within(channel.connect()).await.unwrap_err().to_string()
+    with_timeout(channel.connect()).await.unwrap_err().to_string()
 }
 
 #[tokio::test]
-async fn says_what_is_wrong_with_the_path() {
+async fn connect_errors_name_the_missing_path_element_or_the_stale_socket() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().display();
     fs::write(directory.path().join("file"), "").unwrap();
@@ -33,12 +33,12 @@ async fn says_what_is_wrong_with_the_path() {
         ("file", format!("no socket at {root}/file: the file is not a socket")),
         ("stale.sock", format!("no process listens on {root}/stale.sock")),
     ] {
-        assert_eq!(error_at(&directory.path().join(name)).await, expected);
+        assert_eq!(connect_error(&directory.path().join(name)).await, expected);
     }
 }
 
 #[test]
-fn names_what_refuses_permission() {
+fn a_permission_error_names_the_directory_or_socket_that_denies_access() {
     let directory = tempfile::tempdir().unwrap();
     let inner = directory.path().join("inner");
     let path = inner.join("a.sock");
@@ -53,7 +53,7 @@ fn names_what_refuses_permission() {
     {
         set_mode(&path, socket_mode);
         set_mode(&inner, directory_mode);
-        let error = unprivileged(async || error_at(&path).await);
+        let error = run_unprivileged(async || connect_error(&path).await);
         set_mode(&inner, 0o755);
         let start =
             format!("no permission to connect to {}: {} has", path.display(), element.display());
@@ -63,7 +63,7 @@ fn names_what_refuses_permission() {
 }
 
 #[tokio::test]
-async fn says_what_answers_instead_of_a_grpc_server() {
+async fn connecting_to_a_non_grpc_server_reports_what_the_server_did() {
     for (answer, expected) in [
         (Some("HTTP/1.1 400 Bad Request\r\n\r\n"), "it answered \"HTTP/1.1 400 Bad Request\""),
         (Some(""), "it closed the connection"),
@@ -81,33 +81,33 @@ async fn says_what_answers_instead_of_a_grpc_server() {
             }
         });
         let expected = format!("no gRPC server on {}: {expected}", path.display());
-        assert_eq!(error_at(&path).await, expected);
-        within(server).await.unwrap();
+        assert_eq!(connect_error(&path).await, expected);
+        with_timeout(server).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn reconnects_when_the_server_restarts() {
-    let mut server = Server::start(ServeOptions::default());
+async fn a_channel_reconnects_after_the_server_restarts() {
+    let mut server = TestServer::start(ServeOptions::default());
     let channel = Channel::new(server.endpoint.clone(), &ConnectOptions::default());
     let mut client = RegistrationClient::new(channel.clone());
     for _ in 0..3 {
         client.get_info(InfoRequest {}).await.unwrap();
         server.stop.send(()).unwrap();
-        within(server.result).await.unwrap().unwrap();
-        within(channel.closed()).await;
-        server = Server::start_in(server.directory, ServeOptions::default());
+        with_timeout(server.result).await.unwrap().unwrap();
+        with_timeout(channel.closed()).await;
+        server = TestServer::start_in(server.directory, ServeOptions::default());
     }
 }
 
 #[tokio::test]
-async fn a_watch_notices_changes_at_once() {
+async fn a_path_watch_wakes_up_immediately_when_the_file_is_created_or_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let inner = directory.path().join("a/b");
     let path = inner.join("file");
     let mut watch = PathWatch::new(&path);
-    // Without events, each step would take up to a second, and all of them longer than `within`.
-    within(async {
+    // Without events, each step would take up to a second, and all of them longer than `with_timeout`.
+    with_timeout(async {
         for _ in 0..20 {
             for exists in [true, false] {
                 let change = tokio::task::spawn_blocking({

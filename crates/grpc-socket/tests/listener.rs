@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use grpc_socket::{BindError, BindOptions, Endpoint, Listener};
 
-use crate::{bind, endpoint, unprivileged};
+use crate::{bind, endpoint, run_unprivileged};
 
 /// The names in a directory, hidden ones too.
-fn names(directory: &Path) -> Vec<String> {
+fn file_names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
 #[tokio::test]
-async fn creates_a_socket_with_mode_and_group_and_removes_it() {
+async fn bind_creates_the_socket_with_its_mode_and_group_and_drop_removes_it() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let group = rustix::process::getegid().as_raw();
@@ -27,14 +27,14 @@ async fn creates_a_socket_with_mode_and_group_and_removes_it() {
         let metadata = fs::symlink_metadata(endpoint.path()).unwrap();
         assert!(metadata.file_type().is_socket());
         assert_eq!((metadata.mode() & 0o7777, metadata.gid()), (mode, group));
-        assert_eq!(names(directory.path()), ["test.sock"]);
+        assert_eq!(file_names(directory.path()), ["test.sock"]);
         drop(listener);
-        assert!(names(directory.path()).is_empty());
+        assert!(file_names(directory.path()).is_empty());
     }
 }
 
 #[tokio::test]
-async fn replaces_a_socket_that_was_left_behind() {
+async fn bind_replaces_a_stale_socket() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     drop(UnixListener::bind(endpoint.path()).unwrap());
@@ -42,11 +42,11 @@ async fn replaces_a_socket_that_was_left_behind() {
     drop(UnixListener::bind(directory.path().join(".bind~")).unwrap());
     let _listener = bind(&endpoint);
     UnixStream::connect(endpoint.path()).unwrap();
-    assert_eq!(names(directory.path()), ["test.sock"]);
+    assert_eq!(file_names(directory.path()), ["test.sock"]);
 }
 
 #[tokio::test]
-async fn in_a_watched_directory_the_hidden_name_stays_until_the_first_client() {
+async fn bind_watched_keeps_the_temporary_socket_name_until_the_first_client_connects() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     for (is_stale, has_client) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -60,16 +60,16 @@ async fn in_a_watched_directory_the_hidden_name_stays_until_the_first_client() {
         if has_client {
             let _client = UnixStream::connect(endpoint.path()).unwrap();
             listener.accept().await.unwrap();
-            assert_eq!(names(directory.path()), ["test.sock"]);
+            assert_eq!(file_names(directory.path()), ["test.sock"]);
             UnixStream::connect(endpoint.path()).unwrap();
         }
         drop(listener);
-        assert!(names(directory.path()).is_empty());
+        assert!(file_names(directory.path()).is_empty());
     }
 }
 
 #[tokio::test]
-async fn leaves_everything_else_alone() {
+async fn bind_fails_without_changes_for_a_socket_in_use_a_file_a_symlink_or_a_missing_directory() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let path = endpoint.path();
@@ -99,14 +99,14 @@ async fn leaves_everything_else_alone() {
 }
 
 #[test]
-fn says_which_permission_is_missing() {
+fn bind_without_permission_names_the_directory_or_the_group_in_its_error() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let error = |directory_mode, group| {
         let permissions = fs::Permissions::from_mode(directory_mode);
         fs::set_permissions(directory.path(), permissions).unwrap();
         let options = BindOptions { group, ..BindOptions::default() };
-        unprivileged(async || Listener::bind(&endpoint, &options)).unwrap_err().to_string()
+        run_unprivileged(async || Listener::bind(&endpoint, &options)).unwrap_err().to_string()
     };
     let denied = error(0o555, None);
     let start = format!(
@@ -118,11 +118,11 @@ fn says_which_permission_is_missing() {
 
     let wrong_group = error(0o777, Some(0));
     assert!(wrong_group.contains("cannot set group 0: Operation not permitted"), "{wrong_group}");
-    assert!(names(directory.path()).is_empty());
+    assert!(file_names(directory.path()).is_empty());
 }
 
 #[tokio::test]
-async fn removes_only_its_own_socket() {
+async fn dropping_a_listener_keeps_a_newer_socket_at_the_same_path() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let listener = bind(&endpoint);
@@ -133,7 +133,7 @@ async fn removes_only_its_own_socket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_of_many_gets_the_socket() {
+async fn exactly_one_of_several_concurrent_binds_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     for _ in 0..20 {
@@ -154,7 +154,7 @@ async fn one_of_many_gets_the_socket() {
 }
 
 #[tokio::test]
-async fn a_new_socket_never_refuses_a_client() {
+async fn a_client_can_connect_as_soon_as_the_socket_file_exists() {
     let directory = tempfile::tempdir().unwrap();
     let path = |round| directory.path().join(format!("{round}.sock"));
     let done = AtomicBool::new(false);

@@ -26,7 +26,7 @@ use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 
 /// Fails a test that would hang.
-async fn within<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future).await.expect("takes too long")
 }
 
@@ -44,7 +44,7 @@ fn client(endpoint: &Endpoint, authority: Authority) -> RegistrationClient<Chann
 }
 
 /// Runs code as a user without any rights, in a separate thread and runtime.
-fn unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
+fn run_unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
     let run = || {
         if rustix::process::geteuid().is_root() {
             let (uid, gid) = (Uid::from_raw(54321), Gid::from_raw(54321));
@@ -60,29 +60,29 @@ fn unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
 
 /// Answers GetInfo with the process ID of the client, and NotifyRegistrationStatus once it may.
 #[derive(Clone, Default)]
-struct Service {
+struct TestService {
     /// How many calls wait for their answer.
     waiting: watch::Sender<usize>,
     may_answer: watch::Sender<bool>,
 }
 
-impl Service {
-    async fn has_waiting(&self, count: usize) {
-        within(self.waiting.subscribe().wait_for(|now| *now == count)).await.unwrap();
+impl TestService {
+    async fn wait_for_pending_calls(&self, count: usize) {
+        with_timeout(self.waiting.subscribe().wait_for(|now| *now == count)).await.unwrap();
     }
 }
 
 /// Counts a call until it ends or is dropped.
-struct Waiting<'a>(&'a watch::Sender<usize>);
+struct PendingCallGuard<'a>(&'a watch::Sender<usize>);
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
 #[tonic::async_trait]
-impl Registration for Service {
+impl Registration for TestService {
     async fn get_info(
         &self,
         request: Request<InfoRequest>,
@@ -97,29 +97,29 @@ impl Registration for Service {
         _: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         self.waiting.send_modify(|count| *count += 1);
-        let _waiting = Waiting(&self.waiting);
+        let _waiting = PendingCallGuard(&self.waiting);
         self.may_answer.subscribe().wait_for(|may_answer| *may_answer).await.unwrap();
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }
 
 /// A socket that is being served.
-struct Server {
+struct TestServer {
     endpoint: Endpoint,
-    service: Service,
+    service: TestService,
     stop: oneshot::Sender<()>,
     result: JoinHandle<Result<(), ServeError>>,
     directory: TempDir,
 }
 
-impl Server {
+impl TestServer {
     fn start(options: ServeOptions) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), options)
     }
 
     fn start_in(directory: TempDir, options: ServeOptions) -> Self {
         let endpoint = endpoint(&directory);
-        let service = Service::default();
+        let service = TestService::default();
         let routes = Routes::new(RegistrationServer::new(service.clone()));
         let (stop, stopped) = oneshot::channel();
         let serving = grpc_socket::serve(bind(&endpoint), routes, options, async {
@@ -134,13 +134,13 @@ impl Server {
     }
 
     /// Makes a call that is waiting for its answer when this returns.
-    async fn waiting_call(&self, authority: Authority) -> JoinHandle<Result<(), Status>> {
+    async fn start_pending_call(&self, authority: Authority) -> JoinHandle<Result<(), Status>> {
         let mut client = client(&self.endpoint, authority);
         let count = *self.service.waiting.borrow();
         let call = tokio::spawn(async move {
             client.notify_registration_status(RegistrationStatus::default()).await.map(drop)
         });
-        self.service.has_waiting(count + 1).await;
+        self.service.wait_for_pending_calls(count + 1).await;
         call
     }
 }

@@ -9,104 +9,104 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::Code;
 
-use crate::{Server, unprivileged, within};
+use crate::{TestServer, run_unprivileged, with_timeout};
 
 /// What the server sends until it closes the connection.
-async fn received(mut stream: UnixStream) -> Vec<u8> {
+async fn read_until_closed(mut stream: UnixStream) -> Vec<u8> {
     let mut received = Vec::new();
     // It is reset if the server has not read everything.
-    let _ = within(stream.read_to_end(&mut received)).await;
+    let _ = with_timeout(stream.read_to_end(&mut received)).await;
     received
 }
 
 #[tokio::test]
-async fn services_see_who_calls() {
-    let server = Server::start(ServeOptions::default());
+async fn a_service_can_read_the_process_id_of_its_client() {
+    let server = TestServer::start(ServeOptions::default());
     let info = server.client().get_info(InfoRequest {}).await.unwrap().into_inner();
     assert_eq!(info.name, std::process::id().to_string());
 }
 
 #[tokio::test]
-async fn lets_calls_finish_after_the_shutdown() {
-    let server = Server::start(ServeOptions::default());
+async fn shutdown_removes_the_socket_and_lets_running_calls_finish() {
+    let server = TestServer::start(ServeOptions::default());
     let idle = server.client();
     idle.clone().get_info(InfoRequest {}).await.unwrap();
-    let call = server.waiting_call(Authority::Path).await;
+    let call = server.start_pending_call(Authority::Path).await;
     server.stop.send(()).unwrap();
     let is_removed = async {
         while server.endpoint.path().exists() {
             tokio::task::yield_now().await;
         }
     };
-    within(is_removed).await;
+    with_timeout(is_removed).await;
     assert!(!call.is_finished());
     server.service.may_answer.send_replace(true);
-    within(call).await.unwrap().unwrap();
-    within(server.result).await.unwrap().unwrap();
+    with_timeout(call).await.unwrap().unwrap();
+    with_timeout(server.result).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn cuts_calls_after_the_grace_period_or_when_dropped() {
+async fn running_calls_are_aborted_after_the_grace_period_or_when_the_server_is_dropped() {
     for is_dropped in [false, true] {
         let grace = Duration::from_millis(50);
-        let server = Server::start(ServeOptions { grace, ..ServeOptions::default() });
-        let call = server.waiting_call(Authority::Localhost).await;
+        let server = TestServer::start(ServeOptions { grace, ..ServeOptions::default() });
+        let call = server.start_pending_call(Authority::Localhost).await;
         if is_dropped {
             server.result.abort();
         } else {
             server.stop.send(()).unwrap();
-            within(server.result).await.unwrap().unwrap();
+            with_timeout(server.result).await.unwrap().unwrap();
         }
-        assert_eq!(within(call).await.unwrap().unwrap_err().code(), Code::Unavailable);
-        server.service.has_waiting(0).await;
+        assert_eq!(with_timeout(call).await.unwrap().unwrap_err().code(), Code::Unavailable);
+        server.service.wait_for_pending_calls(0).await;
         assert!(!server.endpoint.path().exists());
     }
 }
 
 #[tokio::test]
-async fn ends_a_call_at_once_when_its_client_dies() {
-    let server = Server::start(ServeOptions::default());
+async fn the_server_cancels_a_call_when_its_client_disconnects() {
+    let server = TestServer::start(ServeOptions::default());
     for authority in [Authority::Localhost, Authority::Path].repeat(20) {
-        let call = server.waiting_call(authority).await;
+        let call = server.start_pending_call(authority).await;
         call.abort();
-        server.service.has_waiting(0).await;
+        server.service.wait_for_pending_calls(0).await;
     }
 }
 
 #[tokio::test]
-async fn clients_stay_within_their_limits() {
+async fn a_client_that_exceeds_a_limit_is_disconnected_and_other_clients_keep_working() {
     let limits = Limits {
         max_connections: 2,
         preface_timeout: Duration::from_millis(100),
         ..Limits::default()
     };
-    let server = Server::start(ServeOptions { limits, ..ServeOptions::default() });
+    let server = TestServer::start(ServeOptions { limits, ..ServeOptions::default() });
     let connect = || UnixStream::connect(server.endpoint.path());
 
     let mut client = server.client();
     client.get_info(InfoRequest {}).await.unwrap();
     let silent = connect().await.unwrap();
     // One too many.
-    assert_eq!(received(connect().await.unwrap()).await, b"");
-    assert_eq!(received(silent).await, b"");
+    assert_eq!(read_until_closed(connect().await.unwrap()).await, b"");
+    assert_eq!(read_until_closed(silent).await, b"");
     // There is room again, and clients that have said something may be idle.
     server.client().get_info(InfoRequest {}).await.unwrap();
     client.get_info(InfoRequest {}).await.unwrap();
 
     // A client that sends too much loses its connection, and the others do not notice.
     let mut flood = connect().await.unwrap();
-    let _ = within(flood.write_all(&vec![0xff; 1 << 20])).await;
-    received(flood).await;
+    let _ = with_timeout(flood.write_all(&vec![0xff; 1 << 20])).await;
+    read_until_closed(flood).await;
     client.get_info(InfoRequest {}).await.unwrap();
 }
 
 #[test]
-fn only_listed_users_may_connect() {
-    unprivileged(async || {
+fn only_users_in_allow_uids_can_connect() {
+    run_unprivileged(async || {
         let own = rustix::process::geteuid().as_raw();
         for (uid, is_allowed) in [(own, true), (own + 1, false)] {
             let limits = Limits { allow_uids: Some(vec![uid]), ..Limits::default() };
-            let server = Server::start(ServeOptions { limits, ..ServeOptions::default() });
+            let server = TestServer::start(ServeOptions { limits, ..ServeOptions::default() });
             let result = server.client().get_info(InfoRequest {}).await;
             assert_eq!(result.is_ok(), is_allowed, "{result:?}");
         }
@@ -114,8 +114,8 @@ fn only_listed_users_may_connect() {
 }
 
 #[tokio::test]
-async fn restores_a_deleted_socket_or_ends() {
-    let server = Server::start(ServeOptions::default());
+async fn a_deleted_socket_is_recreated_or_stops_the_server_if_restoring_is_off() {
+    let server = TestServer::start(ServeOptions::default());
     fs::remove_file(server.endpoint.path()).unwrap();
     let mut client = server.client();
     let status = client.get_info(InfoRequest {}).await.unwrap_err();
@@ -125,13 +125,14 @@ async fn restores_a_deleted_socket_or_ends() {
             tokio::task::yield_now().await;
         }
     };
-    within(is_restored).await;
+    with_timeout(is_restored).await;
 
-    let server = Server::start(ServeOptions { restore_socket: false, ..ServeOptions::default() });
+    let server =
+        TestServer::start(ServeOptions { restore_socket: false, ..ServeOptions::default() });
     // Another file in its place counts, and stays.
     fs::remove_file(server.endpoint.path()).unwrap();
     fs::write(server.endpoint.path(), "data").unwrap();
-    let error = within(server.result).await.unwrap().unwrap_err();
+    let error = with_timeout(server.result).await.unwrap().unwrap_err();
     assert!(matches!(error, ServeError::SocketDeleted(_)));
     assert!(server.endpoint.path().exists());
 }

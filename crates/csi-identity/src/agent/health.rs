@@ -28,10 +28,10 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use self::connections::Activity;
+use self::connections::BusyFlag;
 pub(crate) use self::connections::bind;
 use crate::agent::prober::{Prober, is_alive, is_ready};
-use crate::{AgentOptions, Metrics, State, Status};
+use crate::{AgentOptions, AgentStatus, Metrics, RegistrationState};
 
 /// How long a client may take to send a request, also after its last one.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,9 +41,9 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Answers requests about one driver.
 #[derive(Debug)]
-pub(crate) struct Health {
+pub(crate) struct HealthServer {
     prober: Arc<Prober>,
-    registration: Option<watch::Receiver<Status>>,
+    registration: Option<watch::Receiver<AgentStatus>>,
     metrics_path: String,
     healthz_of_registration: bool,
     /// Why only a restart of the driver's container helps.
@@ -52,11 +52,11 @@ pub(crate) struct Health {
     other_requests: Mutex<()>,
 }
 
-impl Health {
+impl HealthServer {
     pub(crate) fn new(
         prober: Arc<Prober>,
         options: &AgentOptions,
-        registration: Option<watch::Receiver<Status>>,
+        registration: Option<watch::Receiver<AgentStatus>>,
     ) -> Self {
         Self {
             prober,
@@ -84,11 +84,11 @@ impl Health {
                 }
             }
         };
-        connections::accept(listener, serve).await
+        connections::accept_connections(listener, serve).await
     }
 
     /// What goes wrong on a connection is its client's business.
-    async fn serve_connection(&self, stream: TcpStream, activity: Activity) {
+    async fn serve_connection(&self, stream: TcpStream, activity: BusyFlag) {
         let _ = stream.set_nodelay(true);
         let activity = &activity;
         let service = service_fn(|request| async move {
@@ -121,7 +121,7 @@ impl Health {
         let (code, text) = match path {
             "/healthz" if self.healthz_of_registration => registration_socket(status()),
             "/healthz" | "/livez" => self.probe(path).await,
-            "/readyz" => self.add_checks(self.probe(path).await),
+            "/readyz" => self.include_agent_checks(self.probe(path).await),
             "/healthz/leader-election" => match self.prober.controller_problem.borrow().clone() {
                 Some(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason),
                 None => ok(),
@@ -131,7 +131,7 @@ impl Health {
                 self.prober.refresh();
                 let metrics = &self.prober.metrics;
                 if let Some(status) = status() {
-                    for state in State::ALL {
+                    for state in RegistrationState::ALL {
                         metrics.set_registration_state(state.as_str(), state == status.state);
                     }
                 }
@@ -144,7 +144,7 @@ impl Health {
         };
         let status = status();
         let driver = status.as_ref().and_then(|status| status.driver.clone());
-        let driver = driver.or_else(|| self.prober.metrics.driver());
+        let driver = driver.or_else(|| self.prober.metrics.driver_name());
         let accept = request.headers().get(ACCEPT).and_then(|accept| accept.to_str().ok());
         let wants_json = accept.is_some_and(|accept| accept.contains("application/json"));
         let mut response = if wants_json || request.uri().query() == Some("verbose") {
@@ -166,7 +166,7 @@ impl Health {
         response
     }
 
-    fn add_checks(&self, (code, text): (StatusCode, String)) -> (StatusCode, String) {
+    fn include_agent_checks(&self, (code, text): (StatusCode, String)) -> (StatusCode, String) {
         match self.prober.checks.get().reason().map(str::to_owned) {
             None => (code, text),
             Some(reason) => {
@@ -201,20 +201,22 @@ impl Health {
     }
 }
 
-fn registration(status: Option<Status>) -> (StatusCode, String) {
+fn registration(status: Option<AgentStatus>) -> (StatusCode, String) {
     let Some(status) = status else {
         return (StatusCode::NOT_FOUND, "registration is off".into());
     };
     let code = match status.state {
-        State::Registered => StatusCode::OK,
-        State::WaitingForPlugin | State::Blocked => StatusCode::NOT_FOUND,
-        State::WaitingForKubelet | State::Refused => StatusCode::SERVICE_UNAVAILABLE,
+        RegistrationState::Registered => StatusCode::OK,
+        RegistrationState::WaitingForPlugin | RegistrationState::Blocked => StatusCode::NOT_FOUND,
+        RegistrationState::WaitingForKubelet | RegistrationState::Refused => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
     };
     (code, status.to_string())
 }
 
 /// Whether the registration socket exists, in the words of node-driver-registrar.
-fn registration_socket(status: Option<Status>) -> (StatusCode, String) {
+fn registration_socket(status: Option<AgentStatus>) -> (StatusCode, String) {
     match registration(status) {
         (StatusCode::NOT_FOUND, _) => {
             (StatusCode::NOT_FOUND, "registration socket does not exist".into())

@@ -8,7 +8,7 @@ use grpc_socket::Endpoint;
 use tokio::sync::watch;
 
 use crate::agent::prober::Prober;
-use crate::{Metrics, Readiness, Status};
+use crate::{AgentStatus, Metrics, Readiness};
 
 /// Follows the readiness and the registration of one driver.
 ///
@@ -33,7 +33,7 @@ use crate::{Metrics, Readiness, Status};
 #[derive(Clone, Debug)]
 pub struct Monitor {
     pub(crate) prober: Arc<Prober>,
-    pub(crate) registration: watch::Sender<Option<Status>>,
+    pub(crate) registration: watch::Sender<Option<AgentStatus>>,
 }
 
 impl Monitor {
@@ -82,7 +82,7 @@ impl Monitor {
 
     /// Follows the registration state. The value is `None` while this process does not register the
     /// driver.
-    pub fn registration(&self) -> watch::Receiver<Option<Status>> {
+    pub fn registration(&self) -> watch::Receiver<Option<AgentStatus>> {
         self.registration.subscribe()
     }
 

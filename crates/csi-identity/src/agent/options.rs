@@ -9,7 +9,7 @@ use grpc_socket::Endpoint;
 use crate::InvalidValue;
 
 /// How long the registration waits for readiness by default.
-pub(crate) const READINESS_WAIT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_READINESS_WAIT: Duration = Duration::from_secs(30);
 
 /// Whether the command line has `--register-when=ready`. [`AgentOptions`] and [`RegisterWhen`] are
 /// exhaustive, so a new field or variant for this would break the code of drivers.
@@ -33,10 +33,10 @@ pub struct AgentOptions {
     #[cfg_attr(feature = "clap", arg(long, value_name = "WHEN", default_value = "default", hide_default_value = true, value_parser = register_when_parser()))]
     pub register_when: RegisterWhen,
     /// Report a problem if no kubelet calls within this time
-    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_limit))]
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout))]
     pub expect_kubelet_within: Duration,
     /// Wait at most this long for a call to the driver
-    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_limit))]
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_timeout))]
     pub timeout: Duration,
     /// Exit with 1 if the kubelet refuses the driver, instead of retrying
     #[cfg_attr(feature = "clap", arg(long))]
@@ -51,7 +51,7 @@ pub struct AgentOptions {
     #[cfg_attr(feature = "clap", arg(long, value_name = "PATH", default_value = "/metrics"))]
     pub metrics_path: String,
     /// Wait at most this long for a Probe call
-    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_limit))]
+    #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_timeout))]
     pub probe_timeout: Duration,
     /// A second HTTP address, like the `--metrics-address` of livenessprobe.
     #[cfg_attr(feature = "clap", arg(skip))]
@@ -156,7 +156,7 @@ fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = Regist
 
 /// For limits within which something has to happen.
 #[cfg(feature = "clap")]
-fn parse_limit(text: &str) -> Result<Duration, InvalidValue> {
+fn parse_timeout(text: &str) -> Result<Duration, InvalidValue> {
     match parse_duration(text)? {
         Duration::ZERO => Err(InvalidValue::new("duration", text, "more than 0")),
         limit => Ok(limit),
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations() {
+    fn durations_with_units_parse_and_months_or_bare_numbers_are_rejected() {
         for (text, seconds) in [("5s", 5), ("5m", 300), ("5min", 300), ("1m 30s", 90), ("0s", 0)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
         }

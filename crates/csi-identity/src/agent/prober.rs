@@ -10,26 +10,26 @@ use tokio::sync::{SetOnce, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::identity::service::RESTART_HELPS;
+use crate::identity::service::RESTART_HELPS_KEY;
 use crate::text::one_line;
 use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
 
 /// Whether the driver is ready or still starting, or why it is neither.
-pub(crate) type Answer = Result<bool, Arc<CallError>>;
+pub(crate) type SharedProbeResult = Result<bool, Arc<CallError>>;
 
 /// A scrape starts a Probe if the last one is older.
-const MAX_AGE: Duration = Duration::from_secs(10);
+const MAX_PROBE_AGE: Duration = Duration::from_secs(10);
 
 /// How long a starting agent waits for the first results of its checks before it reports that they
 /// are missing. Otherwise each start would be reported as a short outage.
-const TIME_FOR_CHECKS: Duration = Duration::from_secs(3);
+const FIRST_CHECK_RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Some charts give their calls hours, and Probes that hang would pile up.
-const MAX_SLOW_LIMIT: Duration = Duration::from_secs(120);
+const MAX_SLOW_PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How many intervals may lie between two Probes that return errors. Some drivers log in to the
 /// array for each Probe, so a wrong password could lock the account.
-const MAX_BACKOFF: u32 = 6;
+const MAX_BACKOFF_FACTOR: u32 = 6;
 
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
@@ -38,12 +38,12 @@ pub(crate) struct Prober {
     local: Option<ReadinessHandle>,
     /// The results of an agent's own checks, which count together with the driver's Probe.
     pub(crate) checks: ReadinessHandle,
-    target: SetOnce<Target>,
+    target: SetOnce<ProbeTarget>,
     /// When the latest Probe began, and its result. The sender is gone once it is answered.
-    in_flight: Mutex<Option<(Instant, watch::Receiver<Option<Answer>>)>>,
+    in_flight: Mutex<Option<(Instant, watch::Receiver<Option<SharedProbeResult>>)>>,
     /// How long a Probe may run on after the health requests have given up.
     slow_limit: Mutex<Duration>,
-    history: Mutex<History>,
+    history: Mutex<ProbeHistory>,
     readiness: watch::Sender<Option<Readiness>>,
     pub(crate) faults: watch::Sender<Option<String>>,
     /// Why the controllers in this process cannot work.
@@ -51,14 +51,14 @@ pub(crate) struct Prober {
 }
 
 #[derive(Debug)]
-struct Target {
+struct ProbeTarget {
     plugin: Endpoint,
     timeout: Duration,
     runtime: Option<Handle>,
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct ProbeHistory {
     /// When the Probe began whose result is published.
     probed_at: Option<Instant>,
     /// The result of that Probe.
@@ -81,11 +81,11 @@ impl Prober {
     /// Probes and their connection run on `runtime`, so that health checks do not depend on the
     /// runtime of another caller.
     pub(crate) fn set_target(&self, plugin: Endpoint, timeout: Duration, runtime: Option<Handle>) {
-        let _ = self.target.set(Target { plugin, timeout, runtime });
+        let _ = self.target.set(ProbeTarget { plugin, timeout, runtime });
     }
 
     pub(crate) fn allow_slow_probes(&self, limit: Duration) {
-        *lock(&self.slow_limit) = limit.min(MAX_SLOW_LIMIT);
+        *lock(&self.slow_limit) = limit.min(MAX_SLOW_PROBE_TIMEOUT);
     }
 
     pub(crate) fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
@@ -93,20 +93,21 @@ impl Prober {
     }
 
     /// Returns the answer for a health request.
-    pub(crate) async fn probe(self: &Arc<Self>) -> Answer {
+    pub(crate) async fn probe(self: &Arc<Self>) -> SharedProbeResult {
         let target = self.target.wait().await;
-        if self.limit(target) == target.timeout {
-            return self.answer(target).await;
+        if self.call_timeout(target) == target.timeout {
+            return self.shared_result(target).await;
         }
-        let answer = timeout(target.timeout, self.answer(target)).await;
+        let answer = timeout(target.timeout, self.shared_result(target)).await;
         answer.unwrap_or_else(|_| Err(Arc::new(CallError::Timeout(target.timeout))))
     }
 
     /// Returns the answer to the Probe in flight, or to a new one.
-    async fn answer(self: &Arc<Self>, target: &Target) -> Answer {
+    async fn shared_result(self: &Arc<Self>, target: &ProbeTarget) -> SharedProbeResult {
         let mut runtime = target.runtime.clone();
         loop {
-            let mut answer = self.join_or_start(&runtime.take().unwrap_or_else(Handle::current));
+            let mut answer =
+                self.join_or_start_probe(&runtime.take().unwrap_or_else(Handle::current));
             let _ = answer.changed().await;
             if let Some(answer) = answer.borrow().clone() {
                 return answer;
@@ -121,9 +122,9 @@ impl Prober {
         let mut backoff = 1;
         loop {
             let started = Instant::now();
-            let limit = self.limit(target);
-            // A plugin that blocks its runtime also blocks the time limits of the two calls in `ask`.
-            let answer = timeout(limit.saturating_mul(3), self.answer(target)).await;
+            let limit = self.call_timeout(target);
+            // A plugin that blocks its runtime also blocks the time limits of the two calls in `call_probe`.
+            let answer = timeout(limit.saturating_mul(3), self.shared_result(target)).await;
             if answer.is_err() {
                 self.publish(started, Err(&CallError::Timeout(limit)));
             }
@@ -132,7 +133,7 @@ impl Prober {
                 Ok(Err(error))
                     if matches!(*error, CallError::Status(_)) && self.local.is_none() =>
                 {
-                    (backoff * 2).min(MAX_BACKOFF)
+                    (backoff * 2).min(MAX_BACKOFF_FACTOR)
                 }
                 _ => 1,
             };
@@ -144,8 +145,8 @@ impl Prober {
 
     /// Keeps the metrics current if nothing else asks the driver. Does not wait for the answer.
     pub(crate) fn refresh(self: &Arc<Self>) {
-        if self.time_until_due(MAX_AGE).is_none() {
-            self.join_or_start(&Handle::current());
+        if self.time_until_due(MAX_PROBE_AGE).is_none() {
+            self.join_or_start_probe(&Handle::current());
         }
     }
 
@@ -157,20 +158,21 @@ impl Prober {
             history.probed_at = Some(started);
             history.readiness = Some(readiness);
         }
-        self.combine(&history);
+        self.publish_combined(&history);
     }
 
     /// Publishes each change of the checks at once, without a new Probe.
-    pub(crate) async fn follow_checks(self: Arc<Self>) -> Infallible {
-        let follow = || self.checks.on_change(|| self.combine(&lock(&self.history)));
-        let _ = timeout(TIME_FOR_CHECKS, follow()).await;
+    pub(crate) async fn publish_check_changes(self: Arc<Self>) -> Infallible {
+        let follow = || self.checks.on_change(|| self.publish_combined(&lock(&self.history)));
+        let _ = timeout(FIRST_CHECK_RESULTS_TIMEOUT, follow()).await;
         lock(&self.history).has_waited_for_checks = true;
         follow().await
     }
 
     /// Publishes what the latest Probe and the checks say together.
-    fn combine(&self, history: &History) {
-        let faults = Vec::from_iter(history.faults.clone().into_iter().chain(self.checks.faults()));
+    fn publish_combined(&self, history: &ProbeHistory) {
+        let faults =
+            Vec::from_iter(history.faults.clone().into_iter().chain(self.checks.fault_summary()));
         let faults = (!faults.is_empty()).then(|| one_line(&faults.join("; ")));
         self.faults.send_if_modified(|old| std::mem::replace(old, faults) != *old);
         let Some(probe) = history.readiness.clone() else { return };
@@ -178,12 +180,12 @@ impl Prober {
         if probe == Readiness::Ready && waits {
             return;
         }
-        let readiness = Some(probe.and(self.checks.get()));
+        let readiness = Some(probe.combine(self.checks.get()));
         self.metrics.set_ready(readiness == Some(Readiness::Ready));
         self.readiness.send_if_modified(|old| std::mem::replace(old, readiness) != *old);
     }
 
-    fn limit(&self, target: &Target) -> Duration {
+    fn call_timeout(&self, target: &ProbeTarget) -> Duration {
         target.timeout.max(*lock(&self.slow_limit))
     }
 
@@ -192,7 +194,10 @@ impl Prober {
         interval.checked_sub(age).filter(|rest| !rest.is_zero())
     }
 
-    fn join_or_start(self: &Arc<Self>, runtime: &Handle) -> watch::Receiver<Option<Answer>> {
+    fn join_or_start_probe(
+        self: &Arc<Self>,
+        runtime: &Handle,
+    ) -> watch::Receiver<Option<SharedProbeResult>> {
         let mut in_flight = lock(&self.in_flight);
         // One Probe that hangs must not fail the health requests after its own.
         if let Some((started, answer)) = &*in_flight
@@ -204,15 +209,16 @@ impl Prober {
         let (sender, answer) = watch::channel(None);
         let prober = Arc::clone(self);
         // A task, because callers may give up before a plugin that hangs is reported.
-        runtime.spawn(async move { _ = sender.send(Some(prober.ask().await)) });
+        runtime.spawn(async move { _ = sender.send(Some(prober.call_probe().await)) });
         in_flight.insert((Instant::now(), answer)).1.clone()
     }
 
-    async fn ask(&self) -> Answer {
+    async fn call_probe(&self) -> SharedProbeResult {
         let target = self.target.wait().await;
         // A new connection, as the kubelet opens for each call. An old connection would still work
         // after the socket was deleted.
-        let client = Client::new(target.plugin.clone(), self.limit(target)).count_in(&self.metrics);
+        let client =
+            Client::new(target.plugin.clone(), self.call_timeout(target)).count_in(&self.metrics);
         let started = Instant::now();
         let (answer, faults) = match client.probe_with_faults().await {
             Ok((ready, faults)) => (Ok(ready != Some(false)), faults),
@@ -222,9 +228,9 @@ impl Prober {
         let answered = matches!(answer, Ok(_) | Err(CallError::Status(_)));
         self.metrics.observe_probe(answered, started.elapsed());
         self.publish(started, answer.as_ref().copied());
-        lock(&self.history).log(answer.as_ref().err());
+        lock(&self.history).log_health_change(answer.as_ref().err());
         if answer.is_ok()
-            && self.metrics.driver().is_none()
+            && self.metrics.driver_name().is_none()
             && let Ok(info) = client.plugin_info().await
         {
             self.metrics.set_plugin(&info);
@@ -268,14 +274,14 @@ pub(crate) fn is_ready(answer: Result<bool, &CallError>) -> bool {
 pub(crate) fn is_alive(answer: Result<bool, &CallError>) -> bool {
     match answer {
         Ok(_) => true,
-        Err(CallError::Status(status)) => !status.metadata().contains_key(RESTART_HELPS),
+        Err(CallError::Status(status)) => !status.metadata().contains_key(RESTART_HELPS_KEY),
         Err(_) => false,
     }
 }
 
-impl History {
+impl ProbeHistory {
     /// Logs a change of the driver's health.
-    fn log(&mut self, error: Option<&CallError>) {
+    fn log_health_change(&mut self, error: Option<&CallError>) {
         let had_started = self.has_started;
         self.has_started |= !matches!(
             error,

@@ -4,8 +4,8 @@
 //! and endpoint, calls the driver, and says whether it accepted it. When the socket disappears,
 //! it forgets the driver.
 //!
-//! The [`Registrar`] turns what happens to the driver, the socket and timers into [`Event`]s. After
-//! each one it creates, replaces or removes the socket to match [`Registration::socket`].
+//! The [`Registrar`] turns what happens to the driver, the socket and timers into [`RegistrationEvent`]s. After
+//! each one it creates, replaces or removes the socket to match [`RegistrationMachine::socket`].
 
 mod driver_check;
 mod registrar;
@@ -23,19 +23,19 @@ use crate::text::one_line;
 pub(crate) use registrar::Registrar;
 
 /// Pauses after a refusal.
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(120);
+const MIN_REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_REFUSAL_BACKOFF: Duration = Duration::from_secs(120);
 
 /// How often to try again while something is in the way of the socket.
-const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
+const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kubelet gives the driver two minutes to answer.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How far the registration of a driver has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum State {
+#[serde(rename = "State", rename_all = "snake_case")]
+pub enum RegistrationState {
     /// The driver does not respond or is not ready, or Kubernetes would reject it.
     WaitingForPlugin,
     /// The registration socket exists, but no kubelet has accepted the driver yet.
@@ -53,9 +53,10 @@ pub enum State {
 ///
 /// This is not a gRPC status. For gRPC errors, use [`tonic::Status`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+#[serde(rename = "Status", expecting = "struct Status")]
+pub struct AgentStatus {
     /// How far the registration has come.
-    pub state: State,
+    pub state: RegistrationState,
     /// The reason for the state, as one line. It can be empty.
     pub reason: String,
     /// Whether the state needs an administrator's attention.
@@ -67,7 +68,7 @@ pub struct Status {
     pub driver: Option<String>,
 }
 
-impl State {
+impl RegistrationState {
     /// All states, in the order of a registration.
     pub const ALL: [Self; 5] = [
         Self::WaitingForPlugin,
@@ -89,13 +90,13 @@ impl State {
     }
 }
 
-impl fmt::Display for State {
+impl fmt::Display for RegistrationState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
 }
 
-impl fmt::Display for Status {
+impl fmt::Display for AgentStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.reason {
             "" => self.state.fmt(f),
@@ -104,15 +105,15 @@ impl fmt::Display for Status {
     }
 }
 
-impl Status {
+impl AgentStatus {
     fn log(&self) {
         let message = match self.state {
-            State::WaitingForPlugin => "waiting for driver",
-            State::WaitingForKubelet => "waiting for kubelet",
-            State::Registered if self.problem => "registered driver is not available",
-            State::Registered => "driver registered",
-            State::Refused => "kubelet refused the driver",
-            State::Blocked => "cannot create the registration socket",
+            RegistrationState::WaitingForPlugin => "waiting for driver",
+            RegistrationState::WaitingForKubelet => "waiting for kubelet",
+            RegistrationState::Registered if self.problem => "registered driver is not available",
+            RegistrationState::Registered => "driver registered",
+            RegistrationState::Refused => "kubelet refused the driver",
+            RegistrationState::Blocked => "cannot create the registration socket",
         };
         let driver = self.driver.as_deref();
         let reason = Some(&*self.reason).filter(|reason| !reason.is_empty());
@@ -126,13 +127,13 @@ impl Status {
 
 /// What the kubelet learns from a driver when it registers it.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct PluginDetails {
+pub(crate) struct DriverDetails {
     pub(crate) name: PluginName,
     /// None while NodeGetInfo is slow.
     pub(crate) node: Option<NodeGetInfoResponse>,
 }
 
-impl PluginDetails {
+impl DriverDetails {
     fn contradicts(&self, other: &Self) -> bool {
         let nodes = self.node.as_ref().zip(other.node.as_ref());
         self.name != other.name || nodes.is_some_and(|(own, other)| own != other)
@@ -141,7 +142,7 @@ impl PluginDetails {
 
 /// Why a driver cannot be registered now.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub(crate) enum PluginError {
+pub(crate) enum DriverError {
     /// It does not answer.
     #[error("{0}")]
     Down(String),
@@ -153,14 +154,14 @@ pub(crate) enum PluginError {
 }
 
 #[derive(Debug)]
-pub(crate) enum Event {
-    Plugin(Result<PluginDetails, PluginError>),
+pub(crate) enum RegistrationEvent {
+    Driver(Result<DriverDetails, DriverError>),
     /// The kubelet used the socket with this number.
     Kubelet(u64, KubeletCall),
     SocketCreated,
     SocketDeleted,
     SocketBlocked(String),
-    /// The time given by [`Registration::wake_at`] has come.
+    /// The time given by [`RegistrationMachine::wake_at`] has come.
     Timeout,
 }
 
@@ -172,14 +173,14 @@ pub(crate) enum KubeletCall {
 }
 
 #[derive(Debug)]
-pub(crate) struct Registration {
-    status: Status,
-    plugin: Result<PluginDetails, PluginError>,
+pub(crate) struct RegistrationMachine {
+    status: AgentStatus,
+    plugin: Result<DriverDetails, DriverError>,
     /// What the latest socket offers to the kubelet.
-    offered: Option<PluginDetails>,
+    offered: Option<DriverDetails>,
     has_socket: bool,
     socket_number: u64,
-    timer: Option<(Timer, Instant)>,
+    timer: Option<(TimerKind, Instant)>,
     pause: Duration,
     expect_kubelet_within: Duration,
     /// Where the kubelet has to look for the socket.
@@ -187,68 +188,72 @@ pub(crate) struct Registration {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Timer {
+enum TimerKind {
     /// A kubelet should have called.
-    Call,
+    FirstCall,
     /// The kubelet should have accepted or refused the driver.
     Decision,
     /// Try another socket.
     Retry,
 }
 
-impl Registration {
+impl RegistrationMachine {
     pub(crate) fn new(expect_kubelet_within: Duration, watched_directory: String) -> Self {
         let reason = "driver has not answered yet".to_owned();
         Self {
-            status: Status {
-                state: State::WaitingForPlugin,
+            status: AgentStatus {
+                state: RegistrationState::WaitingForPlugin,
                 reason: reason.clone(),
                 problem: false,
                 since: SystemTime::now(),
                 driver: None,
             },
-            plugin: Err(PluginError::Down(reason)),
+            plugin: Err(DriverError::Down(reason)),
             offered: None,
             has_socket: false,
             socket_number: 0,
             timer: None,
-            pause: MIN_PAUSE,
+            pause: MIN_REFUSAL_BACKOFF,
             expect_kubelet_within,
             watched_directory,
         }
     }
 
-    pub(crate) fn status(&self) -> &Status {
+    pub(crate) fn status(&self) -> &AgentStatus {
         &self.status
     }
 
     /// The socket that should exist: its number, and what it tells the kubelet. A new number
     /// means a new socket.
-    pub(crate) fn socket(&self) -> Option<(u64, &PluginDetails)> {
+    pub(crate) fn wanted_socket(&self) -> Option<(u64, &DriverDetails)> {
         self.offered.as_ref().filter(|_| self.has_socket).map(|it| (self.socket_number, it))
     }
 
-    pub(crate) fn wake_at(&self) -> Option<Instant> {
+    pub(crate) fn timer_deadline(&self) -> Option<Instant> {
         self.timer.map(|(_, at)| at)
     }
 
-    pub(crate) fn handle(&mut self, event: Event, now: Instant) {
+    pub(crate) fn handle(&mut self, event: RegistrationEvent, now: Instant) {
         match event {
-            Event::Plugin(plugin) => self.handle_plugin(plugin, now),
-            Event::Kubelet(number, call) if self.has_socket && number == self.socket_number => {
+            RegistrationEvent::Driver(plugin) => self.handle_driver(plugin, now),
+            RegistrationEvent::Kubelet(number, call)
+                if self.has_socket && number == self.socket_number =>
+            {
                 self.handle_kubelet(call, now);
             }
             // It is about a socket that was removed, so the kubelet forgets the plugin.
-            Event::Kubelet(..) => {}
-            Event::SocketCreated if self.status.state == State::Blocked => self.expect_kubelet(now),
-            Event::SocketCreated => {}
-            Event::SocketDeleted => self.start_over(now),
-            Event::SocketBlocked(reason) => {
-                self.has_socket = false;
-                self.enter(State::Blocked, &reason, true);
-                self.set_timer(Timer::Retry, BLOCKED_PAUSE, now);
+            RegistrationEvent::Kubelet(..) => {}
+            RegistrationEvent::SocketCreated if self.status.state == RegistrationState::Blocked => {
+                self.expect_kubelet(now);
             }
-            Event::Timeout => {
+            RegistrationEvent::SocketCreated => {}
+            RegistrationEvent::SocketDeleted => self.start_over(now),
+            RegistrationEvent::SocketBlocked(reason) => {
+                self.has_socket = false;
+                self.enter(RegistrationState::Blocked, &reason, true);
+                self.set_timer(TimerKind::Retry, BLOCKED_RETRY_INTERVAL, now);
+            }
+            RegistrationEvent::Timeout => {
                 if let Some((timer, _)) = self.timer.take_if(|(_, at)| *at <= now) {
                     self.handle_timer(timer, now);
                 }
@@ -256,7 +261,7 @@ impl Registration {
         }
     }
 
-    fn handle_plugin(&mut self, plugin: Result<PluginDetails, PluginError>, now: Instant) {
+    fn handle_driver(&mut self, plugin: Result<DriverDetails, DriverError>, now: Instant) {
         let changed = match (&plugin, &mut self.offered) {
             (Ok(new), Some(offered)) if !new.contradicts(offered) => {
                 offered.node = offered.node.take().or(new.node.clone());
@@ -267,17 +272,19 @@ impl Registration {
         self.plugin = plugin;
         match (self.status.state, &self.plugin) {
             _ if changed => {
-                self.pause = MIN_PAUSE;
+                self.pause = MIN_REFUSAL_BACKOFF;
                 self.start_over(now);
             }
             // A registered plugin keeps its socket while it restarts. Without it the kubelet would
             // forget the plugin and could not unmount its volumes.
-            (State::Registered, Ok(_)) => self.enter(State::Registered, "", false),
-            (State::Registered, Err(error)) => {
-                let reason = error.to_string();
-                self.enter(State::Registered, &reason, true);
+            (RegistrationState::Registered, Ok(_)) => {
+                self.enter(RegistrationState::Registered, "", false);
             }
-            (State::WaitingForPlugin, _) | (_, Err(_)) => self.start_over(now),
+            (RegistrationState::Registered, Err(error)) => {
+                let reason = error.to_string();
+                self.enter(RegistrationState::Registered, &reason, true);
+            }
+            (RegistrationState::WaitingForPlugin, _) | (_, Err(_)) => self.start_over(now),
             (_, Ok(_)) => {}
         }
     }
@@ -287,35 +294,39 @@ impl Registration {
             KubeletCall::GetInfo => match self.status.state {
                 // A kubelet that was restarted asks again. While the plugin is down it would fail
                 // and double its pauses, up to two minutes, so hide the socket until then.
-                State::Registered if matches!(self.plugin, Err(PluginError::Down(_))) => {
+                RegistrationState::Registered
+                    if matches!(self.plugin, Err(DriverError::Down(_))) =>
+                {
                     self.start_over(now);
                 }
-                State::WaitingForKubelet => {
+                RegistrationState::WaitingForKubelet => {
                     let reason = "kubelet called; waiting for its decision";
-                    self.enter(State::WaitingForKubelet, reason, false);
-                    self.set_timer(Timer::Decision, DECISION_TIMEOUT, now);
+                    self.enter(RegistrationState::WaitingForKubelet, reason, false);
+                    self.set_timer(TimerKind::Decision, DECISION_TIMEOUT, now);
                 }
-                State::Refused => self.set_timer(Timer::Decision, DECISION_TIMEOUT, now),
+                RegistrationState::Refused => {
+                    self.set_timer(TimerKind::Decision, DECISION_TIMEOUT, now);
+                }
                 _ => {}
             },
             KubeletCall::Accepted => {
-                self.pause = MIN_PAUSE;
+                self.pause = MIN_REFUSAL_BACKOFF;
                 self.timer = None;
-                self.enter(State::Registered, "", false);
+                self.enter(RegistrationState::Registered, "", false);
             }
             KubeletCall::Refused(reason) => {
                 // Kubelets before 1.36 never try the same socket again.
                 self.has_socket = false;
-                self.enter(State::Refused, &reason, true);
-                self.set_timer(Timer::Retry, self.pause, now);
-                self.pause = (self.pause * 2).min(MAX_PAUSE);
+                self.enter(RegistrationState::Refused, &reason, true);
+                self.set_timer(TimerKind::Retry, self.pause, now);
+                self.pause = (self.pause * 2).min(MAX_REFUSAL_BACKOFF);
             }
         }
     }
 
-    fn handle_timer(&mut self, timer: Timer, now: Instant) {
+    fn handle_timer(&mut self, timer: TimerKind, now: Instant) {
         match timer {
-            Timer::Call => {
+            TimerKind::FirstCall => {
                 let reason = format!(
                     "no kubelet connected within {}; check that its --root-dir makes it watch {}. \
                      After failed registrations, the kubelet may also ignore this socket path for \
@@ -323,11 +334,11 @@ impl Registration {
                     humantime::format_duration(self.expect_kubelet_within),
                     self.watched_directory,
                 );
-                self.enter(State::WaitingForKubelet, &reason, true);
+                self.enter(RegistrationState::WaitingForKubelet, &reason, true);
             }
-            Timer::Decision => self.start_over(now),
+            TimerKind::Decision => self.start_over(now),
             // The state stays until the socket is there, or the kubelet has decided again.
-            Timer::Retry => self.show_socket(),
+            TimerKind::Retry => self.request_new_socket(),
         }
     }
 
@@ -335,20 +346,20 @@ impl Registration {
     fn start_over(&mut self, now: Instant) {
         match &self.plugin {
             Ok(_) => {
-                self.show_socket();
+                self.request_new_socket();
                 self.expect_kubelet(now);
             }
             Err(error) => {
                 let (reason, problem) =
-                    (error.to_string(), matches!(error, PluginError::Invalid(_)));
+                    (error.to_string(), matches!(error, DriverError::Invalid(_)));
                 self.has_socket = false;
                 self.timer = None;
-                self.enter(State::WaitingForPlugin, &reason, problem);
+                self.enter(RegistrationState::WaitingForPlugin, &reason, problem);
             }
         }
     }
 
-    fn show_socket(&mut self) {
+    fn request_new_socket(&mut self) {
         if let Ok(plugin) = &self.plugin {
             self.status.driver = Some(plugin.name.to_string());
             self.offered = Some(plugin.clone());
@@ -360,20 +371,21 @@ impl Registration {
     fn expect_kubelet(&mut self, now: Instant) {
         let reason = "no kubelet has called yet; after failed registrations, its backoff lasts up \
                       to 2m 2s";
-        self.enter(State::WaitingForKubelet, reason, false);
-        self.set_timer(Timer::Call, self.expect_kubelet_within, now);
+        self.enter(RegistrationState::WaitingForKubelet, reason, false);
+        self.set_timer(TimerKind::FirstCall, self.expect_kubelet_within, now);
     }
 
-    fn set_timer(&mut self, timer: Timer, after: Duration, now: Instant) {
+    fn set_timer(&mut self, timer: TimerKind, after: Duration, now: Instant) {
         self.timer = now.checked_add(after).map(|at| (timer, at));
     }
 
-    fn enter(&mut self, state: State, reason: &str, problem: bool) {
+    fn enter(&mut self, state: RegistrationState, reason: &str, problem: bool) {
         if state != self.status.state {
             self.status.since = SystemTime::now();
         }
         // Reasons come from the plugin or the kubelet, and can be long.
-        self.status = Status { state, reason: one_line(reason), problem, ..self.status.clone() };
+        self.status =
+            AgentStatus { state, reason: one_line(reason), problem, ..self.status.clone() };
     }
 }
 
@@ -381,31 +393,31 @@ impl Registration {
 mod tests {
     use super::*;
 
-    struct Run {
-        registration: Registration,
+    struct Simulation {
+        registration: RegistrationMachine,
         now: Instant,
     }
 
-    impl Run {
-        fn new(events: impl IntoIterator<Item = Event>) -> Self {
+    impl Simulation {
+        fn new(events: impl IntoIterator<Item = RegistrationEvent>) -> Self {
             let expect_kubelet_within = Duration::from_secs(30);
             let directory = "/var/lib/kubelet/plugins_registry".to_owned();
-            let registration = Registration::new(expect_kubelet_within, directory);
+            let registration = RegistrationMachine::new(expect_kubelet_within, directory);
             let mut run = Self { registration, now: Instant::now() };
             events.into_iter().for_each(|event| run.handle(event));
             run
         }
 
-        fn handle(&mut self, event: Event) {
+        fn handle(&mut self, event: RegistrationEvent) {
             self.registration.handle(event, self.now);
         }
 
         /// Lets the next timer run out, and returns the time until then.
-        fn wait(&mut self) -> Duration {
-            let at = self.registration.wake_at().unwrap();
+        fn advance_to_timer(&mut self) -> Duration {
+            let at = self.registration.timer_deadline().unwrap();
             let waited = at - self.now;
             self.now = at;
-            self.handle(Event::Timeout);
+            self.handle(RegistrationEvent::Timeout);
             waited
         }
 
@@ -414,148 +426,168 @@ mod tests {
         }
 
         /// The state and the number of the socket.
-        fn state(&self) -> (State, Option<u64>) {
-            let socket = self.registration.socket().map(|(number, _)| number);
+        fn state(&self) -> (RegistrationState, Option<u64>) {
+            let socket = self.registration.wanted_socket().map(|(number, _)| number);
             (self.registration.status().state, socket)
         }
     }
 
-    fn after(events: impl IntoIterator<Item = Event>) -> (State, Option<u64>) {
-        Run::new(events).state()
+    fn state_after(
+        events: impl IntoIterator<Item = RegistrationEvent>,
+    ) -> (RegistrationState, Option<u64>) {
+        Simulation::new(events).state()
     }
 
-    fn up_on(node_id: &str) -> Event {
+    fn driver_up_on_node(node_id: &str) -> RegistrationEvent {
         let node = NodeGetInfoResponse { node_id: node_id.into(), ..Default::default() };
         let name = "disk.acme.io".parse().unwrap();
-        Event::Plugin(Ok(PluginDetails { name, node: Some(node) }))
+        RegistrationEvent::Driver(Ok(DriverDetails { name, node: Some(node) }))
     }
 
-    fn up() -> Event {
-        up_on("node-1")
+    fn driver_up() -> RegistrationEvent {
+        driver_up_on_node("node-1")
     }
 
-    fn down() -> Event {
-        Event::Plugin(Err(PluginError::Down("connection refused".into())))
+    fn driver_down() -> RegistrationEvent {
+        RegistrationEvent::Driver(Err(DriverError::Down("connection refused".into())))
     }
 
-    fn not_ready() -> Event {
-        Event::Plugin(Err(PluginError::NotReady("reading volumes".into())))
+    fn driver_not_ready() -> RegistrationEvent {
+        RegistrationEvent::Driver(Err(DriverError::NotReady("reading volumes".into())))
     }
 
-    fn get_info(socket: u64) -> Event {
-        Event::Kubelet(socket, KubeletCall::GetInfo)
+    fn get_info(socket: u64) -> RegistrationEvent {
+        RegistrationEvent::Kubelet(socket, KubeletCall::GetInfo)
     }
 
-    fn accepted(socket: u64) -> Event {
-        Event::Kubelet(socket, KubeletCall::Accepted)
+    fn accepted(socket: u64) -> RegistrationEvent {
+        RegistrationEvent::Kubelet(socket, KubeletCall::Accepted)
     }
 
-    fn refused(socket: u64) -> Event {
-        Event::Kubelet(socket, KubeletCall::Refused("node ID\n  too long".into()))
+    fn refused(socket: u64) -> RegistrationEvent {
+        RegistrationEvent::Kubelet(socket, KubeletCall::Refused("node ID\n  too long".into()))
     }
 
-    fn blocked() -> Event {
-        Event::SocketBlocked("in use".into())
-    }
-
-    #[test]
-    fn the_socket_exists_while_the_plugin_is_up() {
-        assert_eq!(after([]), (State::WaitingForPlugin, None));
-        assert_eq!(after([up()]), (State::WaitingForKubelet, Some(1)));
-        assert_eq!(after([up(), get_info(1)]), (State::WaitingForKubelet, Some(1)));
-        for gone in [down(), not_ready()] {
-            assert_eq!(after([up(), gone]), (State::WaitingForPlugin, None));
-        }
-        assert_eq!(after([up(), refused(1), down()]), (State::WaitingForPlugin, None));
-        assert_eq!(after([up(), blocked(), down()]), (State::WaitingForPlugin, None));
+    fn blocked() -> RegistrationEvent {
+        RegistrationEvent::SocketBlocked("in use".into())
     }
 
     #[test]
-    fn a_registered_plugin_may_restart() {
-        let mut run = Run::new([up(), accepted(1), down()]);
-        assert_eq!(run.state(), (State::Registered, Some(1)));
-        assert_eq!(run.reason(), "connection refused");
-        run.handle(up());
-        assert_eq!((run.state(), run.reason()), ((State::Registered, Some(1)), ""));
-    }
-
-    #[test]
-    fn a_changed_plugin_is_registered_again() {
-        let expected = (State::WaitingForKubelet, Some(2));
-        assert_eq!(after([up(), accepted(1), up_on("node-2")]), expected);
-        assert_eq!(after([up(), refused(1), up_on("node-2")]), expected);
-    }
-
-    #[test]
-    fn late_node_information_is_not_a_change() {
-        let details = PluginDetails { name: "disk.acme.io".parse().unwrap(), node: None };
-        let slow = || Event::Plugin(Ok(details.clone()));
-        let mut run = Run::new([slow(), accepted(1), up(), down(), slow()]);
-        assert_eq!(run.state(), (State::Registered, Some(1)));
-        run.handle(up_on("node-2"));
-        assert_eq!(run.state(), (State::WaitingForKubelet, Some(2)));
-    }
-
-    #[test]
-    fn a_decision_about_a_removed_socket_does_not_count() {
-        let replaced = [up(), up_on("node-2"), accepted(1)];
-        assert_eq!(after(replaced), (State::WaitingForKubelet, Some(2)));
-        let removed = [up(), get_info(1), down(), accepted(1)];
-        assert_eq!(after(removed), (State::WaitingForPlugin, None));
-    }
-
-    #[test]
-    fn a_restarted_kubelet_does_not_wait_for_a_plugin_that_is_down() {
-        assert_eq!(after([up(), accepted(1), get_info(1)]), (State::Registered, Some(1)));
-        let mut run = Run::new([up(), accepted(1), down(), get_info(1)]);
-        assert_eq!(run.state(), (State::WaitingForPlugin, None));
-        run.handle(up());
-        assert_eq!(run.state(), (State::WaitingForKubelet, Some(2)));
-        // One that answers can let go of volumes, ready or not.
+    fn before_registration_the_socket_exists_only_while_the_driver_is_ready() {
+        assert_eq!(state_after([]), (RegistrationState::WaitingForPlugin, None));
+        assert_eq!(state_after([driver_up()]), (RegistrationState::WaitingForKubelet, Some(1)));
         assert_eq!(
-            after([up(), accepted(1), not_ready(), get_info(1)]),
-            (State::Registered, Some(1))
+            state_after([driver_up(), get_info(1)]),
+            (RegistrationState::WaitingForKubelet, Some(1))
+        );
+        for gone in [driver_down(), driver_not_ready()] {
+            assert_eq!(
+                state_after([driver_up(), gone]),
+                (RegistrationState::WaitingForPlugin, None)
+            );
+        }
+        assert_eq!(
+            state_after([driver_up(), refused(1), driver_down()]),
+            (RegistrationState::WaitingForPlugin, None)
+        );
+        assert_eq!(
+            state_after([driver_up(), blocked(), driver_down()]),
+            (RegistrationState::WaitingForPlugin, None)
         );
     }
 
     #[test]
-    fn a_deleted_socket_is_replaced() {
-        let expected = (State::WaitingForKubelet, Some(2));
-        assert_eq!(after([up(), accepted(1), Event::SocketDeleted]), expected);
+    fn a_registered_driver_keeps_its_socket_while_it_restarts() {
+        let mut run = Simulation::new([driver_up(), accepted(1), driver_down()]);
+        assert_eq!(run.state(), (RegistrationState::Registered, Some(1)));
+        assert_eq!(run.reason(), "connection refused");
+        run.handle(driver_up());
+        assert_eq!((run.state(), run.reason()), ((RegistrationState::Registered, Some(1)), ""));
     }
 
     #[test]
-    fn a_refused_plugin_gets_new_sockets_after_growing_pauses() {
-        let mut run = Run::new([up()]);
+    fn a_driver_with_a_new_node_id_is_registered_again_on_a_new_socket() {
+        let expected = (RegistrationState::WaitingForKubelet, Some(2));
+        assert_eq!(state_after([driver_up(), accepted(1), driver_up_on_node("node-2")]), expected);
+        assert_eq!(state_after([driver_up(), refused(1), driver_up_on_node("node-2")]), expected);
+    }
+
+    #[test]
+    fn a_late_node_get_info_response_does_not_cause_a_new_registration() {
+        let details = DriverDetails { name: "disk.acme.io".parse().unwrap(), node: None };
+        let slow = || RegistrationEvent::Driver(Ok(details.clone()));
+        let mut run = Simulation::new([slow(), accepted(1), driver_up(), driver_down(), slow()]);
+        assert_eq!(run.state(), (RegistrationState::Registered, Some(1)));
+        run.handle(driver_up_on_node("node-2"));
+        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
+    }
+
+    #[test]
+    fn an_acceptance_by_the_kubelet_on_a_removed_socket_is_ignored() {
+        let replaced = [driver_up(), driver_up_on_node("node-2"), accepted(1)];
+        assert_eq!(state_after(replaced), (RegistrationState::WaitingForKubelet, Some(2)));
+        let removed = [driver_up(), get_info(1), driver_down(), accepted(1)];
+        assert_eq!(state_after(removed), (RegistrationState::WaitingForPlugin, None));
+    }
+
+    #[test]
+    fn get_info_from_a_restarted_kubelet_removes_the_socket_only_if_the_driver_is_down() {
+        assert_eq!(
+            state_after([driver_up(), accepted(1), get_info(1)]),
+            (RegistrationState::Registered, Some(1))
+        );
+        let mut run = Simulation::new([driver_up(), accepted(1), driver_down(), get_info(1)]);
+        assert_eq!(run.state(), (RegistrationState::WaitingForPlugin, None));
+        run.handle(driver_up());
+        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
+        // One that answers can let go of volumes, ready or not.
+        assert_eq!(
+            state_after([driver_up(), accepted(1), driver_not_ready(), get_info(1)]),
+            (RegistrationState::Registered, Some(1))
+        );
+    }
+
+    #[test]
+    fn a_deleted_registration_socket_is_replaced() {
+        let expected = (RegistrationState::WaitingForKubelet, Some(2));
+        assert_eq!(
+            state_after([driver_up(), accepted(1), RegistrationEvent::SocketDeleted]),
+            expected
+        );
+    }
+
+    #[test]
+    fn a_refused_driver_is_offered_on_new_sockets_with_exponential_backoff() {
+        let mut run = Simulation::new([driver_up()]);
         for (socket, pause) in [(1, 500), (2, 1000), (3, 2000)] {
             run.handle(refused(socket));
-            assert_eq!(run.state(), (State::Refused, None));
-            assert_eq!(run.wait(), Duration::from_millis(pause));
-            assert_eq!(run.state(), (State::Refused, Some(socket + 1)));
+            assert_eq!(run.state(), (RegistrationState::Refused, None));
+            assert_eq!(run.advance_to_timer(), Duration::from_millis(pause));
+            assert_eq!(run.state(), (RegistrationState::Refused, Some(socket + 1)));
             assert_eq!(run.reason(), "node ID too long");
         }
         run.handle(accepted(4));
-        assert_eq!(run.state(), (State::Registered, Some(4)));
+        assert_eq!(run.state(), (RegistrationState::Registered, Some(4)));
     }
 
     #[test]
-    fn a_blocked_socket_is_tried_every_second() {
-        let mut run = Run::new([up(), blocked()]);
+    fn creating_a_blocked_registration_socket_is_retried_every_second() {
+        let mut run = Simulation::new([driver_up(), blocked()]);
         for socket in 2..5 {
-            assert_eq!(run.state(), (State::Blocked, None));
-            assert_eq!(run.wait(), Duration::from_secs(1));
-            assert_eq!(run.state(), (State::Blocked, Some(socket)));
+            assert_eq!(run.state(), (RegistrationState::Blocked, None));
+            assert_eq!(run.advance_to_timer(), Duration::from_secs(1));
+            assert_eq!(run.state(), (RegistrationState::Blocked, Some(socket)));
             run.handle(blocked());
         }
-        run.wait();
-        run.handle(Event::SocketCreated);
-        assert_eq!(run.state(), (State::WaitingForKubelet, Some(5)));
+        run.advance_to_timer();
+        run.handle(RegistrationEvent::SocketCreated);
+        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(5)));
     }
 
     #[test]
-    fn a_missing_kubelet_is_a_problem() {
-        let mut run = Run::new([up()]);
-        assert_eq!(run.wait(), Duration::from_secs(30));
+    fn the_status_reports_a_problem_if_no_kubelet_calls_within_the_timeout() {
+        let mut run = Simulation::new([driver_up()]);
+        assert_eq!(run.advance_to_timer(), Duration::from_secs(30));
         assert!(run.registration.status().problem);
         assert_eq!(
             run.reason(),
@@ -566,7 +598,7 @@ mod tests {
         run.handle(get_info(1));
         assert!(!run.registration.status().problem);
         // Its decision was lost.
-        run.wait();
-        assert_eq!(run.state(), (State::WaitingForKubelet, Some(2)));
+        run.advance_to_timer();
+        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
     }
 }

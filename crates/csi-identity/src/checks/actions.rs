@@ -19,37 +19,37 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::blocking_call::{OneAtATime, on_thread};
-use super::network::{Http, connect};
+use super::blocking_call::{BlockingCallLock, run_blocking_call};
+use super::network::{HttpCheck, connect};
 use crate::{CallError, Client, Mounts};
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Probe {
+pub(super) enum CheckAction {
     Tcp(Authority),
-    Http(Box<Http>),
+    Http(Box<HttpCheck>),
     Exec(Vec<OsString>),
     Path(PathBuf),
     Mount { path: PathBuf, fs_type: Option<String> },
     Grpc { endpoint: Endpoint, health_service: Option<String> },
-    Function(Function),
+    Function(CheckFunction),
 }
 
 #[derive(Clone)]
-pub(super) struct Function(pub(super) Arc<dyn Fn() -> Result<(), String> + Send + Sync>);
+pub(super) struct CheckFunction(pub(super) Arc<dyn Fn() -> Result<(), String> + Send + Sync>);
 
-impl fmt::Debug for Function {
+impl fmt::Debug for CheckFunction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Function")
     }
 }
 
-impl PartialEq for Function {
+impl PartialEq for CheckFunction {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Probe {
+impl CheckAction {
     /// The server that it connects to over the network.
     pub(super) fn address(&self) -> Option<&Authority> {
         match self {
@@ -60,20 +60,20 @@ impl Probe {
     }
 
     /// Fails with the reason. The caller limits the time.
-    pub(super) async fn run(&self, turns: &OneAtATime) -> Result<(), String> {
+    pub(super) async fn run(&self, turns: &BlockingCallLock) -> Result<(), String> {
         let turn = || Arc::clone(turns).lock_owned();
         match self {
             Self::Tcp(address) => connect(address, 0, turns).await.map(drop),
             Self::Http(http) => http.get(turns).await,
-            Self::Exec(command) => exec(command, turn().await).await,
+            Self::Exec(command) => run_command(command, turn().await).await,
             Self::Path(path) => {
                 let looked_up = path.clone();
-                let found = on_thread(turn().await, move || fs::metadata(looked_up)).await;
+                let found = run_blocking_call(turn().await, move || fs::metadata(looked_up)).await;
                 found.map(drop).map_err(|error| format!("{}: {error}", path.display()))
             }
             Self::Mount { path, fs_type } => {
                 let looked_up = path.clone();
-                let mounted = on_thread(turn().await, move || {
+                let mounted = run_blocking_call(turn().await, move || {
                     let path = looked_up.canonicalize()?;
                     Ok(Mounts::read()?.at(&path).map(|mount| mount.fs_type.clone()))
                 });
@@ -88,11 +88,11 @@ impl Probe {
                 }
             }
             Self::Grpc { endpoint, health_service } => {
-                ask(endpoint, health_service.as_deref()).await
+                check_grpc_server(endpoint, health_service.as_deref()).await
             }
-            Self::Function(Function(check)) => {
+            Self::Function(CheckFunction(check)) => {
                 let check = Arc::clone(check);
-                let result = on_thread(turn().await, move || Ok(check())).await;
+                let result = run_blocking_call(turn().await, move || Ok(check())).await;
                 result.map_err(|error| error.to_string())?
             }
         }
@@ -100,7 +100,10 @@ impl Probe {
 }
 
 /// Asks `csi.v1.Identity`, or `grpc.health.v1` where that is missing or a service is given.
-async fn ask(endpoint: &Endpoint, health_service: Option<&str>) -> Result<(), String> {
+async fn check_grpc_server(
+    endpoint: &Endpoint,
+    health_service: Option<&str>,
+) -> Result<(), String> {
     let channel = Channel::new(endpoint.clone(), &ConnectOptions::default());
     if health_service.is_none() {
         // The caller's limit is shorter.
@@ -119,7 +122,7 @@ async fn ask(endpoint: &Endpoint, health_service: Option<&str>) -> Result<(), St
     }
 }
 
-async fn exec(command: &[OsString], turn: OwnedMutexGuard<()>) -> Result<(), String> {
+async fn run_command(command: &[OsString], turn: OwnedMutexGuard<()>) -> Result<(), String> {
     let (program, arguments) = command.split_first().ok_or("the command is empty")?;
     let failed = |error: io::Error| format!("{}: {error}", program.display());
     let child = Command::new(program)
@@ -133,8 +136,9 @@ async fn exec(command: &[OsString], turn: OwnedMutexGuard<()>) -> Result<(), Str
     let group = ProcessGroup { id: Pid::from_child(&child), ended: Arc::default() };
     let ended = Arc::clone(&group.ended);
     let id = group.id;
-    let (status, message) =
-        on_thread(turn, move || wait(child, id, &ended)).await.map_err(failed)?;
+    let (status, message) = run_blocking_call(turn, move || wait_for_command(child, id, &ended))
+        .await
+        .map_err(failed)?;
     match message.trim().lines().last() {
         _ if status.success() => Ok(()),
         Some(message) => Err(format!("{}: {status}: {message}", program.display())),
@@ -160,7 +164,11 @@ impl Drop for ProcessGroup {
 }
 
 /// Waits for a command, and returns what it wrote to standard error.
-fn wait(mut child: Child, group: Pid, ended: &Mutex<bool>) -> io::Result<(ExitStatus, String)> {
+fn wait_for_command(
+    mut child: Child,
+    group: Pid,
+    ended: &Mutex<bool>,
+) -> io::Result<(ExitStatus, String)> {
     let wait_for = |id: fn(Pid) -> WaitId<'static>, options| {
         retry_on_intr(|| waitid(id(group), WaitIdOptions::EXITED | options))
     };

@@ -6,11 +6,11 @@ use std::{io, thread};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 /// Lets a call that may hang in the kernel wait until the one before it has returned.
-pub(super) type OneAtATime = Arc<tokio::sync::Mutex<()>>;
+pub(super) type BlockingCallLock = Arc<tokio::sync::Mutex<()>>;
 
 /// Runs a call that may hang on its own thread. Tokio would wait for its own threads when the
 /// process ends.
-pub(super) async fn on_thread<T: Send + 'static>(
+pub(super) async fn run_blocking_call<T: Send + 'static>(
     turn: OwnedMutexGuard<()>,
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -33,11 +33,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_that_hangs_is_not_started_again() {
-        let turns = OneAtATime::default();
+    async fn a_hanging_call_keeps_the_lock_after_its_caller_times_out() {
+        let turns = BlockingCallLock::default();
         let (release, hangs) = mpsc::channel::<()>();
         let turn = Arc::clone(&turns).lock_owned().await;
-        let call = on_thread(turn, move || Ok(hangs.recv().is_ok()));
+        let call = run_blocking_call(turn, move || Ok(hangs.recv().is_ok()));
         timeout(Duration::from_millis(1), call).await.unwrap_err();
         assert!(turns.try_lock().is_err());
         drop(release);

@@ -7,12 +7,12 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
-use super::{Check, Verdict};
+use super::{Check, CheckResult};
 use crate::identity::readiness::NOT_CHECKED;
 use crate::text::one_line;
 use crate::{Fault, Metrics, Readiness, ReadinessHandle};
 
-type Named = (String, Check);
+type NamedCheck = (String, Check);
 
 /// The background checks of a [`Plugin`](crate::Plugin) or an [`Agent`](crate::Agent). Clones share
 /// them.
@@ -27,7 +27,7 @@ type Named = (String, Check);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Checks {
-    wanted: watch::Sender<Vec<Named>>,
+    wanted: watch::Sender<Vec<NamedCheck>>,
     readiness: ReadinessHandle,
     metrics: Metrics,
 }
@@ -43,7 +43,7 @@ impl Checks {
     /// result. So the replacement itself changes the readiness of a running driver only if it just
     /// removes a failing check.
     pub fn replace(&self, checks: impl IntoIterator<Item = (String, Check)>) {
-        let mut named = Vec::<Named>::new();
+        let mut named = Vec::<NamedCheck>::new();
         for (name, check) in checks {
             let is_free = |name: &String| named.iter().all(|(other, _)| other != name);
             let numbered = (2..=named.len() + 1).map(|number| format!("{name} ({number})"));
@@ -53,7 +53,7 @@ impl Checks {
         if self.wanted.is_closed() {
             // They do not run yet.
             self.mark_unchecked(&[], &named);
-            self.forget_others(&self.wanted.borrow(), &named);
+            self.forget_removed_checks(&self.wanted.borrow(), &named);
         }
         self.wanted.send_replace(named);
     }
@@ -68,8 +68,8 @@ impl Checks {
     /// They share one task, so a check that was replaced cannot report after its successor.
     pub(crate) async fn run(self) -> Infallible {
         let mut changes = self.wanted.subscribe();
-        let mut current = Vec::<Named>::new();
-        let mut running = Vec::<(Named, AbortHandle)>::new();
+        let mut current = Vec::<NamedCheck>::new();
+        let mut running = Vec::<(NamedCheck, AbortHandle)>::new();
         let mut futures = FuturesUnordered::new();
         changes.mark_changed();
         loop {
@@ -86,9 +86,9 @@ impl Checks {
             if self.readiness.get() != Readiness::Ready {
                 self.mark_unchecked(&current, &wanted);
             }
-            self.forget_others(&current, &wanted);
+            self.forget_removed_checks(&current, &wanted);
             for new in wanted.iter().filter(|new| !current.contains(new)) {
-                let (future, stop) = abortable(self.follow(new.clone()));
+                let (future, stop) = abortable(self.run_and_publish(new.clone()));
                 futures.push(future);
                 running.push((new.clone(), stop));
             }
@@ -97,9 +97,9 @@ impl Checks {
     }
 
     /// Publishes the verdicts of one check.
-    async fn follow(&self, (name, check): Named) -> Infallible {
+    async fn run_and_publish(&self, (name, check): NamedCheck) -> Infallible {
         let mut has_failed = None;
-        let publish = |verdict: Verdict| {
+        let publish = |verdict: CheckResult| {
             let failure = verdict.err().map(|reason| one_line(&reason));
             // A check that keeps failing may give another reason every few seconds.
             if has_failed.replace(failure.is_some()) != Some(failure.is_some()) {
@@ -108,35 +108,37 @@ impl Checks {
                     None => tracing::info!(check = name, "check passed"),
                 }
             }
-            self.metrics.set_check(&name, Some(failure.is_none()));
+            self.metrics.set_check_passing(&name, Some(failure.is_none()));
             let (readiness, fault) = match failure {
                 None => (Readiness::Ready, None),
                 Some(reason) if check.is_optional => {
                     (Readiness::Ready, Some(Fault::Degraded(reason)))
                 }
-                Some(reason) => (check.unready(reason, self.readiness.has_started()), None),
+                Some(reason) => {
+                    (check.readiness_after_failure(reason, self.readiness.has_started()), None)
+                }
             };
             self.readiness.set_fault(&name, fault);
-            self.readiness.replace(&name, Some(readiness));
+            self.readiness.replace_part(&name, Some(readiness));
         };
         check.run(publish).await
     }
 
     /// Keeps the driver unready until the checks with new names have results.
-    fn mark_unchecked(&self, old: &[Named], new: &[Named]) {
+    fn mark_unchecked(&self, old: &[NamedCheck], new: &[NamedCheck]) {
         for (name, check) in new {
             if !check.is_optional && old.iter().all(|(old, _)| old != name) {
-                self.readiness.replace(name, Some(Readiness::Starting(NOT_CHECKED.into())));
+                self.readiness.replace_part(name, Some(Readiness::Starting(NOT_CHECKED.into())));
             }
         }
     }
 
     /// Removes the results of the checks whose names are no longer used.
-    fn forget_others(&self, old: &[Named], new: &[Named]) {
+    fn forget_removed_checks(&self, old: &[NamedCheck], new: &[NamedCheck]) {
         for (name, _) in old.iter().filter(|(old, _)| new.iter().all(|(new, _)| new != old)) {
-            self.readiness.replace(name, None);
+            self.readiness.replace_part(name, None);
             self.readiness.set_fault(name, None);
-            self.metrics.set_check(name, None);
+            self.metrics.set_check_passing(name, None);
         }
     }
 }

@@ -14,40 +14,44 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::blocking_call::{OneAtATime, on_thread};
+use super::blocking_call::{BlockingCallLock, run_blocking_call};
 #[cfg(feature = "https")]
-use super::tls::Tls;
+use super::tls::TlsSettings;
 
 /// A GET request and the response to expect.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Http {
+pub(super) struct HttpCheck {
     pub(super) url: Uri,
     pub(super) address: Authority,
     pub(super) status: Option<u16>,
     pub(super) body: Option<String>,
     /// None for an `http://` URL.
     #[cfg(feature = "https")]
-    pub(super) tls: Option<Tls>,
+    pub(super) tls: Option<TlsSettings>,
 }
 
-impl Http {
-    pub(super) async fn get(&self, turns: &OneAtATime) -> Result<(), String> {
+impl HttpCheck {
+    pub(super) async fn get(&self, turns: &BlockingCallLock) -> Result<(), String> {
         let address = &self.address;
         #[cfg(feature = "https")]
         if let Some(tls) = &self.tls {
             let settings = tls.clone();
-            let connector =
-                on_thread(Arc::clone(turns).lock_owned().await, move || settings.load());
+            let connector = run_blocking_call(Arc::clone(turns).lock_owned().await, move || {
+                settings.build_connector()
+            });
             let connector = connector.await.map_err(|error| error.to_string())?;
             let stream = connect(address, 443, turns).await?;
             let stream = tls.handshake(connector, address.host(), stream).await;
             let stream = stream.map_err(|error| format!("TLS with {address} failed: {error}"))?;
-            return Box::pin(self.get_from(stream)).await;
+            return Box::pin(self.get_over_stream(stream)).await;
         }
-        self.get_from(connect(address, 80, turns).await?).await
+        self.get_over_stream(connect(address, 80, turns).await?).await
     }
 
-    async fn get_from(&self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<(), String> {
+    async fn get_over_stream(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> Result<(), String> {
         let Self { url, address, status, body, .. } = self;
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let request = Request::get(format!("{}{query}", url.path()))
@@ -93,12 +97,12 @@ impl Http {
 pub(super) async fn connect(
     address: &Authority,
     default_port: u16,
-    turns: &OneAtATime,
+    turns: &BlockingCallLock,
 ) -> Result<TcpStream, String> {
     let host = address.host().trim_matches(['[', ']']).to_owned();
     let port = address.port_u16().unwrap_or(default_port);
     let look_up = move || (host.as_str(), port).to_socket_addrs().map(Vec::from_iter);
-    let connected = match on_thread(Arc::clone(turns).lock_owned().await, look_up).await {
+    let connected = match run_blocking_call(Arc::clone(turns).lock_owned().await, look_up).await {
         Ok(addresses) if addresses.is_empty() => Err(io::Error::other("the name has no address")),
         // All at once: an address that drops packets would use up the whole timeout.
         Ok(addresses) => {

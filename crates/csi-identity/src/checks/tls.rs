@@ -30,16 +30,16 @@ const MAX_CA_FILE_MIB: u32 = 16;
 
 /// How a check decides whether to trust its server.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Tls {
+pub(super) struct TlsSettings {
     /// None for the system's certificate authorities.
     pub(super) ca_file: Option<PathBuf>,
     pub(super) server_name: Option<String>,
     pub(super) skips_verification: bool,
 }
 
-impl Tls {
+impl TlsSettings {
     /// Reads the trusted certificates. Each run of a check does, so that a renewed file counts.
-    pub(super) fn load(&self) -> io::Result<TlsConnector> {
+    pub(super) fn build_connector(&self) -> io::Result<TlsConnector> {
         let trusted = match &self.ca_file {
             _ if self.skips_verification => None,
             Some(file) => Some(read_certificates(file)?),
@@ -49,12 +49,13 @@ impl Tls {
         let provider = ring::default_provider();
         let algorithms = provider.signature_verification_algorithms;
         // One old authority in a bundle must not rule out TLS 1.3.
-        let is_short =
-            |certificate| PublicKey::of(certificate).is_some_and(|key| key.is_short_rsa());
+        let is_short = |certificate| {
+            PublicKey::from_certificate(certificate).is_some_and(|key| key.is_short_rsa())
+        };
         let has_short_key = trusted.as_ref().is_some_and(|all| all.iter().all(is_short));
         // ring verifies short keys only with a padding that TLS 1.3 forbids.
         let versions = if has_short_key { &[&TLS12][..] } else { DEFAULT_VERSIONS };
-        let verifier = Verifier { trusted, algorithms, has_short_key };
+        let verifier = CertificateVerifier { trusted, algorithms, has_short_key };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(versions)
             .map_err(io::Error::other)?
@@ -75,7 +76,7 @@ impl Tls {
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| format!("invalid server name {name:?}"))?;
         // Its buffers would be part of every check's future.
-        Box::pin(connector.connect(name, stream)).await.map_err(|error| explain(&error))
+        Box::pin(connector.connect(name, stream)).await.map_err(|error| describe_tls_error(&error))
     }
 }
 
@@ -99,7 +100,7 @@ fn system_certificates() -> io::Result<Vec<CertificateDer<'static>>> {
 }
 
 /// Adds what helps to the errors that storage arrays often cause.
-fn explain(error: &io::Error) -> String {
+fn describe_tls_error(error: &io::Error) -> String {
     use CertificateError::{NotValidForName, NotValidForNameContext, UnknownIssuer};
     let advice = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::InvalidCertificate(UnknownIssuer)) => {
@@ -108,7 +109,7 @@ fn explain(error: &io::Error) -> String {
         Some(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {
             "set server_name, or put the server's own certificate into ca_file"
         }
-        Some(Error::InvalidCertificate(cause)) if !is_about_dates(cause) => {
+        Some(Error::InvalidCertificate(cause)) if !is_validity_period_error(cause) => {
             // Some of these errors go on with a list of all algorithms.
             let cause = format!("{cause:?}");
             return format!(
@@ -128,14 +129,14 @@ fn explain(error: &io::Error) -> String {
 /// Also accepts a server whose own certificate is trusted. Storage arrays often have a self-signed
 /// certificate from the factory, without a usable name, and with X.509 version 1 or a short key.
 #[derive(Debug)]
-struct Verifier {
+struct CertificateVerifier {
     /// None if any server is accepted.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
     has_short_key: bool,
 }
 
-impl Verifier {
+impl CertificateVerifier {
     /// Checks that the server owns the key of its certificate. `usual` is the check of rustls, which
     /// rejects old certificates.
     fn verify_signature(
@@ -146,7 +147,7 @@ impl Verifier {
         usual: Result<HandshakeSignatureValid, Error>,
     ) -> Result<HandshakeSignatureValid, Error> {
         let Some(trusted) = &self.trusted else { return Ok(HandshakeSignatureValid::assertion()) };
-        usual.or_else(|error| match PublicKey::of(certificate) {
+        usual.or_else(|error| match PublicKey::from_certificate(certificate) {
             Some(key)
                 if trusted.contains(certificate)
                     && key.has_signed(message, signature, &self.algorithms) =>
@@ -158,7 +159,7 @@ impl Verifier {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -178,7 +179,7 @@ impl ServerCertVerifier for Verifier {
         match result {
             // The dates are checked first. The issuer and the name of a trusted certificate do not matter.
             Err(Error::InvalidCertificate(error))
-                if !is_about_dates(&error) && trusted.contains(certificate) => {}
+                if !is_validity_period_error(&error) && trusted.contains(certificate) => {}
             result => result?,
         }
         Ok(ServerCertVerified::assertion())
@@ -212,7 +213,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-fn is_about_dates(error: &CertificateError) -> bool {
+fn is_validity_period_error(error: &CertificateError) -> bool {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     matches!(error, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })
 }

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plugin_names() {
+    fn valid_driver_names_parse_and_invalid_names_report_the_broken_rule() {
         for valid in ["disk.acme.io", "Disk-2", "a", &"x".repeat(63)] {
             assert!(valid.parse::<PluginName>().is_ok(), "{valid}");
         }
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_causes_trouble_is_a_warning() {
+    fn a_name_without_domain_or_with_upper_case_or_a_non_semver_version_causes_a_warning() {
         for (name, version, expected) in [
             ("disk.acme.io", "1.2.3-rc.1+build.5", None),
             ("disk", "1.2.3", Some("has no domain")),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_and_manifests_are_limited() {
+    fn an_empty_or_too_long_version_and_a_too_large_manifest_are_rejected() {
         let name: PluginName = "disk.acme.io".parse().unwrap();
         for invalid in ["", &"1".repeat(129)] {
             let error = PluginInfo::new(name.clone(), invalid).unwrap_err();

@@ -61,7 +61,7 @@ impl Readiness {
     }
 
     /// The worse of two, with the reasons of both.
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn combine(self, other: Self) -> Self {
         use Readiness::{NotReady, Ready, Starting};
         match (self, other) {
             (Ready, only) | (only, Ready) => only,
@@ -114,10 +114,10 @@ pub(crate) const SHUTTING_DOWN: &str = "shutting down";
 /// # Ok::<(), csi_identity::InvalidValue>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct ReadinessHandle(watch::Sender<State>);
+pub struct ReadinessHandle(watch::Sender<ReadinessState>);
 
 #[derive(Debug)]
-struct State {
+struct ReadinessState {
     parts: BTreeMap<String, Readiness>,
     faults: BTreeMap<String, Fault>,
     /// Whether all parts were ready at the same time once. That ends the start.
@@ -130,7 +130,7 @@ struct State {
 impl ReadinessHandle {
     /// Sets the readiness of one part.
     pub fn set(&self, part: &str, readiness: Readiness) {
-        let old = self.replace(part, Some(readiness.clone()));
+        let old = self.replace_part(part, Some(readiness.clone()));
         // A part that stays broken may give another reason every few seconds.
         if old.as_ref().map(discriminant) != Some(discriminant(&readiness)) {
             tracing::info!(part, ?readiness, "readiness changed");
@@ -138,7 +138,11 @@ impl ReadinessHandle {
     }
 
     /// Sets or removes a part without logging it, and returns what it was.
-    pub(crate) fn replace(&self, part: &str, readiness: Option<Readiness>) -> Option<Readiness> {
+    pub(crate) fn replace_part(
+        &self,
+        part: &str,
+        readiness: Option<Readiness>,
+    ) -> Option<Readiness> {
         let mut old = None;
         self.0.send_modify(|state| {
             old = match readiness {
@@ -163,7 +167,7 @@ impl ReadinessHandle {
     }
 
     /// All that [`set_fault`](Self::set_fault) has set, in one line.
-    pub(crate) fn faults(&self) -> Option<String> {
+    pub(crate) fn fault_summary(&self) -> Option<String> {
         let state = self.0.borrow();
         let faults = state.faults.iter().map(|(part, fault)| format!("{part}: {}", fault.reason()));
         (!state.faults.is_empty()).then(|| one_line(&Vec::from_iter(faults).join("; ")))
@@ -219,7 +223,7 @@ impl ReadinessHandle {
     }
 
     /// Tells `grpc.health.v1` whenever the readiness changes.
-    pub(crate) async fn report_to(self, health: HealthReporter) {
+    pub(crate) async fn report_to_grpc_health(self, health: HealthReporter) {
         let mut changes = self.0.subscribe();
         loop {
             let status = match self.get() {
@@ -266,7 +270,7 @@ impl ReadinessHandle {
 
 impl Default for ReadinessHandle {
     fn default() -> Self {
-        Self(watch::Sender::new(State {
+        Self(watch::Sender::new(ReadinessState {
             parts: BTreeMap::new(),
             faults: BTreeMap::new(),
             started: false,
@@ -290,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_parts_count() {
+    fn the_driver_has_the_readiness_and_the_reasons_of_its_worst_parts() {
         let readiness = ReadinessHandle::default();
         assert_eq!(readiness.get(), Readiness::Ready);
         readiness.set("driver", starting("reading\nvolumes"));
@@ -302,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_start_may_be_limited_and_ends_when_all_parts_are_ready() {
+    async fn the_startup_timeout_makes_a_waiting_driver_broken_unless_it_was_ready_before() {
         let readiness = ReadinessHandle::default();
         readiness.set_startup_timeout(Duration::from_secs(120));
         readiness.set("driver", starting("reading volumes"));

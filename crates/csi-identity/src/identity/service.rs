@@ -11,10 +11,10 @@ use tonic::{Request, Response, Status};
 use crate::{Readiness, ReadinessHandle};
 
 /// Metadata of a failed Probe: restarting the driver may help. Others ignore it.
-pub(crate) const RESTART_HELPS: &str = "csi-identity-restart-helps";
+pub(crate) const RESTART_HELPS_KEY: &str = "csi-identity-restart-helps";
 
 /// Metadata of a Probe that succeeds: the faults of a driver, as UTF-8. Others ignore it.
-pub(crate) const FAULTS: &str = "csi-identity-faults-bin";
+pub(crate) const FAULTS_KEY: &str = "csi-identity-faults-bin";
 
 /// Answers all three calls from memory, however many clients ask.
 #[derive(Debug)]
@@ -46,16 +46,16 @@ impl Identity for IdentityService {
         if let Some(reason) = readiness.reason().filter(|_| readiness.is_broken()) {
             let mut status = Status::failed_precondition(format!("NOT_READY: {reason}"));
             if restart_helps {
-                status.metadata_mut().insert(RESTART_HELPS, MetadataValue::from_static("true"));
+                status.metadata_mut().insert(RESTART_HELPS_KEY, MetadataValue::from_static("true"));
             }
             return Err(status);
         }
         let ready = readiness == Readiness::Ready;
         let mut response = Response::new(ProbeResponse { ready: Some(ready) });
-        if let Some(faults) = self.readiness.faults() {
+        if let Some(faults) = self.readiness.fault_summary() {
             response
                 .metadata_mut()
-                .insert_bin(FAULTS, MetadataValue::from_bytes(faults.as_bytes()));
+                .insert_bin(FAULTS_KEY, MetadataValue::from_bytes(faults.as_bytes()));
         }
         Ok(response)
     }

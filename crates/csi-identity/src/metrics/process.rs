@@ -7,7 +7,7 @@ use std::fs;
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Appends the metrics that can be read. Without `/proc`, there are none.
-pub(super) fn write(text: &mut String) {
+pub(super) fn append_process_metrics(text: &mut String) {
     let [stat, status, limits, system] = ["self/stat", "self/status", "self/limits", "stat"]
         .map(|file| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default());
     let seconds = |field| Some(stat_field(&stat, field)? / TICKS_PER_SECOND);
@@ -61,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metrics_describe_this_process_and_are_not_repeated() {
+    fn process_metrics_have_plausible_values_and_an_existing_metric_is_not_repeated() {
         let mut text = String::from("\nprocess_open_fds 7\n");
-        write(&mut text);
+        append_process_metrics(&mut text);
         let value = |name| number_after(&text, name).expect(name);
         let age = UNIX_EPOCH.elapsed().unwrap().as_secs_f64() - value("process_start_time_seconds");
         assert!((-2.0..3600.0).contains(&age), "{text}");
@@ -82,7 +82,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn the_name_of_the_process_does_not_shift_the_fields(name in "[() a1]{0,15}", ticks: u32) {
+        fn stat_fields_are_found_although_the_process_name_has_spaces_or_parentheses(name in "[() a1]{0,15}", ticks: u32) {
             prop_assert_eq!(stat_field(&format!("1 ({name}) S {ticks} 0"), 4), Some(ticks.into()));
         }
     }

@@ -14,9 +14,9 @@ use super::{Declared, Options, Plugin};
 use crate::identity::readiness::SHUTTING_DOWN;
 use crate::identity::service::IdentityService;
 use crate::signals::until_signal;
-use crate::storage::default_node::DefaultNode;
-use crate::storage::node_info::{node_key, topology_warnings};
-use crate::storage::readiness_gate::gate;
+use crate::storage::default_node::NodeWithDefaults;
+use crate::storage::node_info::{node_topology_key, topology_warnings};
+use crate::storage::readiness_gate::reject_while_not_ready;
 use crate::{Agent, AgentOptions, Error, InvalidValue, Readiness, check_label};
 
 impl Plugin {
@@ -50,17 +50,18 @@ impl Plugin {
         if let Some(node_id) = &options.node_id {
             self = self.node_id(node_id)?;
         }
-        self = self.complete()?;
+        self = self.finish_setup()?;
         let listener = Listener::bind(&options.endpoint, &options.bind)?;
-        self.allow_probes(&listener, &options.agent);
+        self.set_probe_target(&listener, &options.agent);
         if options.agent.is_idle() {
-            return self.serve_with(listener, options.serve, shutdown).await;
+            return self.serve_grpc(listener, options.serve, shutdown).await;
         }
-        let agent = Agent::bind_with(options.endpoint, options.agent, self.monitor()).await?;
-        let agent = agent.in_plugin().wait_for_readiness(self.readiness_wait);
+        let agent =
+            Agent::bind_with_monitor(options.endpoint, options.agent, self.monitor()).await?;
+        let agent = agent.in_driver_process().wait_for_readiness(self.readiness_wait);
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async { _ = stopped.await };
-        let mut serving = std::pin::pin!(self.serve_with(listener, options.serve, stopped));
+        let mut serving = std::pin::pin!(self.serve_grpc(listener, options.serve, stopped));
         let agent_result = tokio::select! {
             result = &mut serving => return result,
             // The kubelet forgets the plugin before it stops.
@@ -84,13 +85,13 @@ impl Plugin {
         listener: Listener,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), Error> {
-        let plugin = self.complete()?;
-        plugin.allow_probes(&listener, &AgentOptions::default());
-        plugin.serve_with(listener, ServeOptions::default(), shutdown).await
+        let plugin = self.finish_setup()?;
+        plugin.set_probe_target(&listener, &AgentOptions::default());
+        plugin.serve_grpc(listener, ServeOptions::default(), shutdown).await
     }
 
     /// Adds what depends on the node ID, or on all declarations.
-    fn complete(mut self) -> Result<Self, InvalidValue> {
+    fn finish_setup(mut self) -> Result<Self, InvalidValue> {
         if self.has_local_volumes {
             self = self.add_node_to_topology()?;
         }
@@ -129,14 +130,14 @@ impl Plugin {
             None => "node".to_owned(),
         });
         let own = own.filter(|key| check_label(key, "x").is_ok());
-        let key = own.unwrap_or_else(|| node_key(&self.info.0.name));
+        let key = own.unwrap_or_else(|| node_topology_key(&self.info.0.name));
         if segments.contains_key(&key) || segments.values().any(|value| *value == node) {
             return Ok(self);
         }
         self.topology(&key, &node)
     }
 
-    fn allow_probes(&self, listener: &Listener, options: &AgentOptions) {
+    fn set_probe_target(&self, listener: &Listener, options: &AgentOptions) {
         let endpoint = listener.endpoint().clone();
         self.monitor.prober.set_target(endpoint, options.probe_timeout, Some(Handle::current()));
     }
@@ -157,7 +158,7 @@ impl Plugin {
         warnings
     }
 
-    async fn serve_with(
+    async fn serve_grpc(
         self,
         listener: Listener,
         options: ServeOptions,
@@ -174,10 +175,10 @@ impl Plugin {
             readiness: readiness.clone(),
         }));
         let health = self.has_health_calls.then(|| readiness.clone());
-        let node = DefaultNode { driver: self.node, info: self.node_info, readiness: health };
+        let node = NodeWithDefaults { driver: self.node, info: self.node_info, readiness: health };
         if node.driver.is_some() {
             let (mut router, node) = (services.into_axum_router(), NodeServer::new(node));
-            for path in DefaultNode::PATHS {
+            for path in NodeWithDefaults::PATHS {
                 router = router.route_service(path, node.clone());
             }
             services = router.into();
@@ -185,7 +186,7 @@ impl Plugin {
             services = services.add_service(NodeServer::new(node));
         }
         if self.gate_on_readiness {
-            let gate = middleware::from_fn_with_state(readiness.clone(), gate);
+            let gate = middleware::from_fn_with_state(readiness.clone(), reject_while_not_ready);
             services = services.into_axum_router().layer(gate).into();
         }
         // Dropped at the end, which stops them.
@@ -194,7 +195,7 @@ impl Plugin {
         if self.grpc_health {
             let (reporter, health) = tonic_health::server::health_reporter();
             services = services.add_service(health);
-            tasks.spawn(readiness.clone().report_to(reporter));
+            tasks.spawn(readiness.clone().report_to_grpc_health(reporter));
         }
         let shutdown = async {
             shutdown.await;

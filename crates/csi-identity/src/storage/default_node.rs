@@ -12,23 +12,23 @@ use crate::text::one_line;
 use crate::{Fault, NodeCapability, ReadinessHandle};
 
 /// The API server refuses a CSINode with more entries, or with a longer reason.
-const MAX_ENTRIES: usize = 16;
-const MAX_REASON: usize = 200;
+const MAX_HEALTH_ENTRIES: usize = 16;
+const MAX_REASON_LEN: usize = 200;
 
-const STORAGE_HEALTH: NodeServiceCapability = NodeServiceCapability {
+const STORAGE_HEALTH_CAPABILITY: NodeServiceCapability = NodeServiceCapability {
     r#type: Some(Type::Rpc(Rpc { r#type: NodeCapability::GetStorageHealth as i32 })),
 };
 
 /// Answers what the driver does not answer itself. A driver without a Node service needs it too, or
 /// a kubelet could not register it.
-pub(crate) struct DefaultNode {
+pub(crate) struct NodeWithDefaults {
     pub(crate) driver: Option<Arc<dyn Node>>,
     pub(crate) info: NodeGetInfoResponse,
     /// None if the library does not report the health of the storage.
     pub(crate) readiness: Option<ReadinessHandle>,
 }
 
-impl DefaultNode {
+impl NodeWithDefaults {
     /// They take precedence over the driver's service.
     pub(crate) const PATHS: [&str; 3] = [
         "/csi.v1.Node/NodeGetInfo",
@@ -38,7 +38,7 @@ impl DefaultNode {
 }
 
 #[tonic::async_trait]
-impl Node for DefaultNode {
+impl Node for NodeWithDefaults {
     async fn node_get_info(
         &self,
         request: Request<NodeGetInfoRequest>,
@@ -62,8 +62,8 @@ impl Node for DefaultNode {
         let Some(driver) = &self.driver else { return Ok(Response::new(Default::default())) };
         let mut answer = driver.node_get_capabilities(request).await?;
         let capabilities = &mut answer.get_mut().capabilities;
-        if self.readiness.is_some() && !capabilities.contains(&STORAGE_HEALTH) {
-            capabilities.push(STORAGE_HEALTH);
+        if self.readiness.is_some() && !capabilities.contains(&STORAGE_HEALTH_CAPABILITY) {
+            capabilities.push(STORAGE_HEALTH_CAPABILITY);
         }
         Ok(answer)
     }
@@ -75,7 +75,7 @@ impl Node for DefaultNode {
         let Some(driver) = &self.driver else { return Err(Status::unimplemented("")) };
         match (driver.node_get_storage_health(request).await, &self.readiness) {
             (Err(status), Some(readiness)) if status.code() == Code::Unimplemented => {
-                let backend_health = entries(readiness.faulty_parts());
+                let backend_health = health_entries(readiness.faulty_parts());
                 Ok(Response::new(NodeGetStorageHealthResponse { backend_health }))
             }
             (answer, _) => answer,
@@ -84,14 +84,14 @@ impl Node for DefaultNode {
 }
 
 /// Kubernetes tells entries apart by status and reason.
-fn entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
+fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
     let mut entries = Vec::<StorageBackendHealth>::new();
-    for (part, fault) in parts.into_iter().take(MAX_ENTRIES) {
+    for (part, fault) in parts.into_iter().take(MAX_HEALTH_ENTRIES) {
         let status = match fault {
             Fault::Degraded(_) => StorageHealthErrorType::StorageDegraded,
             Fault::Unreachable(_) => StorageHealthErrorType::StorageUnreachable,
         };
-        let mut reason = reason(&part);
+        let mut reason = reason_from_part_name(&part);
         if entries.iter().any(|it| it.reason == reason) {
             reason = format!("{reason}_{}", entries.len());
         }
@@ -102,13 +102,13 @@ fn entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
 }
 
 /// The name of a part as Kubernetes wants a reason: `pool fast` is `PoolFast`.
-fn reason(part: &str) -> String {
+fn reason_from_part_name(part: &str) -> String {
     let words = part.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let mut reason: String = words.map(|it| it[..1].to_ascii_uppercase() + &it[1..]).collect();
     if !reason.starts_with(|it: char| it.is_ascii_alphabetic()) {
         reason.insert_str(0, "Check");
     }
-    reason.truncate(MAX_REASON);
+    reason.truncate(MAX_REASON_LEN);
     reason
 }
 
@@ -117,13 +117,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_are_valid_and_distinct() {
+    fn health_entries_have_unique_camel_case_reasons_and_stay_within_the_api_limits() {
         let parts = ["pool fast-1", "pool fast 1", "10.0.0.1", "阵列"];
         let parts = parts.map(|it| (it.to_owned(), Fault::Degraded("full".into())));
-        let reasons = Vec::from_iter(entries(parts.to_vec()).into_iter().map(|it| it.reason));
+        let reasons =
+            Vec::from_iter(health_entries(parts.to_vec()).into_iter().map(|it| it.reason));
         assert_eq!(reasons, ["PoolFast1", "PoolFast1_1", "Check10001", "Check"]);
 
-        let long = entries(vec![("x".repeat(2000), Fault::Degraded("full".into())); 20]);
+        let long = health_entries(vec![("x".repeat(2000), Fault::Degraded("full".into())); 20]);
         assert_eq!(long.len(), 16);
         assert!(long.iter().all(|it| it.reason.len() <= 256 && it.message.len() <= 1024));
     }

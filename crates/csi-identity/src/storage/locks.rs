@@ -30,7 +30,7 @@ impl Locks {
     ///
     /// ABORTED if any call has a lock on it, even the calling one.
     pub fn try_lock(&self, id: &str) -> Result<Lock, Status> {
-        let guard = self.of(id).try_write_owned().map_err(|_| in_use(id))?;
+        let guard = self.get_or_create(id).try_write_owned().map_err(|_| in_use_error(id))?;
         Ok(Lock { _exclusive: Some(guard), _shared: None })
     }
 
@@ -43,7 +43,9 @@ impl Locks {
         if wait.is_zero() {
             return self.try_lock(id);
         }
-        let guard = timeout(wait, self.of(id).write_owned()).await.map_err(|_| in_use(id))?;
+        let guard = timeout(wait, self.get_or_create(id).write_owned())
+            .await
+            .map_err(|_| in_use_error(id))?;
         Ok(Lock { _exclusive: Some(guard), _shared: None })
     }
 
@@ -54,13 +56,13 @@ impl Locks {
     /// ABORTED if another call still has the exclusive lock after `wait`.
     pub async fn share(&self, id: &str, wait: Duration) -> Result<Lock, Status> {
         let guard = match wait {
-            Duration::ZERO => self.of(id).try_read_owned().ok(),
-            _ => timeout(wait, self.of(id).read_owned()).await.ok(),
+            Duration::ZERO => self.get_or_create(id).try_read_owned().ok(),
+            _ => timeout(wait, self.get_or_create(id).read_owned()).await.ok(),
         };
-        Ok(Lock { _exclusive: None, _shared: Some(guard.ok_or_else(|| in_use(id))?) })
+        Ok(Lock { _exclusive: None, _shared: Some(guard.ok_or_else(|| in_use_error(id))?) })
     }
 
-    fn of(&self, id: &str) -> Arc<RwLock<()>> {
+    fn get_or_create(&self, id: &str) -> Arc<RwLock<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Drops the locks of calls that have ended.
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
@@ -68,6 +70,6 @@ impl Locks {
     }
 }
 
-fn in_use(id: &str) -> Status {
+fn in_use_error(id: &str) -> Status {
     Status::aborted(format!("another operation on {id} is running; repeat the call later"))
 }

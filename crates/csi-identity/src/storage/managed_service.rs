@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
-use super::request_checks::{Field, check};
+use super::request_checks::{RequestField, check_required_fields};
 use crate::code_name;
 use crate::storage::locks::{Lock, Locks};
 
@@ -26,21 +26,21 @@ use crate::storage::locks::{Lock, Locks};
 pub const NO_CAPACITY: &str = "csi-identity-no-capacity-bin";
 
 /// How long a caller waits. Kubernetes waits no longer, and repeats the call.
-const TIME_LIMIT: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long the call for a pod waits for its volume. The kubelet makes those of all pods at once, and
 /// would double its backoff after each ABORTED.
-const POD_WAIT: Duration = Duration::from_secs(20);
+const PUBLISH_LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A driver's Controller or Node service, with everything around its methods.
-pub(crate) struct Managed<S, C> {
+pub(crate) struct ManagedService<S, C> {
     service: Arc<S>,
     capabilities: Vec<C>,
     /// None if the service takes the locks itself.
     locks: Option<Locks>,
 }
 
-impl<S, C> Managed<S, C> {
+impl<S, C> ManagedService<S, C> {
     /// Services that share volumes have to share the locks.
     pub(crate) fn new(
         service: S,
@@ -52,7 +52,7 @@ impl<S, C> Managed<S, C> {
     }
 
     /// Keeps other calls from changing both volumes, and from copying the changed one.
-    async fn lock(
+    async fn lock_volumes(
         &self,
         changed: Option<&str>,
         copied: Option<&str>,
@@ -68,10 +68,10 @@ impl<S, C> Managed<S, C> {
     }
 }
 
-/// Implements a service for [`Managed`]. Each method has the capability that it needs, the fields
+/// Implements a service for [`ManagedService`]. Each method has the capability that it needs, the fields
 /// that must be set, the fields with the volumes and snapshots that it changes or copies, and how
 /// long it waits for them.
-macro_rules! manage {
+macro_rules! impl_managed_service {
     (
         $service:ident, $capability:ident, $capabilities:ident($message:ident, $module:ident),
         $capabilities_request:ident -> $capabilities_response:ident;
@@ -85,7 +85,7 @@ macro_rules! manage {
         })*
     ) => {
         #[tonic::async_trait]
-        impl<S: $service> $service for Managed<S, $capability> {
+        impl<S: $service> $service for ManagedService<S, $capability> {
             async fn $capabilities(
                 &self,
                 _: Request<$capabilities_request>,
@@ -107,19 +107,19 @@ macro_rules! manage {
                     return Err(Status::unimplemented(reason));
                 })?
                 tracing::debug!(call = name, request = ?request.get_ref(), "call started");
-                let fields: &[(&str, &dyn Field)] =
+                let fields: &[(&str, &dyn RequestField)] =
                     &[$($((stringify!($required), &request.get_ref().$required)),+)?];
-                let changed = None::<&str> $(.or(request.get_ref().$changed.volume()))?;
-                let copied = None::<&str> $(.or(request.get_ref().$copied.volume()))?;
+                let changed = None::<&str> $(.or(request.get_ref().$changed.lock_key()))?;
+                let copied = None::<&str> $(.or(request.get_ref().$copied.lock_key()))?;
                 let volumes = Vec::from_iter(changed.into_iter().chain(copied)).join(" ");
                 let (start, wait) = (Instant::now(), Duration::ZERO $(.max($wait))?);
-                let lock = match check(fields) {
-                    Ok(()) => self.lock(changed, copied, wait).await,
+                let lock = match check_required_fields(fields) {
+                    Ok(()) => self.lock_volumes(changed, copied, wait).await,
                     Err(error) => Err(error),
                 };
-                let lock = lock.inspect_err(|status| log(name, "", start.elapsed(), Some(status)))?;
+                let lock = lock.inspect_err(|status| log_call(name, "", start.elapsed(), Some(status)))?;
                 let service = Arc::clone(&self.service);
-                let result = run(name, volumes, lock, async move || service.$method(request).await).await;
+                let result = run_on_thread(name, volumes, lock, async move || service.$method(request).await).await;
                 $(if result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented) {
                     return Ok(Response::new($default));
                 })?
@@ -129,7 +129,7 @@ macro_rules! manage {
     };
 }
 
-manage! {
+impl_managed_service! {
     Controller, ControllerCapability,
     controller_get_capabilities(ControllerServiceCapability, controller_service_capability),
     ControllerGetCapabilitiesRequest -> ControllerGetCapabilitiesResponse;
@@ -214,7 +214,7 @@ manage! {
     }
 }
 
-manage! {
+impl_managed_service! {
     Node, NodeCapability,
     node_get_capabilities(NodeServiceCapability, node_service_capability),
     NodeGetCapabilitiesRequest -> NodeGetCapabilitiesResponse;
@@ -232,12 +232,12 @@ manage! {
     node_publish_volume(NodePublishVolumeRequest) -> NodePublishVolumeResponse {
         requires volume_id, target_path, volume_capability;
         changes volume_id;
-        waits POD_WAIT;
+        waits PUBLISH_LOCK_TIMEOUT;
     }
     node_unpublish_volume(NodeUnpublishVolumeRequest) -> NodeUnpublishVolumeResponse {
         requires volume_id, target_path;
         changes volume_id;
-        waits POD_WAIT;
+        waits PUBLISH_LOCK_TIMEOUT;
     }
     node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse {
         needs ExpandVolume;
@@ -262,7 +262,7 @@ manage! {
 /// error, and the method keeps its lock until it ends.
 ///
 /// Tokio would wait for its own threads at the end, and a hanging mount never returns.
-async fn run<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>(
+async fn run_on_thread<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>(
     name: &'static str,
     volumes: String,
     lock: Vec<Lock>,
@@ -275,25 +275,25 @@ async fn run<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>
     // errors have one for which it repeats the call.
     let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
         let result = runtime.block_on(method());
-        log(name, &volumes, start.elapsed(), result.as_ref().err());
+        log_call(name, &volumes, start.elapsed(), result.as_ref().err());
         // First, so that the caller's next call finds the volume free.
         drop(lock);
         // The caller may have given up.
         let _ = sender.send(result);
     });
     thread.map_err(|error| Status::unavailable(format!("cannot run {name}: {error}")))?;
-    match timeout(TIME_LIMIT, result).await {
+    match timeout(CALL_TIMEOUT, result).await {
         Ok(Ok(result)) => result,
         Ok(Err(_)) => Err(Status::unavailable(format!("{name} panicked"))),
         Err(_) => {
-            let limit = humantime::format_duration(TIME_LIMIT);
+            let limit = humantime::format_duration(CALL_TIMEOUT);
             Err(Status::deadline_exceeded(format!("{name} is still running after {limit}")))
         }
     }
 }
 
 /// Calls that change nothing are frequent, so only their errors are worth a line.
-fn log(call: &str, volumes: &str, took: Duration, error: Option<&Status>) {
+fn log_call(call: &str, volumes: &str, took: Duration, error: Option<&Status>) {
     match error {
         // Drivers leave out optional methods.
         Some(error) if error.code() != Code::Unimplemented => {
@@ -314,18 +314,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_method_that_hangs_keeps_its_lock_but_not_its_caller() {
+    async fn a_hanging_method_returns_deadline_exceeded_and_keeps_its_volume_locked() {
         let locks = Locks::default();
         let lock = async || locks.lock("volume-1", Duration::ZERO).await;
         let (release, hangs) = mpsc::channel::<()>();
         let (ended, end) = oneshot::channel::<()>();
         // Time is made up, so the limit is reached at once.
-        let result =
-            run("NodeStageVolume", String::new(), vec![lock().await.unwrap()], async move || {
+        let result = run_on_thread(
+            "NodeStageVolume",
+            String::new(),
+            vec![lock().await.unwrap()],
+            async move || {
                 let _ended = ended;
                 let _ = hangs.recv();
                 Ok(Response::new(()))
-            });
+            },
+        );
         let error = result.await.unwrap_err();
         assert_eq!(
             (error.code(), error.message()),
@@ -341,10 +345,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_call_for_a_pod_waits_for_a_short_one() {
+    async fn publish_calls_wait_for_the_volume_lock_and_return_aborted_after_the_timeout() {
         let locks = Locks::default();
         let hold = async |seconds| {
-            let _lock = locks.lock("volume-1", POD_WAIT).await.map_err(|it| it.code())?;
+            let _lock =
+                locks.lock("volume-1", PUBLISH_LOCK_TIMEOUT).await.map_err(|it| it.code())?;
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             Ok(())
         };

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_the_kernel_are_read() {
+    fn mountinfo_lines_are_parsed_and_malformed_lines_are_rejected() {
         let line = br"36 35 98:0 /mnt\0401 /a\134b\011c rw,noatime shared:1 - ext3 /dev/root rw";
         let expected = Mount {
             id: 36,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_several_mounts_is_seen() {
+    fn the_newest_of_several_mounts_at_one_path_is_returned() {
         let mounts = Mounts::parse(
             b"1 0 8:1 / / rw - ext4 a rw
 2 1 8:2 / /data rw - xfs b rw
@@ -209,7 +209,7 @@ odd line
     }
 
     #[test]
-    fn a_covered_mount_is_not_seen() {
+    fn a_mount_that_another_mount_hides_is_not_returned() {
         let mounts = Mounts::parse(
             b"1 1 8:1 / / rw - ext4 a rw
 2 1 8:2 / /disk rw - xfs b rw
@@ -237,7 +237,7 @@ odd line
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn every_path_survives(path in prop::collection::vec(1u8.., 0..40)) {
+        fn any_escaped_mount_point_is_parsed_back_to_the_original_path(path in prop::collection::vec(1u8.., 0..40)) {
             let escaped = path.iter().flat_map(|byte| match byte {
                 b' ' | b'\t' | b'\n' | b'\\' | b'#' => format!("\\{byte:03o}").into_bytes(),
                 _ => vec![*byte],
@@ -249,7 +249,7 @@ odd line
         }
 
         #[test]
-        fn no_line_is_too_odd(
+        fn parsing_arbitrary_bytes_does_not_panic(
             prefix in "(1 2 3:4 / / )?",
             line in prop::collection::vec(any::<u8>(), 0..80),
         ) {

@@ -108,7 +108,7 @@ pub fn reserved_labels(node: &NodeGetInfoResponse) -> Vec<String> {
 }
 
 /// The label of nodes that says where a local volume is. CSI allows 63 characters before the slash.
-pub(crate) fn node_key(driver: &str) -> String {
+pub(crate) fn node_topology_key(driver: &str) -> String {
     let prefix = format!("topology.{driver}");
     let prefix = if prefix.len() > 63 { driver } else { &prefix };
     format!("{}/node", prefix.to_lowercase())
@@ -163,15 +163,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_for_local_volumes_are_valid() {
-        assert_eq!(node_key("Disk.acme.io"), "topology.disk.acme.io/node");
+    fn the_node_topology_key_is_lower_case_and_omits_topology_for_a_long_driver_name() {
+        assert_eq!(node_topology_key("Disk.acme.io"), "topology.disk.acme.io/node");
         let (fits, long) = ("a".repeat(54), "a".repeat(63));
-        assert_eq!(node_key(&fits), format!("topology.{fits}/node"));
-        assert_eq!(node_key(&long), format!("{long}/node"));
+        assert_eq!(node_topology_key(&fits), format!("topology.{fits}/node"));
+        assert_eq!(node_topology_key(&long), format!("{long}/node"));
     }
 
     #[test]
-    fn node_ids_have_1_to_256_bytes() {
+    fn a_node_id_is_valid_only_with_1_to_256_bytes() {
         for (len, is_valid) in [(0, false), (1, true), (256, true), (257, false)] {
             let node = NodeGetInfoResponse { node_id: "x".repeat(len), ..Default::default() };
             assert_eq!(check_node(&node).is_ok(), is_valid, "{len}");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_csi_forbids_is_a_warning() {
+    fn a_long_topology_prefix_or_an_empty_value_is_accepted_with_a_warning() {
         let long = format!("{}.io/zone", "x".repeat(61));
         for (key, value, expected) in [
             ("acme.io/zone", "z1", None),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_as_real_clusters_judge_them() {
+    fn check_label_accepts_and_rejects_the_same_labels_as_kubernetes() {
         let long = "z".repeat(64);
         for (key, value) in [
             ("zone", "z1"),

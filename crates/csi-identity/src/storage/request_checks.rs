@@ -5,27 +5,27 @@ use csi_proto::csi::v1::{CapacityRange, VolumeCapability, VolumeContentSource, v
 use tonic::Status;
 
 /// A field of a request.
-pub(super) trait Field: Sync {
+pub(super) trait RequestField: Sync {
     /// Why a caller has to set it differently.
     fn problem(&self) -> Option<&'static str>;
 
     /// The volume or snapshot that it names.
-    fn volume(&self) -> Option<&str> {
+    fn lock_key(&self) -> Option<&str> {
         None
     }
 }
 
-impl Field for String {
+impl RequestField for String {
     fn problem(&self) -> Option<&'static str> {
         self.is_empty().then_some("is missing")
     }
 
-    fn volume(&self) -> Option<&str> {
+    fn lock_key(&self) -> Option<&str> {
         Some(self)
     }
 }
 
-impl Field for VolumeCapability {
+impl RequestField for VolumeCapability {
     fn problem(&self) -> Option<&'static str> {
         if self.access_type.is_none() {
             return Some("has no access type");
@@ -35,30 +35,34 @@ impl Field for VolumeCapability {
     }
 }
 
-impl Field for Option<VolumeCapability> {
+impl RequestField for Option<VolumeCapability> {
     fn problem(&self) -> Option<&'static str> {
-        self.as_ref().map_or(Some("is missing"), Field::problem)
+        self.as_ref().map_or(Some("is missing"), RequestField::problem)
     }
 }
 
-impl Field for Vec<VolumeCapability> {
+impl RequestField for Vec<VolumeCapability> {
     fn problem(&self) -> Option<&'static str> {
-        if self.is_empty() { Some("is missing") } else { self.iter().find_map(Field::problem) }
+        if self.is_empty() {
+            Some("is missing")
+        } else {
+            self.iter().find_map(RequestField::problem)
+        }
     }
 }
 
-impl Field for Option<CapacityRange> {
+impl RequestField for Option<CapacityRange> {
     fn problem(&self) -> Option<&'static str> {
         self.is_none().then_some("is missing")
     }
 }
 
-impl Field for Option<VolumeContentSource> {
+impl RequestField for Option<VolumeContentSource> {
     fn problem(&self) -> Option<&'static str> {
         None
     }
 
-    fn volume(&self) -> Option<&str> {
+    fn lock_key(&self) -> Option<&str> {
         Some(match self.as_ref()?.r#type.as_ref()? {
             Source::Snapshot(source) => &source.snapshot_id,
             Source::Volume(source) => &source.volume_id,
@@ -66,7 +70,7 @@ impl Field for Option<VolumeContentSource> {
     }
 }
 
-pub(super) fn check(fields: &[(&str, &dyn Field)]) -> Result<(), Status> {
+pub(super) fn check_required_fields(fields: &[(&str, &dyn RequestField)]) -> Result<(), Status> {
     match fields.iter().find_map(|(name, field)| Some((name, field.problem()?))) {
         Some((name, problem)) => Err(Status::invalid_argument(format!("{name} {problem}"))),
         None => Ok(()),

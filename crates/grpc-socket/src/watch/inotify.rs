@@ -16,19 +16,19 @@ use tokio::time::{sleep, timeout};
 use super::POLL_INTERVAL;
 
 /// How often to wake up without an event. Some changes have none, such as a new mount.
-const SAFETY_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_EVENT_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Inotify {
+pub(super) struct InotifyWatch {
     inotify: AsyncFd<OwnedFd>,
     /// The directory that is watched, and its number in events.
     directory: Option<(PathBuf, i32)>,
 }
 
-impl Inotify {
+impl InotifyWatch {
     pub(super) fn watch(path: &Path) -> io::Result<Self> {
         let mut watch = Self { inotify: new_inotify()?, directory: None };
-        watch.follow(path);
+        watch.watch_nearest_directory(path);
         Ok(watch)
     }
 
@@ -36,15 +36,15 @@ impl Inotify {
         match &self.directory {
             Some((directory, watch)) => {
                 let name = path.strip_prefix(directory).ok().and_then(|rest| rest.iter().next());
-                let _ = timeout(SAFETY_INTERVAL, event(&self.inotify, *watch, name)).await;
+                let _ = timeout(MAX_EVENT_WAIT, wait_for_event(&self.inotify, *watch, name)).await;
             }
             None => sleep(POLL_INTERVAL).await,
         }
-        self.follow(path);
+        self.watch_nearest_directory(path);
     }
 
     /// Watches the directory of the path, or the nearest one while that is missing.
-    fn follow(&mut self, path: &Path) {
+    fn watch_nearest_directory(&mut self, path: &Path) {
         let inotify = &self.inotify;
         let flags = WatchFlags::CREATE
             | WatchFlags::DELETE
@@ -85,7 +85,7 @@ fn new_inotify() -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 /// Waits until something happens to a watched directory itself or to `name` in it.
-async fn event(inotify: &AsyncFd<OwnedFd>, watch: i32, name: Option<&OsStr>) {
+async fn wait_for_event(inotify: &AsyncFd<OwnedFd>, watch: i32, name: Option<&OsStr>) {
     while let Ok(mut ready) = inotify.readable().await {
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let mut events = Reader::new(inotify, &mut buffer);

@@ -21,23 +21,23 @@ const MAX_CONNECTIONS: usize = 256;
 const BACKLOG: i32 = 4096;
 
 /// A connection is not idle at this age, because its first request may be on the way.
-const TIME_FOR_REQUEST: Duration = Duration::from_millis(100);
+const MIN_IDLE_AGE: Duration = Duration::from_millis(100);
 
 /// Whether a connection waits for a response.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Activity(Arc<AtomicBool>);
+pub(super) struct BusyFlag(Arc<AtomicBool>);
 
-impl Activity {
+impl BusyFlag {
     pub(super) fn set_busy(&self, is_busy: bool) {
         self.0.store(is_busy, Ordering::Relaxed);
     }
 }
 
-struct Connection {
+struct OpenConnection {
     /// Its IP address, as a number that is quick to compare.
     client: u128,
     accepted: Instant,
-    activity: Activity,
+    activity: BusyFlag,
     task: AbortHandle,
 }
 
@@ -58,19 +58,19 @@ pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
 }
 
 /// Runs `serve` for each connection. The connections close when the future is dropped.
-pub(super) async fn accept<F: Future<Output = ()> + Send + 'static>(
+pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
-    serve: impl Fn(TcpStream, Activity) -> F,
+    serve: impl Fn(TcpStream, BusyFlag) -> F,
 ) -> Infallible {
     let mut tasks = JoinSet::new();
-    let mut connections = Vec::<Connection>::new();
+    let mut connections = Vec::<OpenConnection>::new();
     loop {
         let accepted = listener.accept().await;
         while tasks.try_join_next().is_some() {}
         connections.retain(|connection| !connection.task.is_finished());
         // An error may mean that the process has no file descriptor left.
         let is_full = connections.len() >= MAX_CONNECTIONS || accepted.is_err();
-        let evicted = is_full.then(|| least_needed(&connections)).flatten();
+        let evicted = is_full.then(|| connection_to_evict(&connections)).flatten();
         if let Some(index) = evicted {
             connections.remove(index).task.abort();
             // Lets that connection close, and the others read their requests.
@@ -78,14 +78,14 @@ pub(super) async fn accept<F: Future<Output = ()> + Send + 'static>(
         }
         match accepted {
             Ok((stream, client)) => {
-                let activity = Activity::default();
+                let activity = BusyFlag::default();
                 let task = tasks.spawn(serve(stream, activity.clone()));
                 let accepted = Instant::now();
                 let client = match client.ip() {
                     IpAddr::V4(address) => address.to_bits().into(),
                     IpAddr::V6(address) => address.to_bits(),
                 };
-                connections.push(Connection { client, accepted, activity, task });
+                connections.push(OpenConnection { client, accepted, activity, task });
             }
             Err(_) if evicted.is_some() => {}
             Err(error) => {
@@ -97,14 +97,14 @@ pub(super) async fn accept<F: Future<Output = ()> + Send + 'static>(
 }
 
 /// The index of the connection to close. `connections` has the oldest first.
-fn least_needed(connections: &[Connection]) -> Option<usize> {
+fn connection_to_evict(connections: &[OpenConnection]) -> Option<usize> {
     let mut counts = BTreeMap::<u128, usize>::new();
     for connection in connections {
         *counts.entry(connection.client).or_default() += 1;
     }
-    let old = Instant::now().checked_sub(TIME_FOR_REQUEST);
+    let old = Instant::now().checked_sub(MIN_IDLE_AGE);
     let rank = |index: &usize| {
-        let Connection { client, accepted, activity, .. } = &connections[*index];
+        let OpenConnection { client, accepted, activity, .. } = &connections[*index];
         let is_idle = Some(*accepted) < old && !activity.0.load(Ordering::Relaxed);
         (counts[client], is_idle)
     };
@@ -125,27 +125,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_client_with_most_connections_loses_its_oldest_idle_one() {
+    async fn eviction_closes_the_oldest_idle_connection_of_the_client_with_most_connections() {
         // For each connection, the oldest first: the client, and whether it is busy, idle or new.
         for (states, expected) in
             [("1i 1i 1i", 0), ("1b 1i 1i", 1), ("1b 1b 1n", 0), ("1i 2b 2b", 1), ("1b 2i 3i 4n", 1)]
         {
             let connection = |state: &str| {
-                let age = if state.ends_with('n') { Duration::ZERO } else { 2 * TIME_FOR_REQUEST };
-                Connection {
+                let age = if state.ends_with('n') { Duration::ZERO } else { 2 * MIN_IDLE_AGE };
+                OpenConnection {
                     client: state.as_bytes()[0].into(),
                     accepted: Instant::now() - age,
-                    activity: Activity(Arc::new(state.ends_with('b').into())),
+                    activity: BusyFlag(Arc::new(state.ends_with('b').into())),
                     task: tokio::spawn(async {}).abort_handle(),
                 }
             };
             let connections = Vec::from_iter(states.split(' ').map(connection));
-            assert_eq!(least_needed(&connections), Some(expected), "{states}");
+            assert_eq!(connection_to_evict(&connections), Some(expected), "{states}");
         }
     }
 
     #[tokio::test]
-    async fn an_ipv4_address_may_be_in_brackets() {
+    async fn binding_accepts_an_ipv4_address_in_brackets() {
         let listener = bind("[127.0.0.1]:0").await.unwrap();
         assert_eq!(listener.local_addr().unwrap().ip().to_string(), "127.0.0.1");
         assert_eq!(without_brackets_around_ipv4("[::1]:9808"), "[::1]:9808");

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 
-use super::{PluginDetails, PluginError};
+use super::{DriverDetails, DriverError};
 use crate::agent::prober::Prober;
 use crate::backoff::{FileId, file_id};
 use crate::storage::node_info::topology_warnings;
@@ -27,17 +27,17 @@ use crate::{Backoff, CallError, Client, PluginInfo, PluginName, check_node};
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// First pause before a driver is asked again. It may have created its socket just before it listens.
-const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A call that node-driver-registrar does not make delays the registration by at most this time.
 /// Charts restart a registrar that has no socket.
-const SLOW_CALL: Duration = Duration::from_secs(2);
+const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
 
-type Results = mpsc::Sender<Result<PluginDetails, PluginError>>;
+type ResultSender = mpsc::Sender<Result<DriverDetails, DriverError>>;
 
 /// What lasts from one attempt to the next.
-struct Progress {
-    results: Results,
+struct CheckProgress {
+    results: ResultSender,
     first_response: Option<Instant>,
     /// Whether the last Probe returned `ready: false`.
     is_starting: bool,
@@ -45,7 +45,7 @@ struct Progress {
     is_offered: bool,
 }
 
-impl Progress {
+impl CheckProgress {
     /// Waits for a call, and offers the driver to the kubelet if it takes longer than `patience`.
     async fn offer_if_slow<T>(
         &mut self,
@@ -56,19 +56,19 @@ impl Progress {
     ) -> T {
         let mut call = pin!(call);
         if !self.is_offered {
-            if let Ok(result) = timeout(patience.max(SLOW_CALL), &mut call).await {
+            if let Ok(result) = timeout(patience.max(SLOW_CALL_THRESHOLD), &mut call).await {
                 return result;
             }
             tracing::warn!("{method} is slow; registering the driver without its result");
             self.is_offered = true;
-            let _ = self.results.send(Ok(PluginDetails { name: name.clone(), node: None })).await;
+            let _ = self.results.send(Ok(DriverDetails { name: name.clone(), node: None })).await;
         }
         call.await
     }
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct PluginCheck {
+pub(super) struct DriverCheck {
     pub(super) plugin: Endpoint,
     /// How long after its first response a driver that is not ready is registered.
     pub(super) readiness_wait: Duration,
@@ -79,37 +79,37 @@ pub(super) struct PluginCheck {
 }
 
 #[derive(PartialEq)]
-struct Answers {
-    plugin: PluginDetails,
+struct DriverReport {
+    plugin: DriverDetails,
     version: String,
     /// What would trouble callers other than the kubelet.
     warnings: Vec<String>,
 }
 
-impl Answers {
+impl DriverReport {
     fn log(&self) {
         tracing::info!(driver = %self.plugin.name, version = self.version, "driver responded");
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     }
 }
 
-impl PluginCheck {
+impl DriverCheck {
     /// Asks whenever the socket is new, the connection was lost, or the driver could not be
     /// registered.
-    pub(super) async fn follow(self, results: Results) -> Infallible {
+    pub(super) async fn check_repeatedly(self, results: ResultSender) -> Infallible {
         let path = self.plugin.path();
         let mut watch = PathWatch::new(path);
-        let mut pause = MIN_PAUSE;
+        let mut pause = MIN_RETRY_DELAY;
         let mut logged = None;
         let mut progress =
-            Progress { results, first_response: None, is_starting: false, is_offered: false };
+            CheckProgress { results, first_response: None, is_starting: false, is_offered: false };
         loop {
             let file = file_id(path);
             let ask = async {
                 // A new connection, because the last one may lead to a process that hangs.
                 let channel = Channel::new(self.plugin.clone(), &ConnectOptions::default());
                 let started = Instant::now();
-                let result = self.run(&channel, &mut progress).await.map(|answers| {
+                let result = self.check_once(&channel, &mut progress).await.map(|answers| {
                     let plugin = answers.plugin.clone();
                     if logged.as_ref() != Some(&answers) {
                         answers.log();
@@ -123,43 +123,43 @@ impl PluginCheck {
                         channel.closed().await;
                         // Some plugins close each connection after a call.
                         sleep_until(started + Duration::from_secs(1)).await;
-                        return pause = MIN_PAUSE;
+                        return pause = MIN_RETRY_DELAY;
                     }
                     // Another socket wakes this up.
-                    Err(PluginError::Down(_)) => pause.min(Duration::from_secs(10)),
+                    Err(DriverError::Down(_)) => pause.min(Duration::from_secs(10)),
                     Err(_) if progress.is_starting => pause.min(Backoff::WHILE_STARTING),
                     Err(_) => pause.clamp(Duration::from_millis(200), Backoff::AFTER_ERROR),
                 };
-                let rest = self.rest_of_wait(&progress);
+                let rest = self.remaining_readiness_wait(&progress);
                 sleep(if rest.is_zero() { pause } else { pause.min(rest) }).await;
                 pause *= 2;
             };
             tokio::select! {
                 () = ask => {}
-                () = replaced(&mut watch, path, file) => pause = MIN_PAUSE,
+                () = wait_until_replaced(&mut watch, path, file) => pause = MIN_RETRY_DELAY,
             }
         }
     }
 
     /// How much longer the registration waits for readiness.
-    fn rest_of_wait(&self, progress: &Progress) -> Duration {
+    fn remaining_readiness_wait(&self, progress: &CheckProgress) -> Duration {
         let waited = progress.first_response.map(|time| time.elapsed());
         self.readiness_wait.saturating_sub(waited.unwrap_or_default())
     }
 
-    async fn run(
+    async fn check_once(
         &self,
         channel: &Channel,
-        progress: &mut Progress,
-    ) -> Result<Answers, PluginError> {
+        progress: &mut CheckProgress,
+    ) -> Result<DriverReport, DriverError> {
         progress.is_starting = false;
         progress.is_offered = false;
         let metrics = &self.prober.metrics;
         let client = Client::with_channel(channel.clone(), self.timeout).count_in(metrics);
         let info =
-            client.plugin_info().await.map_err(|error| call_failed("GetPluginInfo", &error))?;
+            client.plugin_info().await.map_err(|error| to_driver_error("GetPluginInfo", &error))?;
         let name = info.name.parse::<PluginName>();
-        let name = name.map_err(|error| PluginError::Invalid(error.to_string()))?;
+        let name = name.map_err(|error| DriverError::Invalid(error.to_string()))?;
         metrics.set_plugin(&info);
         progress.first_response.get_or_insert_with(Instant::now);
         let mut warnings = match PluginInfo::new(name.clone(), &info.vendor_version) {
@@ -170,20 +170,20 @@ impl PluginCheck {
         warnings.extend(self.path_warnings(&name));
 
         // The kubelet makes neither of the next two calls.
-        let rest = self.rest_of_wait(progress);
+        let rest = self.remaining_readiness_wait(progress);
         match progress
             .offer_if_slow(&name, "GetPluginCapabilities", rest, client.capabilities())
             .await
         {
             Ok(_) => {}
             Err(error @ CallError::Connect(_)) => {
-                return Err(call_failed("GetPluginCapabilities", &error));
+                return Err(to_driver_error("GetPluginCapabilities", &error));
             }
             Err(error) => warnings.push(format!("GetPluginCapabilities failed: {error}")),
         }
 
         let started = Instant::now();
-        let rest = self.rest_of_wait(progress);
+        let rest = self.remaining_readiness_wait(progress);
         let ready = progress.offer_if_slow(&name, "Probe", rest, client.probe()).await;
         let ready = ready.map(|ready| ready != Some(false));
         self.prober.publish(started, ready.as_ref().copied());
@@ -193,36 +193,38 @@ impl PluginCheck {
                     .push("Probe is not implemented, so the upstream sidecars would exit".into());
             }
             Ok(true) => {}
-            _ if self.rest_of_wait(progress).is_zero() => warnings.push(
+            _ if self.remaining_readiness_wait(progress).is_zero() => warnings.push(
                 "the driver is not ready; registering it anyway, so that pods can terminate".into(),
             ),
             Ok(false) => {
                 progress.is_starting = true;
-                return Err(PluginError::NotReady("driver is not ready yet".into()));
+                return Err(DriverError::NotReady("driver is not ready yet".into()));
             }
-            Err(error) => return Err(call_failed("Probe", &error)),
+            Err(error) => return Err(to_driver_error("Probe", &error)),
         }
 
         let patient = Client::with_channel(channel.clone(), self.timeout.max(NODE_INFO_TIMEOUT));
-        let node = node_info(patient.count_in(metrics));
-        let node = match progress.offer_if_slow(&name, "NodeGetInfo", SLOW_CALL, node).await {
-            // The kubelet is already making its own call, and decides.
-            Err(PluginError::Invalid(reason)) if progress.is_offered => {
-                warnings.push(reason);
-                None
-            }
-            result => Some(result?),
-        };
+        let node = get_valid_node_info(patient.count_in(metrics));
+        let node =
+            match progress.offer_if_slow(&name, "NodeGetInfo", SLOW_CALL_THRESHOLD, node).await {
+                // The kubelet is already making its own call, and decides.
+                Err(DriverError::Invalid(reason)) if progress.is_offered => {
+                    warnings.push(reason);
+                    None
+                }
+                result => Some(result?),
+            };
         warnings.extend(node.iter().flat_map(topology_warnings));
-        let plugin = PluginDetails { name, node };
-        Ok(Answers { plugin, version: info.vendor_version, warnings })
+        let plugin = DriverDetails { name, node };
+        Ok(DriverReport { plugin, version: info.vendor_version, warnings })
     }
 
     /// The paths on the host are only a guess, made from the path of the driver's socket.
     fn path_warnings(&self, name: &PluginName) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let Some(registry) = host_registry(&self.host_path)
-            && let Err(error) = Endpoint::from_path(format!("{registry}/{}", socket_name(name)))
+        if let Some(registry) = host_registry_directory(&self.host_path)
+            && let Err(error) =
+                Endpoint::from_path(format!("{registry}/{}", registration_socket_name(name)))
         {
             warnings.push(format!("the driver name may be too long for the kubelet: {error}"));
         }
@@ -238,38 +240,38 @@ impl PluginCheck {
 }
 
 /// The kubelet's `plugins_registry` on the host, as the path of a driver's socket tells it.
-pub(super) fn host_registry(plugin: &Endpoint) -> Option<String> {
+pub(super) fn host_registry_directory(plugin: &Endpoint) -> Option<String> {
     let (root, _) = plugin.path().to_str()?.rsplit_once("/plugins/")?;
     Some(format!("{root}/plugins_registry"))
 }
 
-pub(super) fn socket_name(plugin: &PluginName) -> String {
+pub(super) fn registration_socket_name(plugin: &PluginName) -> String {
     format!("{plugin}-reg.sock")
 }
 
-async fn node_info(client: Client) -> Result<NodeGetInfoResponse, PluginError> {
+async fn get_valid_node_info(client: Client) -> Result<NodeGetInfoResponse, DriverError> {
     let node = client.node_info().await.map_err(|error| match error {
         CallError::Status(_) => {
-            PluginError::Invalid(format!("the kubelet needs NodeGetInfo, which failed: {error}"))
+            DriverError::Invalid(format!("the kubelet needs NodeGetInfo, which failed: {error}"))
         }
-        error => call_failed("NodeGetInfo", &error),
+        error => to_driver_error("NodeGetInfo", &error),
     })?;
-    check_node(&node).map_err(|error| PluginError::Invalid(error.to_string()))?;
+    check_node(&node).map_err(|error| DriverError::Invalid(error.to_string()))?;
     Ok(node)
 }
 
 /// Waits until another file is at the path.
-async fn replaced(watch: &mut PathWatch, path: &Path, file: Option<FileId>) {
+async fn wait_until_replaced(watch: &mut PathWatch, path: &Path, file: Option<FileId>) {
     while file_id(path) == file {
         watch.changed().await;
     }
 }
 
-fn call_failed(method: &str, error: &CallError) -> PluginError {
+fn to_driver_error(method: &str, error: &CallError) -> DriverError {
     match error {
-        CallError::Connect(error) => PluginError::Down(error.to_string()),
-        CallError::Status(_) => PluginError::NotReady(format!("{method} failed: {error}")),
-        _ => PluginError::Down(format!("{method} failed: {error}")),
+        CallError::Connect(error) => DriverError::Down(error.to_string()),
+        CallError::Status(_) => DriverError::NotReady(format!("{method} failed: {error}")),
+        _ => DriverError::Down(format!("{method} failed: {error}")),
     }
 }
 
@@ -278,14 +280,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubtful_paths_are_warnings() {
+    fn a_too_long_host_path_or_a_driver_socket_in_plugins_registry_causes_a_warning() {
         let name = "x".repeat(63).parse().unwrap();
         for (host_path, expected) in [
             ("/var/lib/kubelet/plugins/a/csi.sock", ""),
             ("/var/lib/rancher/k3s/agent/kubelet/plugins/a/csi.sock", "may be too long"),
             ("/var/lib/kubelet/plugins_registry/a/csi.sock", "is in plugins_registry"),
         ] {
-            let check = PluginCheck {
+            let check = DriverCheck {
                 plugin: "/csi/csi.sock".parse().unwrap(),
                 readiness_wait: Duration::ZERO,
                 timeout: Duration::from_secs(1),

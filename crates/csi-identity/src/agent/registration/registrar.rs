@@ -8,9 +8,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use csi_proto::pluginregistration::v1::registration_server::{
-    Registration as RegistrationService, RegistrationServer,
-};
+use csi_proto::pluginregistration::v1::registration_server::{Registration, RegistrationServer};
 use csi_proto::pluginregistration::v1::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
@@ -19,53 +17,53 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout};
 use tonic::service::Routes;
-use tonic::{Request, Response, Status as GrpcStatus};
+use tonic::{Request, Response, Status};
 
-use super::driver_check::{PluginCheck, host_registry, socket_name};
+use super::driver_check::{DriverCheck, host_registry_directory, registration_socket_name};
 use super::state_file::StateFile;
-use super::{Event, KubeletCall, Registration, State, Status};
-use crate::agent::options::READINESS_WAIT;
+use super::{AgentStatus, KubeletCall, RegistrationEvent, RegistrationMachine, RegistrationState};
+use crate::agent::options::DEFAULT_READINESS_WAIT;
 use crate::agent::prober::Prober;
-use crate::client::is_ours;
+use crate::client::is_sent_by_csi_identity;
 use crate::{AgentOptions, Error, PluginName};
 
 /// Registers a driver with the kubelet and keeps it registered.
 #[derive(Debug)]
 pub(crate) struct Registrar {
-    check: PluginCheck,
+    check: DriverCheck,
     options: AgentOptions,
-    registration: Registration,
-    status: watch::Sender<Status>,
+    registration: RegistrationMachine,
+    status: watch::Sender<AgentStatus>,
     /// The same for a `Monitor`, which outlives the registrar.
-    monitored: watch::Sender<Option<Status>>,
+    monitored: watch::Sender<Option<AgentStatus>>,
     state_file: Option<StateFile>,
 }
 
 /// The registration socket. Dropping it removes the file and cuts connections.
-struct Socket {
+struct RegistrationSocket {
     number: u64,
-    server: Server,
+    server: ServerFuture,
     stop: oneshot::Sender<()>,
 }
 
-type Server = Pin<Box<dyn Future<Output = Result<(), ServeError>> + Send>>;
+type ServerFuture = Pin<Box<dyn Future<Output = Result<(), ServeError>> + Send>>;
 
 impl Registrar {
     pub(crate) fn new(
         plugin: Endpoint,
         options: AgentOptions,
         prober: Arc<Prober>,
-        monitored: watch::Sender<Option<Status>>,
+        monitored: watch::Sender<Option<AgentStatus>>,
     ) -> Self {
         let host_path = options.kubelet_registration_path.clone().unwrap_or_else(|| plugin.clone());
-        let directory = host_registry(&host_path)
+        let directory = host_registry_directory(&host_path)
             .unwrap_or_else(|| options.plugin_registration_path.display().to_string());
-        let registration = Registration::new(options.expect_kubelet_within, directory);
+        let registration = RegistrationMachine::new(options.expect_kubelet_within, directory);
         monitored.send_replace(Some(registration.status().clone()));
         Self {
-            check: PluginCheck {
+            check: DriverCheck {
                 plugin,
-                readiness_wait: options.readiness_wait(READINESS_WAIT),
+                readiness_wait: options.readiness_wait(DEFAULT_READINESS_WAIT),
                 timeout: options.timeout,
                 host_path,
                 prober,
@@ -82,7 +80,7 @@ impl Registrar {
         self.check.readiness_wait = self.options.readiness_wait(limit);
     }
 
-    pub(crate) fn status(&self) -> watch::Receiver<Status> {
+    pub(crate) fn status(&self) -> watch::Receiver<AgentStatus> {
         self.status.subscribe()
     }
 
@@ -93,31 +91,31 @@ impl Registrar {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), Error> {
         let (plugin_sender, mut plugin_answers) = mpsc::channel(1);
-        let (call_sender, mut calls) = mpsc::channel::<Call>(16);
-        let mut plugin = pin!(self.check.clone().follow(plugin_sender));
+        let (call_sender, mut calls) = mpsc::channel::<PendingCall>(16);
+        let mut plugin = pin!(self.check.clone().check_repeatedly(plugin_sender));
         let mut shutdown = pin!(shutdown);
-        let mut socket: Option<Socket> = None;
+        let mut socket: Option<RegistrationSocket> = None;
         // Their sockets are removed, but calls are still in flight.
         let mut old_servers = JoinSet::new();
-        self.publish();
+        self.publish_status();
         loop {
-            let wake_at = self.registration.wake_at();
+            let wake_at = self.registration.timer_deadline();
             let mut answer = None;
             let event = tokio::select! {
                 () = &mut shutdown => return Ok(()),
                 never = &mut plugin => match never {},
-                Some(plugin) = plugin_answers.recv() => Event::Plugin(plugin),
+                Some(plugin) = plugin_answers.recv() => RegistrationEvent::Driver(plugin),
                 Some(call) = calls.recv() => {
                     answer = Some(call.answer);
-                    Event::Kubelet(call.socket, call.call)
+                    RegistrationEvent::Kubelet(call.socket, call.call)
                 }
-                event = socket_deleted(&mut socket) => event,
-                () = timeout_at(wake_at) => Event::Timeout,
+                event = wait_for_socket_deletion(&mut socket) => event,
+                () = sleep_until_deadline(wake_at) => RegistrationEvent::Timeout,
                 Some(_) = old_servers.join_next() => continue,
             };
             self.registration.handle(event, Instant::now());
 
-            let wanted = self.registration.socket().map(|(number, _)| number);
+            let wanted = self.registration.wanted_socket().map(|(number, _)| number);
             let mut result = Ok(());
             if socket.as_ref().map(|socket| socket.number) == wanted {
                 if let Some(answer) = answer {
@@ -135,32 +133,35 @@ impl Registrar {
             }
             if *self.registration.status() != *self.status.borrow() {
                 self.registration.status().log();
-                self.publish();
+                self.publish_status();
             }
             result?;
             let status = self.registration.status();
-            if status.state == State::Refused && self.options.exit_on_refusal {
+            if status.state == RegistrationState::Refused && self.options.exit_on_refusal {
                 return Err(Error::Refused(status.reason.clone()));
             }
         }
     }
 
     /// Creates the socket that the state machine asks for, if any.
-    fn create_socket(&mut self, calls: &mpsc::Sender<Call>) -> Result<Option<Socket>, Error> {
-        let Some((number, plugin)) = self.registration.socket() else { return Ok(None) };
+    fn create_socket(
+        &mut self,
+        calls: &mpsc::Sender<PendingCall>,
+    ) -> Result<Option<RegistrationSocket>, Error> {
+        let Some((number, plugin)) = self.registration.wanted_socket() else { return Ok(None) };
         let directory = &self.options.plugin_registration_path;
-        let listener = match bind(directory, &plugin.name) {
+        let listener = match bind_registration_socket(directory, &plugin.name) {
             Ok(listener) => listener,
             Err(reason) => {
                 // Where a directory is mounted, its path leads to it even after it was deleted.
                 let is_removed = fs::metadata(directory).is_ok_and(|it| it.nlink() == 0);
                 let removed = Error::RegistryRemoved(directory.clone());
                 let reason = if is_removed { removed.to_string() } else { reason };
-                self.registration.handle(Event::SocketBlocked(reason), Instant::now());
+                self.registration.handle(RegistrationEvent::SocketBlocked(reason), Instant::now());
                 return if is_removed { Err(removed) } else { Ok(None) };
             }
         };
-        let service = Service {
+        let service = KubeletService {
             socket: number,
             info: PluginInfo {
                 r#type: "CSIPlugin".into(),
@@ -179,11 +180,11 @@ impl Registrar {
         let routes = Routes::new(RegistrationServer::new(service));
         let (stop, stopped) = oneshot::channel::<()>();
         let server = grpc_socket::serve(listener, routes, options, async { _ = stopped.await });
-        self.registration.handle(Event::SocketCreated, Instant::now());
-        Ok(Some(Socket { number, server: Box::pin(server), stop }))
+        self.registration.handle(RegistrationEvent::SocketCreated, Instant::now());
+        Ok(Some(RegistrationSocket { number, server: Box::pin(server), stop }))
     }
 
-    fn publish(&mut self) {
+    fn publish_status(&mut self) {
         let status = self.registration.status();
         if let Some(file) = &mut self.state_file
             && let Err(error) = file.write(status)
@@ -201,8 +202,8 @@ impl Drop for Registrar {
     }
 }
 
-fn bind(directory: &Path, plugin: &PluginName) -> Result<Listener, String> {
-    let endpoint = Endpoint::from_path(directory.join(socket_name(plugin)))
+fn bind_registration_socket(directory: &Path, plugin: &PluginName) -> Result<Listener, String> {
+    let endpoint = Endpoint::from_path(directory.join(registration_socket_name(plugin)))
         .map_err(|error| error.to_string())?;
     Listener::bind_watched(&endpoint, &BindOptions::default()).map_err(|error| match error {
         BindError::InUse { .. } => {
@@ -212,16 +213,16 @@ fn bind(directory: &Path, plugin: &PluginName) -> Result<Listener, String> {
     })
 }
 
-async fn socket_deleted(socket: &mut Option<Socket>) -> Event {
+async fn wait_for_socket_deletion(socket: &mut Option<RegistrationSocket>) -> RegistrationEvent {
     let Some(running) = socket else { return pending().await };
     if let Err(error) = (&mut running.server).await {
         tracing::warn!(%error, "replacing the registration socket");
     }
     *socket = None;
-    Event::SocketDeleted
+    RegistrationEvent::SocketDeleted
 }
 
-async fn timeout_at(at: Option<Instant>) {
+async fn sleep_until_deadline(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at.into()).await,
         None => pending().await,
@@ -230,7 +231,7 @@ async fn timeout_at(at: Option<Instant>) {
 
 /// A call of the kubelet. It is answered if the socket is still offered afterwards.
 #[derive(Debug)]
-struct Call {
+struct PendingCall {
     socket: u64,
     call: KubeletCall,
     answer: oneshot::Sender<()>,
@@ -238,28 +239,28 @@ struct Call {
 
 /// What the kubelet calls on the registration socket.
 #[derive(Debug)]
-struct Service {
+struct KubeletService {
     socket: u64,
     info: PluginInfo,
-    calls: mpsc::Sender<Call>,
+    calls: mpsc::Sender<PendingCall>,
 }
 
-impl Service {
-    async fn handle(&self, call: KubeletCall) -> Result<(), GrpcStatus> {
+impl KubeletService {
+    async fn forward_to_registrar(&self, call: KubeletCall) -> Result<(), Status> {
         let (answer, answered) = oneshot::channel();
-        let _ = self.calls.send(Call { socket: self.socket, call, answer }).await;
-        answered.await.map_err(|_| GrpcStatus::unavailable("driver is down"))
+        let _ = self.calls.send(PendingCall { socket: self.socket, call, answer }).await;
+        answered.await.map_err(|_| Status::unavailable("driver is down"))
     }
 }
 
 #[tonic::async_trait]
-impl RegistrationService for Service {
+impl Registration for KubeletService {
     async fn get_info(
         &self,
         request: Request<InfoRequest>,
-    ) -> Result<Response<PluginInfo>, GrpcStatus> {
-        if !is_ours(&request) {
-            self.handle(KubeletCall::GetInfo).await?;
+    ) -> Result<Response<PluginInfo>, Status> {
+        if !is_sent_by_csi_identity(&request) {
+            self.forward_to_registrar(KubeletCall::GetInfo).await?;
         }
         Ok(Response::new(self.info.clone()))
     }
@@ -267,14 +268,14 @@ impl RegistrationService for Service {
     async fn notify_registration_status(
         &self,
         request: Request<RegistrationStatus>,
-    ) -> Result<Response<RegistrationStatusResponse>, GrpcStatus> {
+    ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let RegistrationStatus { plugin_registered, error } = request.into_inner();
         let call = match plugin_registered {
             true => KubeletCall::Accepted,
             false => KubeletCall::Refused(error),
         };
         // A socket that was refused is removed.
-        let _ = self.handle(call).await;
+        let _ = self.forward_to_registrar(call).await;
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }

@@ -5,9 +5,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::Status;
+use super::AgentStatus;
 
-impl Status {
+impl AgentStatus {
     /// Reads the state file of a running agent.
     ///
     /// # Errors
@@ -46,7 +46,7 @@ impl StateFile {
     }
 
     /// Replaces the file, so that readers always find a whole one.
-    pub(super) fn write(&mut self, status: &Status) -> io::Result<()> {
+    pub(super) fn write(&mut self, status: &AgentStatus) -> io::Result<()> {
         let mut draft = self.path.clone().into_os_string();
         draft.push(".new");
         let file = File::create(&draft)?;
@@ -78,14 +78,14 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-    use crate::State;
+    use crate::RegistrationState;
 
     #[test]
-    fn a_file_can_be_read_while_it_is_replaced() {
+    fn the_state_file_can_be_read_while_the_agent_replaces_it() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("state.json");
-        let status = Status {
-            state: State::Registered,
+        let status = AgentStatus {
+            state: RegistrationState::Registered,
             reason: String::new(),
             problem: false,
             since: SystemTime::UNIX_EPOCH,
@@ -96,7 +96,7 @@ mod tests {
         thread::scope(|scope| {
             let writer = scope.spawn(|| (0..300).for_each(|_| file.write(&status).unwrap()));
             while !writer.is_finished() {
-                assert_eq!(Status::read(&path).unwrap(), status);
+                assert_eq!(AgentStatus::read(&path).unwrap(), status);
             }
         });
     }

@@ -11,7 +11,7 @@ pub(super) struct PublicKey {
 }
 
 impl PublicKey {
-    pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    pub(super) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         // rustls reads X.509 version 1 only as a trust anchor.
         let mut store = RootCertStore::empty();
         store.add(certificate.clone()).ok()?;
@@ -67,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_a_whole_value_is_split_off(length in 0..600_u16, rest: Vec<u8>) {
+        fn split_der_splits_a_complete_value_and_rejects_a_truncated_value(length in 0..600_u16, rest: Vec<u8>) {
             let head = match length.to_be_bytes() {
                 [0, low @ ..0x80] => vec![3, low],
                 [0, low] => vec![3, 0x81, low],
