@@ -1,4 +1,4 @@
-//! The Identity service alone, on the socket in `CSI_ENDPOINT`.
+//! A driver that serves only the Identity service, on the socket in `CSI_ENDPOINT`.
 
 use csi_identity::{Check, Options, Plugin, Service};
 

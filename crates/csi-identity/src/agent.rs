@@ -1,4 +1,15 @@
-//! Registers a driver with the kubelet and reports its health, in the driver's process or next to it.
+//! The agent, which registers a driver with the kubelet and serves the driver's health over HTTP.
+//!
+//! The agent replaces node-driver-registrar and livenessprobe. It runs in the driver's process or
+//! next to that process, and always calls the driver through the driver's socket.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`options`] | the settings of the agent |
+//! | [`registration`] | registers the driver with the kubelet |
+//! | [`health`] | serves the health endpoints and `/metrics` |
+//! | [`prober`] | calls Probe, once for all concurrent callers |
+//! | [`monitor`] | shows the readiness and the registration to other code in the process |
 
 mod health;
 pub(crate) mod monitor;
@@ -23,16 +34,19 @@ use self::registration::Registrar;
 use crate::signals::until_signal;
 use crate::{AgentOptions, AgentStatus, Checks, Error, Metrics, Monitor, ReadinessHandle};
 
-/// Registers the driver at an endpoint and reports its health, until it is stopped.
+/// An agent that registers a driver with the kubelet, and serves the driver's health and metrics
+/// over HTTP.
 ///
 /// Use an agent for a driver in another process. [`Plugin::run`](crate::Plugin::run) already
 /// includes registration and health checks.
 #[derive(Debug)]
 pub struct Agent {
+    /// The registrar, or `None` if registration is off.
     registrar: Option<Registrar>,
     health: Arc<HealthServer>,
     monitor: Monitor,
     checks: Checks,
+    /// The open HTTP ports. Each port serves all health endpoints and the metrics.
     listeners: Vec<TcpListener>,
     is_in_plugin: bool,
 }
@@ -49,7 +63,8 @@ impl Agent {
         Self::bind_with_monitor(plugin, options, Monitor::with_prober(prober)).await
     }
 
-    /// Shares its Probes and metrics with the driver.
+    /// Creates an agent that uses an existing monitor, and opens the agent's HTTP ports. An agent
+    /// in the driver's process shares its Probe calls and metrics with the driver in this way.
     pub(crate) async fn bind_with_monitor(
         plugin: Endpoint,
         options: AgentOptions,
@@ -73,8 +88,11 @@ impl Agent {
         Ok(Self { registrar, health, monitor, checks, listeners, is_in_plugin: false })
     }
 
-    /// For an agent in the driver's own process. If only a new container helps, it lets `/livez`
-    /// fail, so that the driver works until the restart. Without HTTP it ends.
+    /// Marks the agent as running in the driver's own process.
+    ///
+    /// If the registration directory is deleted, this agent fails `/livez` instead of stopping, so
+    /// that the driver keeps working until Kubernetes restarts the container. An agent without an
+    /// HTTP port still stops with an error.
     pub(crate) fn in_driver_process(self) -> Self {
         Self { is_in_plugin: true, ..self }
     }
@@ -98,7 +116,7 @@ impl Agent {
         self.registrar.as_ref().map(Registrar::status)
     }
 
-    /// Returns the metrics of `/metrics`, so that you can add your own.
+    /// Returns the metrics that `/metrics` serves, so that you can add your own metrics.
     pub fn metrics(&self) -> Metrics {
         self.monitor.metrics()
     }
@@ -119,13 +137,14 @@ impl Agent {
         self.checks.clone()
     }
 
-    /// Returns a handle that sets the readiness or fault of further parts. These parts have the
-    /// same effects as [`checks`](Self::checks).
+    /// Returns a handle with which your code can report the readiness or fault of additional named
+    /// parts, such as a configuration file. These parts have the same effects as
+    /// [`checks`](Self::checks).
     pub fn readiness(&self) -> ReadinessHandle {
         self.monitor.prober.checks.clone()
     }
 
-    /// Runs until SIGTERM or SIGINT. The kubelet then deregisters the driver.
+    /// Runs the agent until SIGTERM or SIGINT. The kubelet then deregisters the driver.
     ///
     /// # Errors
     ///
@@ -135,7 +154,8 @@ impl Agent {
         until_signal(|shutdown| self.run_until(shutdown)).await
     }
 
-    /// Like [`run`](Self::run), but stops when `shutdown` completes.
+    /// Runs the agent like [`run`](Self::run), but stops when `shutdown` completes. Use this method
+    /// only if your code handles signals itself.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Spaces out the calls to a driver that keeps failing.
+//! Exponential backoff between calls to a driver that keeps failing.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,12 +8,14 @@ use std::time::Duration;
 use grpc_socket::Endpoint;
 use tokio::time::{Instant, sleep};
 
+/// The delay before the first retry.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 
 /// Device, inode and time of the last change, because inodes are reused.
 pub(crate) type FileId = (u64, u64, i64, i64);
 
-/// Growing pauses, which start over when the driver has a new socket.
+/// An exponential backoff for calls to a driver. The backoff resets when the driver's socket is
+/// created, replaced or deleted, which usually means that the driver has restarted.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Backoff {
@@ -23,12 +25,15 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The longest pause after an error. The call may log in to an array, from every node.
+    /// The maximum delay after a call has returned an error. The delay is long because each call
+    /// may log in to a storage array, and every node makes these calls.
     pub const AFTER_ERROR: Duration = Duration::from_secs(30);
-    /// The longest pause after `ready: false`, as in the upstream sidecars.
+    /// The maximum delay after Probe has returned `ready: false`. The upstream sidecars use the
+    /// same delay.
     pub const WHILE_STARTING: Duration = Duration::from_secs(1);
 
-    /// Creates the backoff before the first call.
+    /// Creates a backoff for the driver at `endpoint`. Create the backoff before the first call, so
+    /// that it notices a restart of the driver during that call.
     pub fn new(endpoint: Endpoint) -> Self {
         Self { socket: file_id(endpoint.path()), endpoint, pause: FIRST_DELAY }
     }
@@ -47,6 +52,7 @@ impl Backoff {
     }
 }
 
+/// Returns the ID of the file at `path`, or `None` if the file is missing or inaccessible.
 pub(crate) fn file_id(path: &Path) -> Option<FileId> {
     let file = fs::metadata(path).ok()?;
     Some((file.dev(), file.ino(), file.ctime(), file.ctime_nsec()))

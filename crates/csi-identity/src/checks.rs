@@ -1,4 +1,10 @@
-//! Background checks that set the readiness.
+//! Background checks of a driver's dependencies, whose results set the driver's readiness.
+//!
+//! A check runs once per interval. It starts in the failing state, and changes its state only after
+//! enough consecutive runs have had the opposite result: `success_threshold` runs to pass, and
+//! `failure_threshold` runs to fail. Only a result that matches the current state is published.
+//!
+//! Both a [`Plugin`](crate::Plugin) and an [`Agent`](crate::Agent) run checks, through [`Checks`].
 
 mod actions;
 mod blocking_call;
@@ -26,12 +32,13 @@ pub use self::check_set::Checks;
 use self::network::HttpCheck;
 use crate::{InvalidValue, Readiness};
 
+/// The default time between two runs of a check.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Whether a check passes, or why it fails.
+/// The result of one run of a check. The error is the human-readable reason for the failure.
 type CheckResult = Result<(), String>;
 
-/// Something the driver depends on, checked in the background while the driver runs.
+/// A background check of something that the driver depends on, such as a storage array.
 ///
 /// The driver is considered to be starting until all checks have passed. After that, [`OnFailure`]
 /// decides what a failed check means. A check runs once per interval, however often Probe is
@@ -43,7 +50,7 @@ type CheckResult = Result<(), String>;
 /// use csi_identity::{Check, OnFailure, Plugin};
 ///
 /// let array = Check::http("http://array.acme.io/health")?.interval(Duration::from_secs(10));
-/// // It runs in the same container, so a restart brings it back.
+/// // The daemon runs in the driver's container, so restarting the container restarts the daemon.
 /// let daemon = Check::exec(["pidof", "diskd"]).on_failure(OnFailure::Error);
 /// let plugin =
 ///     Plugin::new("disk.acme.io", "1.2.3")?.check("array", array).check("daemon", daemon);
@@ -58,10 +65,11 @@ pub struct Check {
     failure_threshold: u32,
     success_threshold: u32,
     on_failure: OnFailure,
+    /// Whether a failure of this check is reported as a fault, which leaves the driver ready.
     is_optional: bool,
 }
 
-/// What a failed check means, once the driver has been ready.
+/// The effect of a failed check on the driver, after the driver has been ready once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
     /// The driver is broken, and a restart may help. Probe and `/livez` fail. This is the default
@@ -75,7 +83,7 @@ pub enum OnFailure {
 }
 
 impl Check {
-    /// Passes if `host:port` accepts a connection.
+    /// Creates a check that passes if `host:port` accepts a TCP connection.
     ///
     /// # Errors
     ///
@@ -89,8 +97,8 @@ impl Check {
         }
     }
 
-    /// Passes if a GET request for a URL returns a status from 200 to 399. It does not follow
-    /// redirects.
+    /// Creates a check that passes if a GET request for `url` returns a status from 200 to 399. The
+    /// check does not follow redirects.
     ///
     /// # Errors
     ///
@@ -124,32 +132,33 @@ impl Check {
         }))))
     }
 
-    /// Passes if a command exits with 0. The command runs without a shell. At the timeout, its
-    /// whole process group is killed.
+    /// Creates a check that passes if a command exits with 0. The command runs without a shell. At
+    /// the timeout, the command's whole process group is killed.
     ///
-    /// The last line of the command's stderr becomes the reason of a failure. Anyone who can reach the
-    /// HTTP port can read that reason, so the line must not contain secrets.
+    /// The last line of the command's stderr becomes the reason of a failure. Anyone who can reach
+    /// the HTTP port can read that reason, so the line must not contain secrets.
     pub fn exec<T: Into<OsString>>(command: impl IntoIterator<Item = T>) -> Self {
         Self::new(CheckAction::Exec(command.into_iter().map(Into::into).collect()))
     }
 
-    /// Passes if something exists at a path.
+    /// Creates a check that passes if a file, directory or device exists at `path`.
     pub fn path(path: impl Into<PathBuf>) -> Self {
         Self::new(CheckAction::Path(path.into()))
     }
 
-    /// Passes if a filesystem is mounted at a path.
+    /// Creates a check that passes if a filesystem is mounted at `path`.
     pub fn mount(path: impl Into<PathBuf>) -> Self {
         Self::new(CheckAction::Mount { path: path.into(), fs_type: None })
     }
 
-    /// Passes if a function returns `Ok`. It may block.
+    /// Creates a check that passes if the given function returns `Ok`. The function runs on its own
+    /// thread, so it may block.
     pub fn function(check: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
         Self::new(CheckAction::Function(CheckFunction(Arc::new(check))))
     }
 
-    /// Passes if a gRPC server on a Unix socket reports that it is ready. The check calls CSI's
-    /// Probe, or `grpc.health.v1` if the server has no Probe.
+    /// Creates a check that passes if a gRPC server on a Unix socket reports that it is ready. The
+    /// check calls CSI's Probe, or `grpc.health.v1` if the server has no Probe.
     pub fn grpc(endpoint: Endpoint) -> Self {
         Self::new(CheckAction::Grpc { endpoint, health_service: None })
     }
@@ -185,8 +194,8 @@ impl Check {
         }
     }
 
-    /// Sets the status that an [`http`](Self::http) check expects, such as 401 for a server that
-    /// requires a login.
+    /// Sets the HTTP status code that an [`http`](Self::http) check expects, such as 401 for a
+    /// server that requires a login.
     pub fn status(mut self, expected: u16) -> Self {
         self.http_checks().for_each(|http| http.status = Some(expected));
         self
@@ -200,22 +209,27 @@ impl Check {
     }
 
     /// Makes an HTTPS check trust the certificates in this PEM file instead of the system's
-    /// certificates. It is read for each run. If it holds the server's own certificate, the name in
-    /// that certificate does not matter.
+    /// certificates. Each run of the check reads the file again. If the file holds the server's own
+    /// certificate, the name in that certificate does not matter.
     #[cfg(feature = "https")]
     pub fn ca_file(self, file: impl Into<PathBuf>) -> Self {
         let file = file.into();
         self.with_tls(|tls| tls.ca_file = Some(file.clone()))
     }
 
-    /// Returns the CA files of all alternatives, so that relative paths can be resolved.
+    /// Returns mutable references to the CA file paths of this check and its alternatives, so that
+    /// the caller can resolve relative paths.
     #[cfg(feature = "https")]
     #[doc(hidden)]
     pub fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         self.http_checks().filter_map(|http| http.tls.as_mut()?.ca_file.as_mut())
     }
 
-    /// Fails if a CA file cannot be read, or has no certificate.
+    /// Checks that a CA file is usable for HTTPS checks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, or if the file contains no certificate in PEM format.
     #[cfg(feature = "https")]
     #[doc(hidden)]
     pub fn validate_ca_file(file: &std::path::Path) -> std::io::Result<()> {
@@ -255,14 +269,14 @@ impl Check {
         self
     }
 
-    /// Sets the time between two runs. The default is 5 seconds. As in Kubernetes, zero means the
-    /// default.
+    /// Sets the time between two runs of the check. The default is 5 seconds. As in a Kubernetes
+    /// probe, zero means the default.
     pub fn interval(mut self, interval: Duration) -> Self {
         self.interval = if interval.is_zero() { DEFAULT_INTERVAL } else { interval };
         self
     }
 
-    /// Sets the time limit of one run. The default is 5 seconds.
+    /// Sets the timeout of one run of the check. The default is 5 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -280,8 +294,9 @@ impl Check {
         self
     }
 
-    /// Sets what a failure means. By default, only a failed [`function`](Self::function) is an
-    /// error.
+    /// Sets the effect of a failed check on the driver. By default, a failed
+    /// [`function`](Self::function) check makes the driver broken, and any other failed check makes
+    /// the driver wait.
     pub fn on_failure(mut self, on_failure: OnFailure) -> Self {
         self.on_failure = on_failure;
         self
@@ -295,6 +310,7 @@ impl Check {
         self
     }
 
+    /// Returns the HTTP and HTTPS actions among the alternatives of this check.
     fn http_checks(&mut self) -> impl Iterator<Item = &mut HttpCheck> {
         self.probes.iter_mut().filter_map(|probe| match probe {
             CheckAction::Http(http) => Some(&mut **http),
@@ -302,13 +318,15 @@ impl Check {
         })
     }
 
+    /// Applies `change` to the TLS settings of each HTTPS action of this check.
     #[cfg(feature = "https")]
     fn with_tls(mut self, change: impl FnMut(&mut tls::TlsSettings)) -> Self {
         self.http_checks().filter_map(|http| http.tls.as_mut()).for_each(change);
         self
     }
 
-    /// Checks until the future is dropped, and publishes each result that counts.
+    /// Runs the check once per interval until the future is dropped. Calls `publish` with each
+    /// result, except for changed results that have not reached their threshold yet.
     async fn run(&self, mut publish: impl FnMut(CheckResult)) -> Infallible {
         let turns = Vec::from_iter(self.probes.iter().map(|_| BlockingCallLock::default()));
         let mut streak = ResultStreak::default();
@@ -342,7 +360,8 @@ impl Check {
         Err(reasons.join(", and "))
     }
 
-    /// Whether enough results in a row agree with this one.
+    /// Adds the result of a run to `streak`, and returns whether to publish that result. A changed
+    /// result is published only when it has reached the failure threshold or the success threshold.
     fn record_result(&self, streak: &mut ResultStreak, has_passed: bool) -> bool {
         streak.changes = if has_passed == streak.passing { 0 } else { streak.changes + 1 };
         let threshold = if has_passed { self.success_threshold } else { self.failure_threshold };
@@ -352,7 +371,8 @@ impl Check {
         has_passed == streak.passing
     }
 
-    /// What a failure means for the driver.
+    /// Returns the readiness that a failure of this check causes. During the driver's startup, a
+    /// failed check only makes the driver wait.
     fn readiness_after_failure(&self, reason: String, has_started: bool) -> Readiness {
         match self.on_failure {
             OnFailure::Error if has_started => Readiness::broken(reason),
@@ -361,7 +381,7 @@ impl Check {
     }
 }
 
-/// Results in a row.
+/// The state of a check, and the progress towards the threshold that changes this state.
 #[derive(Debug, Default)]
 struct ResultStreak {
     passing: bool,
@@ -378,7 +398,8 @@ mod tests {
         let check = |failures, successes| {
             Check::path("/x").failure_threshold(failures).success_threshold(successes)
         };
-        // Results and what is known after each: + ready, - not ready, . as before.
+        // Each character is one run. `+` is a success, and `-` is a failure. In the expected
+        // string, `.` means that the result of the run is not published.
         for (check, results, expected) in [
             (check(3, 1), "+", "+"),
             (check(3, 1), "-+", "-+"),

@@ -1,4 +1,5 @@
-//! Calls any CSI driver.
+//! A gRPC client for the Identity service, NodeGetInfo and the registration socket of any CSI
+//! driver.
 
 use std::error::Error;
 use std::iter::successors;
@@ -22,7 +23,8 @@ use crate::identity::service::FAULTS_KEY;
 use crate::metrics::{Counted, Metrics};
 use crate::text::one_line;
 
-/// Tells an agent that no kubelet is calling.
+/// The `user-agent` of this client's GetInfo calls. An agent uses the value to distinguish these
+/// calls from calls of the kubelet.
 const USER_AGENT: &str = "csi-identity";
 
 /// A client for any CSI driver. It connects at the first call, and again when the driver restarts.
@@ -35,8 +37,8 @@ const USER_AGENT: &str = "csi-identity";
 ///
 /// use csi_identity::Client;
 ///
-/// let plugin = Client::new("unix:///csi/csi.sock".parse()?, Duration::from_secs(3));
-/// println!("{}", plugin.plugin_info().await?.name);
+/// let client = Client::new("unix:///csi/csi.sock".parse()?, Duration::from_secs(3));
+/// println!("{}", client.plugin_info().await?.name);
 /// # Ok(())
 /// # }
 /// ```
@@ -46,10 +48,10 @@ pub struct Client {
     timeout: Duration,
 }
 
-/// Why a call failed.
+/// Error returned when a call of a [`Client`] fails.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The client could not connect.
+    /// The client could not connect to the driver's socket.
     #[error(transparent)]
     Connect(ConnectError),
     /// The driver did not respond in time.
@@ -69,12 +71,13 @@ impl Client {
         Self::with_channel(Channel::new(endpoint, &ConnectOptions::default()), timeout)
     }
 
-    /// Uses an existing channel, for example one with another `:authority`.
+    /// Creates a client that uses an existing channel, for example a channel with another
+    /// `:authority`. Use [`new`](Self::new) if the default channel is enough.
     pub fn with_channel(channel: Channel, timeout: Duration) -> Self {
         Self { channel: Metrics::default().count(channel), timeout }
     }
 
-    /// Adds the calls to these metrics.
+    /// Records the duration and gRPC code of this client's calls in `metrics`.
     pub fn count_in(self, metrics: &Metrics) -> Self {
         Self { channel: self.channel.count_in(metrics), ..self }
     }
@@ -99,7 +102,8 @@ impl Client {
         self.wait_for_message(client.get_plugin_capabilities(GetPluginCapabilitiesRequest {})).await
     }
 
-    /// Calls Probe and returns its field `ready`. `None` means that the driver is ready.
+    /// Calls Probe and returns the field `ready` of the response. `None` means that the driver has
+    /// omitted the field, which CSI defines as ready.
     ///
     /// # Errors
     ///
@@ -109,8 +113,8 @@ impl Client {
         Ok(self.probe_with_faults().await?.0)
     }
 
-    /// Calls Probe, and also returns the driver's [faults](crate::ReadinessHandle::set_fault) as
-    /// one line.
+    /// Calls Probe like [`probe`](Self::probe), and also returns the driver's
+    /// [faults](crate::ReadinessHandle::set_fault) as one line.
     ///
     /// # Errors
     ///
@@ -148,6 +152,8 @@ impl Client {
         self.wait_for_message(client.get_info(request)).await
     }
 
+    /// Waits for a call until the client's timeout, and returns the response message without its
+    /// metadata.
     async fn wait_for_message<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
@@ -155,6 +161,7 @@ impl Client {
         self.wait_for_response(call).await.map(Response::into_inner)
     }
 
+    /// Waits for a call until the client's timeout, and returns the response with its metadata.
     async fn wait_for_response<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
@@ -169,7 +176,7 @@ impl Client {
     }
 }
 
-/// Whether [`Client::registration_info`] made this call, and not a kubelet.
+/// Returns whether a GetInfo request comes from [`Client::registration_info`] instead of a kubelet.
 pub(crate) fn is_sent_by_csi_identity<T>(request: &Request<T>) -> bool {
     request.metadata().get("user-agent").is_some_and(|agent| agent == USER_AGENT)
 }
@@ -187,7 +194,8 @@ impl From<Status> for CallError {
     }
 }
 
-/// The name of a gRPC code as the specification writes it, such as `FAILED_PRECONDITION`.
+/// Returns the name of a gRPC code as the CSI specification writes it, such as
+/// `FAILED_PRECONDITION`.
 #[doc(hidden)]
 pub fn code_name(code: Code) -> String {
     let mut name = String::new();

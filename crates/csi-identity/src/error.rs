@@ -1,4 +1,4 @@
-//! Why a driver or an agent stopped.
+//! The errors that stop a driver or an agent, and the error for invalid values.
 
 /// Error returned by [`Plugin::run`](crate::Plugin::run) and [`Agent::run`](crate::Agent::run).
 #[derive(Debug, thiserror::Error)]
@@ -9,10 +9,10 @@ pub enum Error {
     /// The driver's socket cannot be bound.
     #[error(transparent)]
     Bind(#[from] grpc_socket::BindError),
-    /// The server failed.
+    /// The gRPC server failed.
     #[error(transparent)]
     Serve(#[from] grpc_socket::ServeError),
-    /// The process cannot receive SIGTERM and SIGINT.
+    /// The handlers for SIGTERM and SIGINT cannot be installed.
     #[error("cannot listen for signals: {0}")]
     Signal(#[from] std::io::Error),
     /// The HTTP port cannot be opened.
@@ -31,7 +31,7 @@ pub enum Error {
     /// the new directory.
     #[error("{} was removed while it was mounted here; restart the container", .0.display())]
     RegistryRemoved(std::path::PathBuf),
-    /// A second signal arrived before all calls had finished.
+    /// A second SIGTERM or SIGINT arrived before all running calls had finished.
     #[error("stopped by a second signal")]
     Aborted,
 }
@@ -40,8 +40,11 @@ pub enum Error {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {what} {value:?}: expected {expected}")]
 pub struct InvalidValue {
+    /// The kind of value, such as `driver name`.
     what: &'static str,
+    /// The rejected value.
     value: String,
+    /// A description of the valid values, such as `1 to 63 characters`.
     expected: &'static str,
 }
 

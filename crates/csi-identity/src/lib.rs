@@ -36,7 +36,20 @@
 //! # Adding a service
 //!
 //! Use [`Plugin::with`]. It takes the services of `csi-volumes` and `csi-node`, which implement the
-//! gRPC calls for you. The other methods are for special cases:
+//! gRPC calls for you:
+//!
+//! ```
+//! use csi_identity::{InvalidValue, Plugin, StorageService};
+//!
+//! fn driver(
+//!     controller: impl StorageService, // a `ControllerService` of csi-volumes
+//!     node: impl StorageService,       // a `NodeService` of csi-node
+//! ) -> Result<Plugin, InvalidValue> {
+//!     Ok(Plugin::new("disk.acme.io", "1.2.3")?.with(controller).with(node))
+//! }
+//! ```
+//!
+//! The other methods are for special cases:
 //!
 //! | case | use |
 //! |---|---|
@@ -74,6 +87,9 @@
 //! | [`waiting`](Readiness::waiting): starting, or a dependency is down | `ready: false` | retry every second |
 //! | [`broken`](Readiness::broken): only a restart helps | FAILED_PRECONDITION, `NOT_READY: <reason>` | exit |
 //!
+//! Add a check with [`Plugin::check`]. Use [`Plugin::checks`] only if the checks change while the
+//! driver runs.
+//!
 //! The kubelet never calls Probe. Use [`Plugin::gate_on_readiness`] to reject storage calls while
 //! the driver is not ready. With the feature gate `CSIVolumeHealth`, the kubelet calls
 //! NodeGetStorageHealth, which lists each part that is not ready. The list also includes each
@@ -87,7 +103,7 @@
 //! also run [checks](Agent::checks) for a driver whose Probe checks nothing.
 //!
 //! If [`AgentOptions::http_endpoint`] is set, `/metrics` serves Prometheus metrics. Add your own
-//! with [`Metrics`]. A [`Monitor`] lets your code follow readiness and registration.
+//! with [`Metrics`]. A [`Monitor`] lets your code watch readiness and registration.
 //!
 //! # Features
 //!
@@ -108,7 +124,7 @@
 //! `clap` with its feature. [`proto`] re-exports `prost` and `prost_types`, and `csi-controllers`
 //! re-exports `kube`.
 //!
-//! Before 1.0, we move to a new major version of such a crate only in a new minor version of ours,
+//! Before 1.0, this crate moves to a new major version of these crates only in a new minor version,
 //! such as 0.3. A change from tonic 0.14 to 0.15 is a major version in this sense. The [upgrade
 //! page] lists each such move. Write `csi_identity::tonic` instead of adding your own dependency,
 //! and your driver always uses the same version as this crate.

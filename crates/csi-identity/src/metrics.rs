@@ -1,4 +1,5 @@
-//! Numbers for Prometheus, and a way to count calls to the driver.
+//! The Prometheus metrics of a driver, and a gRPC client wrapper that records calls in these
+//! metrics.
 
 mod process;
 
@@ -20,14 +21,17 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
-/// Upper bounds in seconds. These are the ones of csi-lib-utils, so that its dashboards fit.
+/// The histogram buckets for the duration of CSI calls, as upper bounds in seconds. They equal the
+/// buckets of csi-lib-utils, so that dashboards for the upstream sidecars keep working.
 const OPERATION_BUCKETS: [f64; 13] =
     [0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 25.0, 50.0, 120.0, 300.0, 600.0];
+/// The histogram buckets for the duration of Probe calls, as upper bounds in seconds.
 const PROBE_BUCKETS: [f64; 8] = [0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0];
 
+/// The names and values of a metric's `N` labels.
 type Labels<const N: usize> = [(&'static str, String); N];
 
-/// The metrics that `/metrics` serves for one driver. Clones share them.
+/// The Prometheus metrics that `/metrics` serves for one driver. Clones share the same metrics.
 ///
 /// They include the duration of each call that registration and health checks make to the driver.
 /// Your code can record its own calls and add its own metrics:
@@ -47,28 +51,38 @@ type Labels<const N: usize> = [(&'static str, String); N];
 #[derive(Clone, Default)]
 pub struct Metrics(Arc<MetricsState>);
 
+/// The metrics that all clones of a [`Metrics`] handle share.
 struct MetricsState {
     registry: Registry,
+    /// The duration of calls to the driver, by driver name, method and gRPC code.
     operations: Family<Labels<3>, Histogram>,
+    /// The duration of Probe calls.
     probes: Histogram,
-    /// Absent until the driver was asked.
+    /// Whether the driver responded to the latest Probe. The gauge is a family without labels, so
+    /// that the metric is absent until the first Probe.
     answering: Family<Labels<0>, Gauge>,
+    /// Whether the driver is ready. The metric is absent until the readiness is known.
     ready: Family<Labels<0>, Gauge>,
+    /// Whether each background check passes, by the name of the check.
     checks: Family<Labels<1>, Gauge>,
+    /// The registration state: the gauge of the current state is 1, and the other gauges are 0.
     registration: Family<Labels<1>, Gauge>,
+    /// A constant 1, whose labels are the driver's name and version.
     plugin: Family<Labels<2>, Gauge>,
     /// Name of the driver, once it is known.
     driver: Mutex<Option<String>>,
     more: Mutex<Vec<MetricsWriter>>,
 }
 
+/// A function that appends custom metrics to the `/metrics` response, in the Prometheus text
+/// format.
 type MetricsWriter = Box<dyn Fn(&mut String) + Send + Sync>;
 
 impl Metrics {
     pub(crate) const CONTENT_TYPE: &'static str = prometheus_text::CONTENT_TYPE;
 
-    /// Counts the calls to the driver through a [`Channel`](grpc_socket::Channel), or another service
-    /// for the clients that tonic generates.
+    /// Wraps a [`Channel`](grpc_socket::Channel), or another transport for the clients that tonic
+    /// generates, so that each call to the driver is recorded in these metrics.
     ///
     /// The calls appear in `csi_sidecar_operations_seconds`, the metric that the upstream sidecars
     /// use. A call that is dropped before its response is recorded as `DeadlineExceeded`.
@@ -82,18 +96,18 @@ impl Metrics {
         lock(&self.0.more).push(Box::new(write));
     }
 
-    /// Sets the driver's name and version for the labels. Registration and health checks call this
-    /// automatically.
+    /// Sets the driver's name and version, which appear in the labels of the metrics. Registration
+    /// and health checks call this method automatically.
     pub fn set_plugin(&self, info: &GetPluginInfoResponse) {
         let labels =
             [("driver_name", info.name.clone()), ("vendor_version", info.vendor_version.clone())];
-        // An update of the plugin changes its version.
+        // The old labels must be removed, because an upgrade of the driver changes its version.
         self.0.plugin.clear();
         self.0.plugin.get_or_create(&labels).set(1);
         *lock(&self.0.driver) = Some(info.name.clone());
     }
 
-    /// Name of the driver, once it is known.
+    /// Returns the name of the driver, or `None` if the name is not known yet.
     pub(crate) fn driver_name(&self) -> Option<String> {
         lock(&self.0.driver).clone()
     }
@@ -107,7 +121,7 @@ impl Metrics {
         self.0.ready.get_or_create(&[]).set(is_ready.into());
     }
 
-    /// None removes the check.
+    /// Sets whether a check passes, or removes the check's metric if `is_passing` is `None`.
     pub(crate) fn set_check_passing(&self, name: &str, is_passing: Option<bool>) {
         let name = name.to_owned();
         match is_passing {
@@ -120,7 +134,8 @@ impl Metrics {
         self.0.registration.get_or_create(&[("state", state.to_owned())]).set(is_current.into());
     }
 
-    /// All numbers in the text format of Prometheus.
+    /// Returns all metrics in the Prometheus text format, including the custom and the process
+    /// metrics.
     pub(crate) fn encode(&self) -> String {
         let mut text = String::new();
         prometheus_text::encode(&mut text, &self.0.registry).expect("a string takes any text");
@@ -202,6 +217,8 @@ pub struct Counted<S> {
 }
 
 impl<S> Counted<S> {
+    /// Returns the same transport, but with its calls recorded in `metrics` instead of the previous
+    /// metrics.
     pub(crate) fn count_in(self, metrics: &Metrics) -> Self {
         metrics.count(self.service)
     }
@@ -235,7 +252,8 @@ where
             let answer = answer.await.map_err(|error| call.record_error(error.into()))?;
             let (head, body) = answer.into_parts();
             let body = Body::new(body);
-            // An error without a message has its code here.
+            // An error response without a message has its gRPC code in the headers, not the
+            // trailers.
             call.code = grpc_code(&head.headers);
             if body.is_end_stream() {
                 call.code.get_or_insert(Code::Unknown);
@@ -245,15 +263,19 @@ where
     }
 }
 
-/// A call in flight. It is counted when it is dropped.
+/// A running gRPC call. Dropping this value records the call's duration and code in the metrics.
 struct InFlightCall {
     metrics: Metrics,
+    /// The gRPC path of the method, such as `/csi.v1.Identity/Probe`.
     method: String,
     started: Instant,
+    /// The gRPC code of the response, or `None` until the code has arrived.
     code: Option<Code>,
 }
 
 impl InFlightCall {
+    /// Converts a transport error into a gRPC status, and stores the code of that status as the
+    /// result of the call.
     fn record_error(&mut self, error: StdError) -> Status {
         let status = Status::from_error(error);
         self.code = Some(status.code());
@@ -273,7 +295,8 @@ impl Drop for InFlightCall {
     }
 }
 
-/// The body of an answer. The code of the call comes after the message.
+/// A response body that reads the call's gRPC code from the trailers, which arrive after the
+/// message.
 struct CountedBody {
     body: Body,
     call: InFlightCall,
@@ -312,11 +335,13 @@ impl HttpBody for CountedBody {
     }
 }
 
+/// Returns the gRPC code in the `grpc-status` field of HTTP headers or trailers.
 fn grpc_code(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The name of a gRPC code in Go, which is what csi-lib-utils writes.
+/// Returns the name that Go's gRPC library uses for a code. csi-lib-utils writes these names in its
+/// metrics.
 fn go_code_name(code: Code) -> String {
     match code {
         Code::Ok => "OK".into(),
@@ -325,6 +350,7 @@ fn go_code_name(code: Code) -> String {
     }
 }
 
+/// Locks a mutex, even if another thread has panicked while holding the mutex.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,6 @@
-//! What a driver declares about itself.
+//! The [`Plugin`] builder, with which a driver declares its services, capabilities and checks.
+//!
+//! The builder only collects declarations. The module `run` turns them into a gRPC server.
 
 mod run;
 mod storage_service;
@@ -44,7 +46,7 @@ use crate::{
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
-// Without this, the text above would become the description of the driver's program.
+// Without `about = None`, clap would show the doc comment above in the driver's `--help`.
 #[cfg_attr(feature = "clap", derive(clap::Args), command(about = None, long_about = None))]
 pub struct Options {
     /// Serve the driver on this Unix socket
@@ -59,10 +61,10 @@ pub struct Options {
     /// Registration and health
     #[cfg_attr(feature = "clap", command(flatten))]
     pub agent: AgentOptions,
-    /// Owner and mode of the socket
+    /// The group and the permissions of the socket file.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub bind: BindOptions,
-    /// Limits for clients, and the grace period at shutdown
+    /// The limits for gRPC clients, and the grace period at shutdown.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub serve: ServeOptions,
 }
@@ -86,25 +88,34 @@ impl Default for Options {
 pub struct Plugin {
     info: PluginInfo,
     capabilities: Capabilities,
+    /// The gRPC services that have been added so far. The Identity service is added when the driver
+    /// starts.
     services: Routes,
     /// They are added at the start.
     libraries: Vec<Box<dyn StorageService>>,
+    /// The driver's Node service, if a Node service was added.
     node: Option<Arc<dyn Node>>,
+    /// The capabilities that were passed to [`node_with`](Self::node_with).
     node_capabilities: Option<Vec<NodeCapability>>,
     has_controller: bool,
     /// The router would panic for it.
     added_twice: Option<&'static str>,
     has_local_volumes: bool,
-    /// What NodeGetInfo returns. The node ID is empty until it is known.
+    /// The default response to NodeGetInfo. Its node ID is empty until the driver sets the ID.
     node_info: NodeGetInfoResponse,
-    /// Of all services with declared capabilities.
+    /// The volume locks that the Controller and Node services share. Services that were added with
+    /// [`controller`](Self::controller) or [`node`](Self::node) do not use these locks.
     locks: Locks,
     readiness: ReadinessHandle,
     monitor: Monitor,
     checks: Checks,
+    /// Whether storage calls are rejected while the driver is not ready.
     gate_on_readiness: bool,
+    /// How long the registration with the kubelet waits for the driver to become ready.
     readiness_wait: Duration,
+    /// Whether the driver also serves `grpc.health.v1`.
     grpc_health: bool,
+    /// Whether the libraries add their health calls to the Node service.
     has_health_calls: bool,
 }
 
@@ -164,7 +175,7 @@ impl Plugin {
         self
     }
 
-    /// Serves a Controller service unchanged, and reports CONTROLLER_SERVICE.
+    /// Serves a Controller service without wrapping it, and reports CONTROLLER_SERVICE.
     ///
     /// The service must declare its capabilities, validate requests and lock volumes itself. For
     /// new code, prefer [`with`](Self::with) or [`controller_with`](Self::controller_with).
@@ -217,8 +228,9 @@ impl Plugin {
         self.controller(service)
     }
 
-    /// Like [`controller_with`](Self::controller_with), for a [`StorageService`] that takes the
-    /// [`Declared::locks`] itself.
+    /// Serves a Controller service like [`controller_with`](Self::controller_with), but takes no
+    /// volume locks. This method is for a [`StorageService`] that takes the [`Declared::locks`]
+    /// itself. Drivers use [`with`](Self::with).
     #[doc(hidden)]
     pub fn controller_with_own_locks(
         self,
@@ -244,7 +256,8 @@ impl Plugin {
         self.node(service)
     }
 
-    /// Serves a Node service unchanged. For new code, prefer [`with`](Self::with) or
+    /// Serves a Node service without wrapping it. The service must declare its capabilities,
+    /// validate requests and lock volumes itself. For new code, prefer [`with`](Self::with) or
     /// [`node_with`](Self::node_with).
     ///
     /// The library provides two calls unless the service implements them. NodeGetInfo returns
@@ -285,7 +298,8 @@ impl Plugin {
         self
     }
 
-    /// Declares a service that another instance of the same version serves.
+    /// Reports a service in GetPluginCapabilities, although another instance of the same driver
+    /// version serves that service.
     ///
     /// All instances must report the same capabilities. If the Controller service runs in a
     /// Deployment and the Node service in a DaemonSet, declare the Controller service in the
@@ -305,8 +319,8 @@ impl Plugin {
         self
     }
 
-    /// Declares that a volume can only be used on the node that has created it. The driver then needs
-    /// a node ID.
+    /// Declares that a volume can only be used on the node that has created it. The driver then
+    /// needs a node ID.
     ///
     /// The node gets the topology segment `topology.NAME/node`, with the node ID as its value. If
     /// the driver declares its own [`topology`](Self::topology), the key uses the same prefix. No
@@ -316,19 +330,21 @@ impl Plugin {
         self.accessibility_constraints()
     }
 
-    /// Whether [`local_volumes`](Self::local_volumes) was called.
+    /// Returns whether [`local_volumes`](Self::local_volumes) was called.
     #[doc(hidden)]
     pub fn has_local_volumes(&self) -> bool {
         self.has_local_volumes
     }
 
-    /// Declares when volumes can be expanded.
+    /// Declares whether volumes can be expanded online, which means while they are in use, or only
+    /// offline.
     pub fn volume_expansion(mut self, expansion: VolumeExpansion) -> Self {
         self.capabilities.expansion = Some(expansion);
         self
     }
 
-    /// Sets the name of this node, if it does not come from [`Options::node_id`].
+    /// Sets the node ID that NodeGetInfo returns. Most drivers use [`Options::node_id`] instead,
+    /// which overrides this value.
     ///
     /// # Errors
     ///
@@ -354,19 +370,20 @@ impl Plugin {
         Ok(self.accessibility_constraints())
     }
 
-    /// Declares how many volumes this node can have. No limit by default.
+    /// Declares how many volumes can be attached to this node. There is no limit by default.
     pub fn max_volumes(mut self, max_volumes: u32) -> Self {
         self.node_info.max_volumes_per_node = max_volumes.into();
         self
     }
 
-    /// Adds a background check. Probe reports its latest result.
+    /// Adds a named background check. Probe reports the check's latest result.
     pub fn check(self, name: &str, check: Check) -> Self {
         self.checks.add(name, check);
         self
     }
 
-    /// Returns a handle that can replace the checks, even while the driver runs.
+    /// Returns a handle that can replace the checks while the driver runs. Use
+    /// [`check`](Self::check) if the checks never change.
     pub fn checks(&self) -> Checks {
         self.checks.clone()
     }
@@ -406,14 +423,15 @@ impl Plugin {
         self
     }
 
-    /// Serves `grpc.health.v1` too, for callers that do not know CSI.
+    /// Serves the standard `grpc.health.v1` service too, for health checkers that do not know CSI.
     pub fn grpc_health(mut self) -> Self {
         self.grpc_health = true;
         self
     }
 
-    /// Turns off the libraries' health calls in the Node service, and their capabilities. Use it
-    /// with an older csi-sanity, which fails on capabilities that it does not know.
+    /// Turns off the health calls that the libraries add to the Node service, such as
+    /// NodeGetStorageHealth, and their capabilities. Use this method with an older csi-sanity,
+    /// which fails on unknown capabilities.
     pub fn without_health_calls(mut self) -> Self {
         self.has_health_calls = false;
         self
@@ -424,8 +442,8 @@ impl Plugin {
         self.readiness.clone()
     }
 
-    /// Returns the metrics, so that you can add your own. `/metrics` serves them if
-    /// [`AgentOptions::http_endpoint`] is set.
+    /// Returns the driver's metrics, so that you can add your own metrics. `/metrics` serves them
+    /// if [`AgentOptions::http_endpoint`] is set.
     pub fn metrics(&self) -> Metrics {
         self.monitor.metrics()
     }

@@ -1,4 +1,4 @@
-//! Stops at SIGTERM and SIGINT.
+//! Starts a graceful shutdown at SIGTERM or SIGINT, and aborts the shutdown at a second signal.
 
 use std::pin::Pin;
 
@@ -7,7 +7,14 @@ use tokio::sync::oneshot;
 
 use crate::Error;
 
-/// Runs something until SIGTERM or SIGINT, and aborts it at a second signal.
+/// Runs the future that `run` creates, and tells that future to shut down at SIGTERM or SIGINT.
+///
+/// The argument of `run` is a future that completes at the first signal.
+///
+/// # Errors
+///
+/// Returns the error of `run`, [`Error::Signal`] if the signal handlers cannot be installed, and
+/// [`Error::Aborted`] if a second signal arrives before `run` has finished.
 #[doc(hidden)]
 pub async fn until_signal<F: Future<Output = Result<(), Error>>>(
     run: impl FnOnce(Pin<Box<dyn Future<Output = ()> + Send>>) -> F,

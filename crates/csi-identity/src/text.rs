@@ -1,6 +1,6 @@
-//! Makes untrusted text safe for a terminal.
+//! Makes untrusted text safe for terminals, log lines and gRPC statuses.
 
-/// Escapes control characters, so that text from a driver stays in its line and cannot steer a
+/// Escapes control characters, so that text from a driver cannot add lines or send commands to a
 /// terminal.
 pub fn printable(text: &str) -> String {
     let escape = |c: char| {
@@ -15,7 +15,8 @@ pub fn printable(text: &str) -> String {
     text.chars().map(escape).collect()
 }
 
-/// Makes a reason fit into a gRPC status and a log line. Some clients refuse long statuses.
+/// Joins the lines of a text and truncates the result, so that the text fits into a gRPC status and
+/// a log line. Some gRPC clients reject long statuses.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     line.truncate(line.floor_char_boundary(1024));

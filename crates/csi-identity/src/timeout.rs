@@ -1,19 +1,19 @@
-//! Puts a time limit on blocking calls.
+//! Runs blocking calls with a timeout.
 
 use std::io::{self, ErrorKind};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-/// Runs `work` on a new thread called `name`, and waits at most `limit` for the result.
+/// Runs `work` on a new thread called `name`, and waits at most `timeout` for the result.
 ///
 /// Use it for system calls that can hang, for example on a frozen filesystem. Such a call cannot be
 /// cancelled, so the thread keeps running after a timeout.
 ///
 /// # Errors
 ///
-/// Returns [`ErrorKind::TimedOut`] if `work` has not finished in time. Returns another kind of error
-/// if the thread cannot be started, or if `work` panics.
+/// Returns [`ErrorKind::TimedOut`] if `work` has not finished in time. Returns another kind of
+/// error if the thread cannot be started, or if `work` panics.
 #[doc(hidden)]
 pub fn run_with_timeout<T: Send + 'static>(
     name: &str,
@@ -21,7 +21,7 @@ pub fn run_with_timeout<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (sender, result) = mpsc::sync_channel(1);
-    // Sending fails if the caller has given up.
+    // Sending fails if the caller has already timed out.
     thread::Builder::new().name(name.to_owned()).spawn(move || _ = sender.send(work()))?;
     result.recv_timeout(limit).map_err(|error| match error {
         RecvTimeoutError::Timeout => {

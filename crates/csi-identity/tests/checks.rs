@@ -1,4 +1,4 @@
-//! Each kind of check, and what Probe answers when one fails.
+//! Tests of each kind of background check, and of the effect of a failed check on Probe.
 
 use std::fs;
 use std::future::pending;
@@ -13,7 +13,8 @@ use tonic::service::Routes;
 
 use crate::{RunningPlugin, eventually, new_plugin};
 
-/// Runs a check until it has a result.
+/// Runs a driver with this one check, and returns the driver's readiness after the check's first
+/// result.
 pub(crate) async fn first_check_result(check: Check) -> Readiness {
     let plugin = new_plugin().check("it", check);
     let readiness = plugin.readiness();
@@ -24,7 +25,8 @@ pub(crate) async fn first_check_result(check: Check) -> Readiness {
     result
 }
 
-/// Answers every request with this status, and "all is well".
+/// Starts a local HTTP server that returns `status` and the body "all is well" for every request.
+/// Returns the URL of the server.
 fn start_web_server(status: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

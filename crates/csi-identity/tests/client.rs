@@ -1,4 +1,4 @@
-//! What `Client` reports when a call fails.
+//! Tests of the errors that `Client` returns when a call fails.
 
 use std::future::pending;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{RunningPlugin, TEST_TIMEOUT, new_plugin};
 
-/// A Node service that never answers, and says when it is called.
+/// A Node service whose NodeGetInfo never returns. It sends a message on the channel for each call.
 struct HangingNodeService(mpsc::Sender<()>);
 
 #[tonic::async_trait]

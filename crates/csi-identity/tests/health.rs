@@ -1,4 +1,4 @@
-//! What the agent answers over HTTP.
+//! Tests of the agent's HTTP endpoints for health and metrics.
 
 use std::future::pending;
 use std::net::{SocketAddr, TcpListener};
@@ -34,6 +34,8 @@ pub(crate) async fn http_get(address: SocketAddr, path: &str) -> (u16, String, S
     (code, head.to_owned(), body.to_owned())
 }
 
+/// Starts an agent that serves HTTP but does not register the driver. Returns the agent's HTTP
+/// address, and a task set that stops the agent when it is dropped.
 async fn start_agent(node: &TestNode, probe_timeout: Duration) -> (SocketAddr, JoinSet<()>) {
     let options = AgentOptions {
         http_endpoint: Some("127.0.0.1:0".into()),
@@ -79,7 +81,8 @@ async fn health_endpoints_report_whether_the_driver_is_ready_waiting_broken_or_d
     assert_eq!(http_get(address, "/nope").await.0, 404);
 }
 
-/// A driver that knows nothing of this library, and whose array is down.
+/// A third-party driver whose Probe always returns this gRPC code, as if its storage array were
+/// down.
 struct FailingDriver(Code);
 
 #[tonic::async_trait]
@@ -107,7 +110,7 @@ async fn a_probe_error_of_a_third_party_driver_fails_healthz_and_readyz_but_not_
 #[tokio::test]
 async fn concurrent_health_requests_share_one_probe_call() {
     let node = TestNode::new();
-    // Accepts connections and never answers.
+    // This socket accepts connections but never responds, so every Probe times out.
     let _plugin = UnixListener::bind(node.driver_socket().path()).unwrap();
     let (address, _agent) = start_agent(&node, Duration::from_millis(300)).await;
     let mut requests = JoinSet::new();
@@ -140,7 +143,7 @@ async fn the_metrics_endpoint_shows_each_call_to_the_driver_and_custom_metrics()
     let agent = AgentOptions { http_endpoint: Some(address.to_string()), ..node.agent_options() };
     let options = Options { endpoint: node.driver_socket(), agent, ..Options::default() };
     let _running = tokio::spawn(plugin.run_until(options, pending()));
-    // By then, the plugin was asked everything.
+    // Once the registration socket exists, the agent has made all its calls to the driver.
     node.get_info().await;
     let channel = Channel::new(node.driver_socket(), &Default::default());
     let mut controller = ControllerClient::new(metrics.count(channel));

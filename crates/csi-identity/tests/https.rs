@@ -1,4 +1,4 @@
-//! Checks of `https://` URLs, with the certificates that storage arrays have.
+//! Tests of HTTPS checks, with the kinds of certificates that storage arrays have.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -19,7 +19,8 @@ fn certificate_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/certificates").join(name)
 }
 
-/// A check of a server with this certificate. The server closes its connections without warning.
+/// Starts a local HTTPS server with this certificate, and returns a check of that server. The
+/// server closes its connections without a TLS `close_notify`.
 fn check_of_new_server(certificate: &str) -> Check {
     #[allow(deprecated, reason = "the client has no other provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());

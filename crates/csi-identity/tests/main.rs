@@ -1,4 +1,4 @@
-//! Plugins and agents on real sockets.
+//! Integration tests that run drivers and agents on real sockets, and their shared helpers.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
@@ -21,12 +21,15 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+/// The longest time that a test waits for something before the test fails.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A plugin that is served in the background.
+/// A driver that is served in a background task, on a socket in a temporary directory.
 struct RunningPlugin {
+    /// A client that is connected to the driver's socket.
     client: Client,
     endpoint: Endpoint,
+    /// The sender that starts the driver's shutdown.
     stop: oneshot::Sender<()>,
     serving: JoinHandle<Result<(), Error>>,
     _folder: TempDir,
@@ -43,6 +46,7 @@ impl RunningPlugin {
         Self { client, endpoint, stop, serving, _folder: folder }
     }
 
+    /// Shuts the driver down, and asserts that the driver has removed its socket.
     async fn stop(self) {
         self.stop.send(()).unwrap();
         timeout(TEST_TIMEOUT, self.serving).await.unwrap().unwrap().unwrap();
@@ -50,6 +54,7 @@ impl RunningPlugin {
     }
 }
 
+/// Returns a driver that has only a name and a version.
 fn new_plugin() -> Plugin {
     Plugin::new("disk.acme.io", "1.2.3").unwrap()
 }

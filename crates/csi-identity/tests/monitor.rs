@@ -1,4 +1,5 @@
-//! Readiness and registration, as other parts of the process see them.
+//! Tests of `Monitor`, which shows a driver's readiness and registration to other code in the
+//! process.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -34,9 +35,11 @@ async fn wait_for_readiness(monitor: &Monitor, readiness: Readiness) {
     wait_for_value(monitor.readiness(), |it| it.as_ref() == Some(&readiness)).await;
 }
 
-/// Counts Probes, and answers them once it is released.
+/// A driver that counts its Probe calls, and responds to them only after the test has called
+/// `release`.
 #[derive(Clone)]
 struct PausedDriver {
+    /// The number of Probe calls that the driver has received.
     probes: watch::Sender<u32>,
     hold: Arc<Semaphore>,
 }
@@ -50,6 +53,7 @@ impl PausedDriver {
         plugin
     }
 
+    /// Lets all waiting and future Probe calls return.
     fn release(&self) {
         self.hold.close();
     }

@@ -1,4 +1,4 @@
-//! What a `Plugin` answers: identity, capabilities and node information. Also runs the examples.
+//! Tests of a `Plugin`'s identity, capabilities and node information, and of the example programs.
 
 use std::process::{Child, Command, ExitStatus};
 
@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin};
 
-/// A driver that implements nothing.
+/// A driver whose storage services return UNIMPLEMENTED for every call.
 struct EmptyDriver;
 
 impl Controller for EmptyDriver {}
@@ -80,7 +80,7 @@ async fn get_plugin_capabilities_reports_the_added_services_and_declared_feature
     }
 }
 
-/// Knows its own node ID.
+/// A Node service that implements NodeGetInfo itself, and returns the node ID `own`.
 struct NodeWithOwnId;
 
 #[tonic::async_trait]
@@ -228,10 +228,13 @@ async fn the_readiness_gate_rejects_create_and_publish_but_allows_unpublish_unst
     }
 }
 
-/// The process of an example. It is killed if the test fails.
+/// A running example program. Dropping this value kills the process, so that a failed test leaves
+/// no process behind.
 struct ExampleProcess(Child);
 
 impl ExampleProcess {
+    /// Starts the already built example with this name. `configure` adds its arguments or
+    /// environment.
     fn start(name: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
         let tests = std::env::current_exe().unwrap();
         let program = tests.parent().unwrap().with_file_name("examples").join(name);
@@ -239,6 +242,7 @@ impl ExampleProcess {
         Self(child.unwrap_or_else(|error| panic!("{error}; build {} first", program.display())))
     }
 
+    /// Sends SIGTERM to the example, and waits for its exit status.
     async fn terminate(mut self) -> ExitStatus {
         kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
         eventually(async || self.0.try_wait().unwrap()).await
@@ -270,7 +274,7 @@ async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm()
     let info = eventually(async || client.plugin_info().await.ok()).await;
     assert_eq!(info.name, "disk.acme.io");
     assert_eq!(client.node_info().await.unwrap().node_id, "node-1");
-    // Nothing is at the address of the array.
+    // The driver is not ready, because no server listens at the address of the example's array.
     assert_eq!(client.probe().await.unwrap(), Some(false));
     let registration = folder.path().join("disk.acme.io-reg.sock");
     eventually(async || registration.exists().then_some(())).await;

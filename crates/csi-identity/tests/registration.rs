@@ -1,4 +1,4 @@
-//! The agent between a real plugin and a kubelet that calls what the test says.
+//! Tests of the registration, with a real driver, a real agent and a simulated kubelet.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -18,12 +18,14 @@ use tokio::time::timeout;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A Kubernetes node with a plugin, its agent and a kubelet.
+/// A simulated Kubernetes node: a temporary kubelet directory, with methods that start a driver or
+/// an agent and that make the kubelet's calls.
 #[derive(Debug)]
 pub(crate) struct TestNode {
     folder: TempDir,
 }
 
+/// An agent that runs in a background task.
 #[derive(Debug)]
 struct RunningAgent {
     status: watch::Receiver<AgentStatus>,
@@ -50,7 +52,7 @@ impl TestNode {
         self.path("plugins_registry/disk.acme.io-reg.sock")
     }
 
-    /// A plugin that runs until the task is aborted.
+    /// Serves a driver on this node's driver socket until the returned task is aborted.
     pub(crate) fn serve_plugin(&self, plugin: Plugin) -> JoinHandle<()> {
         let listener = Listener::bind(&self.driver_socket(), &BindOptions::default()).unwrap();
         tokio::spawn(async { plugin.serve(listener, std::future::pending()).await.unwrap() })
@@ -61,6 +63,7 @@ impl TestNode {
         self.serve_plugin(plugin.node_id(node_id).unwrap())
     }
 
+    /// Returns agent options that register the driver in this node's `plugins_registry`.
     pub(crate) fn agent_options(&self) -> AgentOptions {
         AgentOptions {
             register: true,
@@ -75,7 +78,8 @@ impl TestNode {
         RunningAgent { status, task: tokio::spawn(agent.run_until(std::future::pending())) }
     }
 
-    /// Calls GetInfo as soon as there is a registration socket that answers.
+    /// Calls GetInfo on the registration socket, as the kubelet does, and retries until the call
+    /// succeeds. Returns the response and the connected client.
     pub(crate) async fn get_info(&self) -> (PluginInfo, RegistrationClient<Channel>) {
         let socket = Endpoint::from_path(self.registration_socket()).unwrap();
         let options = ConnectOptions { authority: Authority::EncodedPath, ..Default::default() };
@@ -92,12 +96,13 @@ impl TestNode {
         timeout(TEST_TIMEOUT, ask).await.unwrap()
     }
 
-    /// Registers the plugin, or refuses it for a reason.
+    /// Completes a registration as the kubelet does. An empty `refusal` accepts the driver, and any
+    /// other text refuses the driver with that reason.
     pub(crate) async fn notify_registration_status(&self, refusal: &str) {
         let (_, mut kubelet) = self.get_info().await;
         let status =
             RegistrationStatus { plugin_registered: refusal.is_empty(), error: refusal.to_owned() };
-        // An agent that ends because of it may not answer.
+        // The call may fail, because an agent with `exit_on_refusal` can exit before it responds.
         let _ = kubelet.notify_registration_status(status).await;
     }
 }
@@ -157,7 +162,8 @@ async fn a_deleted_registration_socket_is_recreated_and_the_driver_is_registered
 async fn deleting_plugins_registry_stops_an_agent_or_a_self_registering_driver_with_an_error() {
     for in_plugin in [false, true] {
         let node = TestNode::new();
-        // Like a mount, this path leads to the directory after it was removed.
+        // This path imitates a mount: it still leads to the directory after the directory is
+        // deleted.
         let directory = File::open(node.path("plugins_registry")).unwrap();
         let path = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
         let agent = AgentOptions { plugin_registration_path: path.clone(), ..node.agent_options() };

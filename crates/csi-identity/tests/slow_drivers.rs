@@ -1,4 +1,4 @@
-//! The agent next to drivers whose calls are slow or fail, as when they contact an array.
+//! Tests of the agent with drivers whose calls are slow or fail, as calls to a storage array can.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use crate::registration::TestNode;
 const HANGS: Option<Duration> = Some(Duration::from_secs(600));
 const FAILS: Option<Duration> = None;
 
-/// One of its methods succeeds after a delay, or fails.
+/// A driver in which one method is slow or fails, while its other methods succeed immediately.
 #[derive(Clone)]
 struct SlowDriver {
     method: &'static str,
@@ -37,6 +37,8 @@ impl SlowDriver {
         driver
     }
 
+    /// Returns `response` for a call of `method`. A call of the faulty method is recorded, and is
+    /// delayed or fails.
     async fn respond<T>(&self, method: &str, response: T) -> Result<Response<T>, Status> {
         if method == self.method {
             self.calls.lock().unwrap().push(Instant::now());
@@ -45,6 +47,8 @@ impl SlowDriver {
         Ok(Response::new(response))
     }
 
+    /// Waits for `count` calls of the faulty method, and returns the time from the first call to
+    /// the last call.
     async fn time_for_calls(&self, count: usize) -> Duration {
         let last = eventually(async || self.calls.lock().unwrap().get(count - 1).copied()).await;
         last - self.calls.lock().unwrap()[0]
@@ -82,6 +86,8 @@ impl NodeService for SlowDriver {
     }
 }
 
+/// Creates an agent with an HTTP port, a probe timeout of 500 ms, and a long timeout for other
+/// calls.
 async fn bind_agent(node: &TestNode, register: bool) -> Agent {
     let options = AgentOptions {
         register,

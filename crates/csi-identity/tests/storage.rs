@@ -1,4 +1,5 @@
-//! What `controller_with` and `node_with` add to a service: checked requests, locks and threads.
+//! Tests of what `controller_with` and `node_with` add to a service: request checks, locks and
+//! threads.
 
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
@@ -18,7 +19,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin};
 
-/// A driver that answers every call it gets.
+/// A Controller service whose CreateVolume, DeleteVolume and ListVolumes always succeed.
 struct SucceedingController;
 
 #[tonic::async_trait]
@@ -53,6 +54,7 @@ fn create_request(name: &str, capabilities: Vec<VolumeCapability>) -> CreateVolu
     }
 }
 
+/// Returns a valid capability for a block volume that one node can write.
 fn block_capability() -> VolumeCapability {
     VolumeCapability {
         access_type: Some(AccessType::Block(BlockVolume {})),
@@ -88,7 +90,7 @@ async fn requests_with_missing_fields_or_an_undeclared_capability_are_rejected()
     }
     client.create_volume(create_request("pvc-1", vec![whole])).await.unwrap();
 
-    // The driver has the method, but has not declared it.
+    // The driver implements ListVolumes, but has not declared the capability.
     let error = client.list_volumes(ListVolumesRequest::default()).await.unwrap_err();
     assert_eq!(
         (error.code(), error.message()),
@@ -97,7 +99,7 @@ async fn requests_with_missing_fields_or_an_undeclared_capability_are_rejected()
     plugin.stop().await;
 }
 
-/// A driver with a bug.
+/// A Controller service whose DeleteVolume panics.
 struct PanickingController;
 
 #[tonic::async_trait]
@@ -144,7 +146,8 @@ async fn validate_volume_capabilities_returns_unconfirmed_if_the_driver_does_not
     plugin.stop().await;
 }
 
-/// A driver whose copies take until the sender is dropped.
+/// A Controller service whose CreateVolume and CreateSnapshot block until the channel's sender is
+/// dropped.
 struct BlockingController(Mutex<Receiver<()>>);
 
 #[tonic::async_trait]
@@ -206,7 +209,7 @@ async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_
         [("copy-1", volume()), ("copy-2", volume()), ("copy-3", snapshot()), ("copy-4", snapshot())]
     {
         let (mut controller, request) = (controller.clone(), copy(name, source));
-        // Repeated, because `is_locked` may be in the way.
+        // The call is retried, because `wait_until_locked` may hold the lock for a moment.
         running.spawn(
             async move { while controller.create_volume(request.clone()).await.is_err() {} },
         );
@@ -253,7 +256,7 @@ async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_
     plugin.stop().await;
 }
 
-/// A driver whose mounts hang.
+/// A Node service whose NodeStageVolume blocks until the channel's sender is dropped.
 struct BlockingNode(Mutex<Receiver<()>>);
 
 #[tonic::async_trait]
@@ -278,7 +281,7 @@ impl Node for BlockingNode {
 async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volume() {
     let (release, hangs) = channel();
     let capabilities = [NodeCapability::StageUnstageVolume, NodeCapability::GetVolumeStats];
-    // The services share their locks.
+    // The Controller service and the Node service share their volume locks.
     let plugin = new_plugin()
         .controller_with([ControllerCapability::CreateDeleteVolume], SucceedingController)
         .node_with(capabilities, BlockingNode(hangs.into()));
@@ -294,7 +297,8 @@ async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volu
     };
     let staging = tokio::spawn({
         let mut node = node.clone();
-        // Kubernetes repeats the call too, if one of those below is in its way.
+        // The call is retried, as Kubernetes would do, because a DeleteVolume below may hold the
+        // lock.
         async move { while node.node_stage_volume(stage.clone()).await.is_err() {} }
     });
 
@@ -312,7 +316,7 @@ async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volu
     node.node_get_volume_stats(stats).await.unwrap();
     assert_eq!(plugin.client.probe().await.unwrap(), Some(true));
 
-    // The caller gives up. The mount still hangs.
+    // The caller gives up, but the volume must stay locked because the mount still hangs.
     staging.abort();
     let _ = staging.await;
     assert_eq!(delete("volume-1").await, Code::Aborted);

@@ -17,7 +17,7 @@ use std::fmt;
 
 pub use {prost, prost_types, tonic};
 
-/// The Container Storage Interface, specification 1.14.
+/// The messages, clients and servers of the Container Storage Interface, specification 1.14.
 pub mod csi {
     pub mod v1 {
         include!("generated/csi.v1.rs");
@@ -25,8 +25,8 @@ pub mod csi {
     }
 }
 
-/// A map without the values that its keys call credentials. A kubelet adds service account tokens to
-/// the context of a volume.
+/// A wrapper whose `Debug` output redacts the map values whose keys look like credentials. For
+/// example, the kubelet adds service account tokens to the context of a volume.
 struct WithoutCredentials<'a>(&'a HashMap<String, String>);
 
 impl fmt::Debug for WithoutCredentials<'_> {
@@ -43,7 +43,7 @@ impl fmt::Debug for WithoutCredentials<'_> {
     }
 }
 
-/// The protocol by which a driver registers with the kubelet.
+/// The messages, client and server of the protocol with which a driver registers with the kubelet.
 pub mod pluginregistration {
     pub mod v1 {
         include!("generated/pluginregistration.rs");

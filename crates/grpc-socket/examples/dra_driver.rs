@@ -1,7 +1,8 @@
 //! Registers a DRA driver with the kubelet.
 //!
-//! The kubelet finds the socket in its registry, asks for the driver's name and endpoint, and says
-//! whether it accepts the driver. A tonic server without this crate would reject those calls.
+//! The kubelet finds the socket in `plugins_registry`, requests the driver's name and endpoint, and
+//! reports whether it accepts the driver. A tonic server without this crate would reject these
+//! calls.
 //!
 //! ```text
 //! cargo run --example dra_driver -- /var/lib/kubelet/plugins_registry/gpu.acme.io-reg.sock
@@ -46,7 +47,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoint: Endpoint = std::env::args().nth(1).ok_or("expected a socket path")?.parse()?;
     let listener = Listener::bind_watched(&endpoint, &BindOptions::default())?;
     let routes = Routes::new(RegistrationServer::new(Driver));
-    // The kubelet forgets the driver when its socket is removed.
+    // The kubelet deregisters the driver when the socket is removed.
     let shutdown = async {
         let _ = tokio::signal::ctrl_c().await;
     };

@@ -1,8 +1,9 @@
-//! The `:authority` of requests, where clients of a Unix socket have no host name to send.
+//! Handles the HTTP/2 `:authority` header on Unix sockets, where clients have no host name to send.
 //!
 //! Kubelets and gRPC for Python, C++, Ruby and Java send the path of the socket, raw or
-//! percent-encoded. `h2`, the HTTP/2 implementation under tonic, rejects both before any handler
-//! runs. So servers repair what they receive, and clients can send the same to test that.
+//! percent-encoded. `h2`, the HTTP/2 implementation under tonic, rejects both forms before any
+//! handler runs. So this crate's servers repair the header, and its clients can send both forms to
+//! test other servers.
 
 mod editor;
 
@@ -16,20 +17,20 @@ pub(crate) use editor::AuthorityEditor;
 
 use crate::Endpoint;
 
-/// What a client sends as `:authority`.
+/// The form of the HTTP/2 `:authority` header that a client sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Authority {
-    /// `localhost`, as most clients do. Every server accepts it.
+    /// The name `localhost`, which most clients send and every server accepts.
     #[default]
     Localhost,
-    /// The path of the socket, as kubelets up to 1.28 do when they register a plugin.
+    /// The raw path of the socket, which kubelets up to 1.28 send when they register a plugin.
     Path,
-    /// The percent-encoded path of the socket, as kubelets since 1.29 do.
+    /// The percent-encoded path of the socket, which kubelets since 1.29 send.
     EncodedPath,
 }
 
 impl Authority {
-    /// The text that is sent to `endpoint`.
+    /// Returns the value of the `:authority` header for requests to `endpoint`.
     pub(crate) fn text(self, endpoint: &Endpoint) -> String {
         let path = endpoint.path().display().to_string();
         match self {
@@ -40,7 +41,7 @@ impl Authority {
     }
 }
 
-/// Encodes an authority as grpc-go does.
+/// Percent-encodes an authority in the same way as grpc-go.
 fn percent_encode(text: &str) -> String {
     text.bytes().fold(String::new(), |mut encoded, byte| {
         if byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]@".contains(&byte) {
@@ -53,14 +54,18 @@ fn percent_encode(text: &str) -> String {
     })
 }
 
-/// An authority that a client has to send so that [`replace_placeholder`] can put `authority` in
-/// its place. The Huffman code of `X` has eight bits, so it is as long on the wire as in plain text.
+/// Returns a valid authority with the same length as `authority`, which [`replace_placeholder`]
+/// later overwrites in the client's requests.
+///
+/// The placeholder consists of `X`, whose Huffman code has eight bits. The placeholder therefore
+/// has the same length on the wire as in plain text.
 pub(crate) fn placeholder(authority: &str) -> String {
     "X".repeat(authority.len())
 }
 
-/// Connects a client to a server and changes the `:authority` of its requests, which would be
-/// invalid for the client.
+/// Starts a relay between an HTTP/2 client and `server`, and returns the client's end of the relay.
+/// The relay overwrites the [`placeholder`] in each request with `authority`, a value that the
+/// client's HTTP library would refuse to send.
 pub(crate) fn replace_placeholder(server: UnixStream, authority: String) -> DuplexStream {
     let (client, relay) = tokio::io::duplex(64 * 1024);
     tokio::spawn(async move {
@@ -78,7 +83,7 @@ pub(crate) fn replace_placeholder(server: UnixStream, authority: String) -> Dupl
                 to_server.write_all(&buffer[..len]).await?;
             }
         };
-        // When one side closes the connection, the other one notices.
+        // The relay ends as soon as one side closes, which closes the connection to the other side.
         tokio::select! {
             _ = requests => {}
             _ = tokio::io::copy(&mut from_server, &mut to_client) => {}

@@ -1,4 +1,8 @@
 //! Connects gRPC clients to Unix sockets.
+//!
+//! A [`Channel`] has at most one open HTTP/2 connection, which all its clones share. A call opens a
+//! new connection if there is no open connection. A request is sent a second time only if the first
+//! connection closed before the request was sent.
 
 use std::error::Error;
 use std::fs;
@@ -32,12 +36,12 @@ use crate::connection::peek;
 use crate::path_error::explain_path_error;
 use crate::{Authority, Endpoint};
 
-/// How to connect to a socket.
+/// The settings with which a [`Channel`] connects to a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
-    /// How long the server may take to answer a new connection, 1 s by default.
+    /// How long the server may take to respond to a new connection, 1 s by default.
     pub timeout: Duration,
-    /// What to send as `:authority`.
+    /// The form of the HTTP/2 `:authority` header that the client sends.
     pub authority: Authority,
 }
 
@@ -47,43 +51,43 @@ impl Default for ConnectOptions {
     }
 }
 
-/// Why a server cannot be reached.
+/// Error returned when a client cannot connect to a gRPC server.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The socket does not exist.
     #[error("no socket at {}: {reason}", path.display())]
     NotFound {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
-        /// What is missing, or what is at the path instead.
+        /// An explanation that names the missing path element, or says that the file is no socket.
         reason: String,
     },
-    /// There is a socket, but no process accepts connections.
+    /// The socket exists, but no process listens on the socket.
     #[error("no process listens on {}", path.display())]
     Refused {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
     },
-    /// This process may not connect.
+    /// This process has no permission to connect to the socket.
     #[error("no permission to connect to {}: {reason}", path.display())]
     Denied {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
-        /// Which element of the path refused it.
+        /// An explanation that names the directory or socket that denies access.
         reason: String,
     },
-    /// A process accepted the connection, but it is not a gRPC server, or does not answer.
+    /// A process accepted the connection, but did not respond as a gRPC server.
     #[error("no gRPC server on {}: {reason}", path.display())]
     NotGrpc {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
-        /// What the process did.
+        /// A description of the process's response, such as `it closed the connection`.
         reason: String,
     },
-    /// Something else is wrong.
+    /// The connection failed for a reason that no other variant describes.
     #[error("cannot connect to {}: {reason}", path.display())]
     Failed {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
         /// The error from the operating system.
         reason: String,
@@ -91,12 +95,14 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Returns the connection error that caused this status, if there is one.
+    /// Returns the connection error that caused a gRPC status, or `None` if the status has another
+    /// cause.
     pub fn of(status: &Status) -> Option<Self> {
         status.source()?.downcast_ref::<Self>().cloned()
     }
 
-    /// Explains an error of `connect`.
+    /// Converts an error of the `connect` system call into the matching variant, with an
+    /// explanation.
     fn from_io_error(endpoint: &Endpoint, error: &io::Error) -> Self {
         let path = endpoint.path().to_owned();
         let reason = explain_path_error(&path, error);
@@ -116,25 +122,28 @@ impl ConnectError {
 
 /// A client connection for the clients that tonic generates.
 ///
-/// It connects at the first call, and again when the server has restarted. Calls fail at once with
-/// UNAVAILABLE while the server cannot be reached; [`ConnectError::of`] has the reason. Clones
-/// share the connection.
+/// The channel connects at the first call, and again after the server has restarted. While the
+/// server cannot be reached, calls fail immediately with UNAVAILABLE, and [`ConnectError::of`]
+/// returns the reason. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Channel(Arc<ChannelState>);
 
+/// The state that all clones of a [`Channel`] share.
 #[derive(Debug)]
 struct ChannelState {
     endpoint: Endpoint,
     options: ConnectOptions,
-    /// The authority of requests, before it is replaced by the one in `options`.
+    /// The `:authority` that hyper writes into requests: `localhost`, or a placeholder that is
+    /// replaced by the socket's path on the way to the server.
     authority: uri::Authority,
     session: Mutex<Option<Http2Connection>>,
 }
 
-/// A connection to a server.
+/// An HTTP/2 connection to a gRPC server.
 #[derive(Clone, Debug)]
 struct Http2Connection {
     requests: SendRequest<Body>,
+    /// The token that is cancelled when the connection closes.
     closed: CancellationToken,
 }
 
@@ -144,7 +153,7 @@ impl Channel {
         let localhost = uri::Authority::from_static("localhost");
         let authority = match options.authority {
             Authority::Localhost => localhost,
-            // Letters are always valid.
+            // Parsing cannot fail, because the placeholder consists only of letters.
             other => placeholder(&other.text(&endpoint)).parse().unwrap_or(localhost),
         };
         let options = options.clone();
@@ -156,7 +165,7 @@ impl Channel {
         &self.0.endpoint
     }
 
-    /// Connects now, unless there is a connection.
+    /// Connects to the server now, unless the channel already has an open connection.
     ///
     /// # Errors
     ///
@@ -165,7 +174,8 @@ impl Channel {
         self.0.get_or_connect().await.map(drop)
     }
 
-    /// Waits until the connection is lost. Returns at once if it was never open.
+    /// Waits until the current connection closes. Returns immediately if the channel has never
+    /// connected.
     pub async fn closed(&self) {
         let session = self.0.session.lock().await.clone();
         if let Some(session) = session {
@@ -190,11 +200,12 @@ impl Service<Request<Body>> for Channel {
 }
 
 impl ChannelState {
+    /// Sends a request to the server, and connects first if necessary.
     async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Status> {
         let mut uri = mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(Scheme::HTTP);
         uri.authority = Some(self.authority.clone());
-        // Valid, since a gRPC request always has a path.
+        // The URI is valid, because a gRPC request always has a path.
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
 
         let mut session = self.get_or_connect().await.map_err(unreachable_status)?;
@@ -202,7 +213,8 @@ impl ChannelState {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
-        // If the server was about to stop, it may not have seen the request. Try the next server.
+        // If the server was stopping, hyper may return the request unsent. That request is safe to
+        // send again on a new connection.
         let Some(request) = error.take_message() else {
             return Err(connection_lost_status(error.into_error()));
         };
@@ -210,7 +222,7 @@ impl ChannelState {
         session.requests.send_request(request).await.map_err(connection_lost_status)
     }
 
-    /// The current connection, or a new one.
+    /// Returns the open connection to the server, or opens a new connection.
     async fn get_or_connect(&self) -> Result<Http2Connection, ConnectError> {
         let mut current = self.session.lock().await;
         if let Some(session) = &*current
@@ -221,6 +233,8 @@ impl ChannelState {
         Ok(current.insert(self.open_connection().await?).clone())
     }
 
+    /// Connects to the socket, and starts an HTTP/2 connection. With the default authority, also
+    /// checks that the server responds in HTTP/2.
     async fn open_connection(&self) -> Result<Http2Connection, ConnectError> {
         let ConnectOptions { timeout, authority } = self.options;
         let failed = |error: io::Error| ConnectError::from_io_error(&self.endpoint, &error);
@@ -239,7 +253,8 @@ impl ChannelState {
         let (requests, driver) = handshake(DelayedExecutor(may_start), TokioIo::new(stream))
             .await
             .map_err(|error| not_grpc(error.to_string()))?;
-        // A relay would take the answer away.
+        // With another authority, the relay task reads from the socket and would consume the
+        // response.
         if authority == Authority::Localhost {
             check_http2_response(socket, timeout).await.map_err(not_grpc)?;
         }
@@ -256,7 +271,8 @@ impl ChannelState {
     }
 }
 
-/// Runs the tasks of an HTTP/2 client once the value is true, or never if its sender is dropped.
+/// An executor that holds back the tasks of an HTTP/2 client until the watched value becomes true.
+/// If the sender is dropped before that, the tasks never run.
 #[derive(Clone)]
 struct DelayedExecutor(watch::Receiver<bool>);
 
@@ -295,18 +311,20 @@ fn is_socket(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-/// The status of a call that was not sent.
+/// Returns the UNAVAILABLE status for a call that was not sent because the client could not
+/// connect.
 fn unreachable_status(error: ConnectError) -> Status {
     let mut status = Status::unavailable(error.to_string());
     status.set_source(Arc::new(error));
     status
 }
 
-/// The status of a call that was sent, but not answered.
+/// Returns the status for a call that was sent, but got no response because the server reset the
+/// call or the connection broke.
 fn connection_lost_status(error: hyper::Error) -> Status {
     let reset = error.source().and_then(|source| source.downcast_ref::<h2::Error>());
     if let Some(reason) = reset.filter(|error| error.is_reset()).and_then(h2::Error::reason) {
-        // The server gave up this call alone.
+        // The server has reset only this call, and the connection still works.
         return Status::from_error(Box::new(h2::Error::from(reason)));
     }
     let mut cause: &dyn Error = &error;

@@ -1,4 +1,4 @@
-//! A connection that a client has made.
+//! The server's side of a connection from a gRPC client.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use tonic::transport::server::{Connected, UdsConnectInfo};
 
 use crate::authority::AuthorityEditor;
 
-/// A connection of a gRPC client, for any HTTP/2 server.
+/// An accepted connection from a gRPC client, which any HTTP/2 server can serve.
 ///
 /// The connection changes one thing in the client's data: if `:authority` is a socket path, it is
 /// rewritten to a value that an HTTP/2 server accepts.
@@ -29,7 +29,8 @@ impl Connection {
         Self { stream, requests: AuthorityEditor::repair(), limits: None }
     }
 
-    /// Makes the connection fail once `cut` is cancelled. The permit is held until it is closed.
+    /// Makes the connection fail once `abort` is cancelled, and holds `permit` until the connection
+    /// closes.
     pub(crate) fn attach_to_server(
         &mut self,
         cut: &CancellationToken,
@@ -43,7 +44,8 @@ impl Connection {
         &self.stream
     }
 
-    /// Lets the server wait for the client only until the connection is cut.
+    /// Turns a pending read or write into an error if the server has aborted its connections.
+    /// Returns any other `result` unchanged.
     fn fail_if_aborted<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -59,7 +61,8 @@ impl Connection {
     }
 }
 
-/// Waits for the next bytes of a stream without taking them.
+/// Waits for data on a stream, and copies the data into `buffer` without consuming it. Returns the
+/// number of copied bytes.
 pub(crate) async fn peek(stream: &UnixStream, buffer: &mut [u8]) -> io::Result<usize> {
     let peek = || Ok(rustix::net::recv(stream, &mut *buffer, RecvFlags::PEEK)?.1);
     stream.async_io(Interest::READABLE, peek).await

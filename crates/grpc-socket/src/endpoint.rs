@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Longest path of a Unix socket: `sun_path` has 108 bytes on Linux and 104 on macOS, and the last
-/// one is NUL.
+/// The maximum length of a Unix socket's path, in bytes. `sun_path` has 108 bytes on Linux and 104
+/// bytes on macOS, including the final NUL.
 const MAX_PATH_LEN: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
 
 /// The address of a Unix socket, such as `unix:///run/csi/csi.sock`.
@@ -32,7 +32,8 @@ pub struct InvalidEndpoint {
 }
 
 impl Endpoint {
-    /// The endpoint of a socket at an absolute path.
+    /// Creates the endpoint of the socket at an absolute path. Use [`str::parse`] for text that may
+    /// start with `unix:`.
     ///
     /// # Errors
     ///
@@ -47,17 +48,18 @@ impl Endpoint {
         Self::validate_path(&value, &value)
     }
 
-    /// The path of the socket. It is valid UTF-8.
+    /// Returns the path of the socket, which is always valid UTF-8.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// The directory that the socket is in.
+    /// Returns the directory that contains the socket.
     pub(crate) fn directory(&self) -> &Path {
         self.0.parent().unwrap_or(Path::new("/"))
     }
 
-    /// Checks a path that was given as part of `value`.
+    /// Validates a socket path, and creates its endpoint. `value` is the user's whole input, which
+    /// errors quote.
     fn validate_path(value: &str, path: &str) -> Result<Self, InvalidEndpoint> {
         if !path.starts_with('/') {
             return invalid(value, "an absolute path, such as unix:///run/csi/csi.sock");
@@ -68,7 +70,7 @@ impl Endpoint {
         if path.ends_with('/') || path.ends_with("/.") || path.ends_with("/..") {
             return invalid(value, "the path of a socket, not of a directory");
         }
-        // Leaves out double slashes.
+        // Collecting the components removes repeated slashes.
         let path: PathBuf = Path::new(path).components().collect();
         let len = path.as_os_str().len();
         if len > MAX_PATH_LEN {
@@ -106,6 +108,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Returns the error for an invalid endpoint `value`, with a description of the expected form.
 fn invalid<T>(value: &str, expected: &str) -> Result<T, InvalidEndpoint> {
     Err(InvalidEndpoint { value: value.to_owned(), expected: expected.to_owned() })
 }

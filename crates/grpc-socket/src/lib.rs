@@ -16,9 +16,12 @@
 //! # }
 //! ```
 //!
-//! [`serve`](serve()) adds limits for clients and graceful shutdown, and recreates the socket if it
-//! is deleted. A [`Channel`] connects the clients that tonic generates. Its errors state the cause,
-//! such as a missing directory, missing permissions, or a server that does not speak gRPC.
+//! To also get limits for clients, graceful shutdown, and a new socket if the socket is deleted,
+//! pass the listener to [`serve`](serve()) instead of tonic's `Server`.
+//!
+//! A client needs a [`Channel`], which works with the clients that tonic generates. Its errors
+//! state the cause, such as a missing directory, missing permissions, or a server that does not
+//! speak gRPC.
 //!
 //! The crate supports only Linux. It re-exports [`tonic`], [`hyper`] and [`tokio`], because their
 //! types are part of its API. Before 1.0, it moves to a new major version of these crates only in a

@@ -1,8 +1,13 @@
 //! Binds Unix sockets and accepts connections.
 //!
-//! A socket is bound under a hidden name, gets its mode and group, listens, and is then renamed. A
-//! client that finds the socket can therefore always connect. That matters to a kubelet, which
-//! dials a new socket at once and backs off if it is refused.
+//! A socket is bound under a hidden temporary name, gets its mode and group, starts to listen, and
+//! only then gets its final name. A client that finds the socket can therefore always connect. This
+//! matters to the kubelet, which connects to a new socket immediately and backs off if the
+//! connection is refused.
+//!
+//! A listener replaces only a *stale* socket, on which no process listens, and removes only its own
+//! socket file. It locks the directory with `flock` for these steps, so that two listeners cannot
+//! race.
 
 #[cfg_attr(not(target_os = "linux"), path = "listener/portable.rs")]
 mod socket;
@@ -26,22 +31,24 @@ use tokio_stream::Stream;
 use crate::path_error::explain_path_error;
 use crate::{Connection, Endpoint};
 
-/// Name of a socket that is not ready. Only created or removed while the directory is locked.
+/// The temporary file name under which a socket is bound before it gets its final name. A file with
+/// this name is created or removed only while the directory is locked.
 const HIDDEN_NAME: &str = ".bind~";
 
-/// How long to wait for the lock, which is normally held for less than a millisecond.
+/// How long to wait for the lock on the socket's directory. The lock is normally held for less than
+/// a millisecond.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Connections that wait to be accepted.
+/// The maximum number of connections that can wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// Who may connect to a socket.
+/// The mode and group of a socket file, which decide who may connect to the socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BindOptions {
-    /// Permission bits of the socket file, whatever the umask. Connecting needs write permission.
-    /// 0600 by default.
+    /// The permission bits of the socket file, 0600 by default. The umask does not apply. A client
+    /// needs write permission to connect.
     pub mode: u32,
-    /// Group of the socket file. By default the kernel chooses.
+    /// The group ID of the socket file. By default, the kernel chooses the group.
     pub group: Option<u32>,
 }
 
@@ -57,23 +64,23 @@ pub enum BindError {
     /// Another process listens on the socket.
     #[error("socket {} is in use by {user}", path.display())]
     InUse {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
-        /// The process, such as `process 123`.
+        /// A description of the process that uses the socket, such as `process 123`.
         user: String,
     },
     /// The path exists and is not a socket. The file is not changed.
     #[error("{} exists and is not a socket", path.display())]
     NotASocket {
-        /// Path of the endpoint.
+        /// The path at which the socket should have been created.
         path: PathBuf,
     },
-    /// The system refused, for example because of a missing directory or permission.
+    /// A system call failed, for example because of a missing directory or missing permissions.
     #[error("cannot create socket {}: {reason}", path.display())]
     Failed {
-        /// Path of the socket.
+        /// The path of the socket.
         path: PathBuf,
-        /// What is wrong.
+        /// A human-readable explanation of the failure.
         reason: String,
     },
 }
@@ -85,9 +92,10 @@ impl BindError {
     }
 }
 
-/// A Unix socket that accepts gRPC connections. It is also a stream of them, as tonic expects it.
+/// A Unix socket that accepts gRPC connections. The listener is also a `Stream` of connections, as
+/// tonic's server expects.
 ///
-/// Its file is removed when it is dropped, unless another process has replaced it.
+/// Dropping the listener removes the socket file, unless another process has replaced that file.
 #[derive(Debug)]
 pub struct Listener {
     endpoint: Endpoint,
@@ -97,14 +105,15 @@ pub struct Listener {
     file: (u64, u64),
     /// The file that [`Self::bind_watched`] left under the hidden name.
     hidden_file: Option<(u64, u64)>,
+    /// Whether the listener has already tried to remove the file with the hidden temporary name.
     is_hidden_removed: AtomicBool,
 }
 
 impl Listener {
     /// Binds a socket and starts to listen.
     ///
-    /// Replaces a socket that no process listens on any more, and nothing else. Blocks for up to a
-    /// second if another process works in the same directory.
+    /// A stale socket, on which no process listens, is replaced. No other file is ever replaced.
+    /// The call blocks for up to a second if another process has locked the directory.
     ///
     /// # Panics
     ///
@@ -119,11 +128,12 @@ impl Listener {
         Self::bind_with(endpoint, options, false)
     }
 
-    /// Like [`bind`](Self::bind), for a directory that a kubelet watches.
+    /// Binds a socket like [`bind`](Self::bind), in a directory that the kubelet watches, such as
+    /// `plugins_registry`. Use `bind` for all other directories.
     ///
     /// A kubelet logs an error if a new file, even a hidden one, is deleted before the kubelet has
     /// inspected it. So the socket also keeps its temporary hidden name until the first client
-    /// connects. The kubelet handles new files in order, and has seen the hidden name by then.
+    /// connects. The kubelet handles new files in order, and has inspected the hidden name by then.
     ///
     /// # Errors
     ///
@@ -132,6 +142,9 @@ impl Listener {
         Self::bind_with(endpoint, options, true)
     }
 
+    /// Binds a socket under the hidden temporary name, and then gives the socket its final name. If
+    /// `keep_hidden_name` is set, a file stays under the hidden name until the first client
+    /// connects.
     fn bind_with(
         endpoint: &Endpoint,
         options: &BindOptions,
@@ -139,7 +152,7 @@ impl Listener {
     ) -> Result<Self, BindError> {
         let failed = |error| BindError::from_io_error(endpoint, error);
         let _lock = lock_directory(endpoint.directory()).map_err(failed)?;
-        // Leave the directory alone if this cannot work.
+        // If the path is occupied, fail before anything in the directory is changed.
         has_stale_socket(endpoint)?;
         let hidden = endpoint.directory().join(HIDDEN_NAME);
         let bind = || {
@@ -175,7 +188,7 @@ impl Listener {
         Ok(Connection::new(stream))
     }
 
-    /// Whether clients still find this socket at its path.
+    /// Returns whether the file at the endpoint's path is still this listener's socket.
     pub(crate) fn is_at_its_path(&self) -> bool {
         file_id(self.endpoint.path()) == Some(self.file)
     }
@@ -186,12 +199,14 @@ impl Listener {
         Ok(())
     }
 
+    /// Removes the file that [`Self::bind_watched`] has left under the hidden temporary name. Only
+    /// the first call of this method has an effect.
     fn remove_hidden_name(&self) {
         if self.hidden_file.is_none() || self.is_hidden_removed.swap(true, Ordering::Relaxed) {
             return;
         }
         let hidden = self.endpoint.directory().join(HIDDEN_NAME);
-        // If this fails, the next socket in the directory removes it.
+        // If the removal fails, the next listener in this directory removes the file.
         if let Ok(_lock) = lock_directory(self.endpoint.directory())
             && file_id(&hidden) == self.hidden_file
         {
@@ -213,7 +228,7 @@ impl Stream for Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.remove_hidden_name();
-        // If another process keeps the lock, remove the file all the same.
+        // The socket file is removed even if the directory cannot be locked.
         let _lock = lock_directory(self.endpoint.directory());
         if self.is_at_its_path()
             && let Err(error) = fs::remove_file(self.endpoint.path())
@@ -223,7 +238,8 @@ impl Drop for Listener {
     }
 }
 
-/// Locks a directory until the returned file is closed.
+/// Takes an exclusive `flock` on a directory, waiting up to [`LOCK_TIMEOUT`]. Closing the returned
+/// file releases the lock.
 fn lock_directory(directory: &Path) -> io::Result<File> {
     let file = File::open(directory)?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -241,7 +257,9 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
     }
 }
 
-/// Whether a socket that no process listens on is at the path. Anything else there is an error.
+/// Returns true if the endpoint's path has a socket on which no process listens, and false if
+/// nothing is at the path. Returns an error for a socket that is in use, and for any other kind of
+/// file.
 fn has_stale_socket(endpoint: &Endpoint) -> Result<bool, BindError> {
     let path = endpoint.path();
     match fs::symlink_metadata(path) {
@@ -255,7 +273,7 @@ fn has_stale_socket(endpoint: &Endpoint) -> Result<bool, BindError> {
         Ok(_) => "a process in another container".to_owned(),
         Err(Errno::CONNREFUSED) => return Ok(true),
         Err(Errno::NOENT) => return Ok(false),
-        // Its backlog is full, or it is not a stream socket.
+        // The socket's backlog is full, or the socket is not a stream socket.
         Err(Errno::AGAIN | Errno::PROTOTYPE) => "another process".to_owned(),
         Err(errno) => {
             let reason = format!(
@@ -268,7 +286,8 @@ fn has_stale_socket(endpoint: &Endpoint) -> Result<bool, BindError> {
     Err(BindError::InUse { path: path.to_owned(), user })
 }
 
-/// The process that listens on a socket. It is 0 or `None` if it cannot be seen from here.
+/// Connects to a socket, and returns the ID of the process that listens on the socket. The ID is 0
+/// or `None` if the process is not visible in this PID namespace.
 fn listening_process_id(path: &Path) -> Result<Option<i32>, Errno> {
     let socket = socket::new()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
@@ -276,13 +295,13 @@ fn listening_process_id(path: &Path) -> Result<Option<i32>, Errno> {
     Ok(peer.ok().and_then(|peer| peer.pid()))
 }
 
-/// Binds a socket and opens it to the clients in `options`. Returns the device and inode of its
-/// file, too.
+/// Binds a socket at `path`, applies the mode and group from `options`, and starts to listen.
+/// Returns the socket and the ID of its file.
 fn create_listening_socket(
     path: &Path,
     options: &BindOptions,
 ) -> io::Result<(UnixListener, (u64, u64))> {
-    // A process that was killed may have left one.
+    // A process that was killed during a bind may have left a socket at this path.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -312,7 +331,7 @@ fn move_to_final_path(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindErro
             rustix::fs::rename(hidden, path)
         } else {
             match rustix::fs::renameat_with(CWD, hidden, CWD, path, RenameFlags::NOREPLACE) {
-                // Some file systems cannot do that.
+                // Some filesystems do not support RENAME_NOREPLACE.
                 Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
                     rustix::fs::rename(hidden, path)
                 }
@@ -320,7 +339,7 @@ fn move_to_final_path(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindErro
             }
         };
         match renamed {
-            // A process that does not use the lock was faster. Look again.
+            // A process that ignores the directory lock has just created the path, so check again.
             Err(Errno::EXIST) => {}
             renamed => {
                 return renamed.map_err(|errno| BindError::from_io_error(endpoint, errno.into()));

@@ -1,4 +1,4 @@
-//! Says what is wrong with a path when a system call only says that something is.
+//! Turns the vague error of a system call into a message that names the faulty element of a path.
 
 use std::fs;
 use std::io;
@@ -7,13 +7,14 @@ use std::path::Path;
 
 use rustix::process::{getegid, geteuid};
 
-/// Explains an error that a system call returned for `path`, for people.
+/// Returns a human-readable explanation of the error that a system call has returned for `path`.
 ///
-/// Names the first element that is missing or is not a directory. For a missing permission, names
-/// the owner and mode of the element that refused it, and this process's own IDs.
+/// The explanation names the first path element that is missing or is not a directory. For a
+/// permission error, it gives the owner and mode of the element that denies access, and the user
+/// and group of this process.
 pub(crate) fn explain_path_error(path: &Path, error: &io::Error) -> String {
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-    // From the root to the path itself.
+    // The elements are checked in the kernel's order, from the root to the path itself.
     let mut elements: Vec<&Path> = path.ancestors().collect();
     elements.reverse();
     let mut parent = Path::new("/");

@@ -1,4 +1,10 @@
-//! Serves gRPC on a [`Listener`], within limits.
+//! Serves gRPC on a [`Listener`], with limits for clients and a graceful shutdown.
+//!
+//! A new connection must pass the limits on users and connections, and must then send its first
+//! bytes in time. Only then does the HTTP/2 server get the connection.
+//!
+//! At shutdown, the listener is dropped first, which removes the socket. Running calls then get a
+//! grace period, and the remaining connections are aborted.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -20,28 +26,30 @@ use tonic::transport::Server;
 use crate::connection::peek;
 use crate::{Connection, Endpoint, Listener};
 
-/// How often to check that clients still find the socket.
+/// How often the server checks that its socket file has not been deleted or replaced.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause after a failed accept, which normally means that the process has too many open files.
+/// The delay after a failed `accept`. The failure normally means that the process has too many open
+/// files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Calls in flight on one connection.
+/// The maximum number of concurrent calls on one connection.
 const MAX_CONCURRENT_STREAMS: u32 = 128;
 
-/// Size of the headers of a call, in bytes.
+/// The maximum size of the headers of one call, in bytes.
 const MAX_HEADER_LIST_SIZE: u32 = 16 * 1024;
 
-/// How a socket is served.
+/// The settings of [`serve`]: the limits for clients, the shutdown, and the reaction to a deleted
+/// socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServeOptions {
-    /// Limits for clients.
+    /// The limits on the connections and users of clients.
     pub limits: Limits,
     /// How long running calls may take to finish at shutdown, 10 s by default. After that, they are
     /// aborted.
     pub grace: Duration,
-    /// Creates the socket again if somebody deletes it, true by default. Otherwise serving ends
-    /// with [`ServeError::SocketDeleted`].
+    /// Whether the server recreates its socket if the file is deleted, true by default. Otherwise
+    /// [`serve`] returns [`ServeError::SocketDeleted`].
     pub restore_socket: bool,
 }
 
@@ -59,7 +67,8 @@ pub struct Limits {
     pub max_connections: usize,
     /// How long a new client may take to send its first bytes, 10 s by default.
     pub preface_timeout: Duration,
-    /// IDs of the users that may connect. By default the mode of the socket decides.
+    /// The IDs of the users that may connect. By default, only the mode of the socket file
+    /// restricts the users.
     pub allow_uids: Option<Vec<u32>>,
 }
 
@@ -101,7 +110,8 @@ pub async fn serve(
     serve_non_generic(listener, routes, options, pin!(shutdown)).await
 }
 
-/// Not generic, so that the HTTP/2 server is compiled once and not in every crate that serves.
+/// Implements [`serve`]. This function is not generic, so that the HTTP/2 server is compiled once
+/// instead of in every crate that calls `serve`.
 async fn serve_non_generic(
     listener: Listener,
     routes: Routes,
@@ -115,7 +125,7 @@ async fn serve_non_generic(
 
     let (accepted, incoming) = mpsc::channel(1);
     let incoming = ReceiverStream::new(incoming).map(Ok::<_, Infallible>);
-    // It drains when `incoming` ends.
+    // The server starts its graceful shutdown when `incoming` ends, so it needs no shutdown signal.
     let server = Server::builder()
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .http2_max_header_list_size(MAX_HEADER_LIST_SIZE)
@@ -139,7 +149,8 @@ async fn serve_non_generic(
     }
 }
 
-/// Passes connections on to the server, until the socket is deleted and must not be restored.
+/// Accepts connections and passes them to the HTTP/2 server, and recreates the socket if it is
+/// deleted. Returns only if the socket is deleted while [`ServeOptions::restore_socket`] is off.
 async fn accept_connections(
     mut listener: Listener,
     options: &ServeOptions,
@@ -191,7 +202,8 @@ async fn accept_connections(
     }
 }
 
-/// Checks whether a client may connect now.
+/// Checks a new connection against the allowed users and the connection limit. Returns the permit
+/// that counts the connection towards that limit.
 fn admit_connection(
     connection: &Connection,
     limits: &Limits,

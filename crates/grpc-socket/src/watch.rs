@@ -1,4 +1,4 @@
-//! Waits for changes at a path.
+//! Waits for a file to be created, replaced or deleted, with inotify or by polling.
 
 #[cfg(target_os = "linux")]
 mod inotify;
@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// How often to wake up if the system has no inotify, or no instance of it left.
+/// How often a path is polled if inotify is unavailable, for example because the user has reached
+/// the limit of inotify instances.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Wakes up when a file or socket at a path may have been created, replaced or deleted.
+/// A watch that wakes up when the file or socket at a path may have been created, replaced or
+/// deleted.
 ///
 /// The parent directories may be missing, and may be created or deleted at any time. Check the path
 /// after each wake-up, because wake-ups can be spurious. No change between two calls is lost.
@@ -28,6 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct PathWatch {
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "polling needs no path"))]
     path: PathBuf,
+    /// The inotify watch, or `None` if inotify is unavailable and the path is polled instead.
     #[cfg(target_os = "linux")]
     inotify: Option<inotify::InotifyWatch>,
 }
@@ -49,7 +52,8 @@ impl PathWatch {
         }
     }
 
-    /// Waits for a change.
+    /// Waits until the file at the path may have changed. The wake-up can be spurious, so check the
+    /// path afterwards.
     pub async fn changed(&mut self) {
         #[cfg(target_os = "linux")]
         if let Some(inotify) = &mut self.inotify {

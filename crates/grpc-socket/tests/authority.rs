@@ -1,4 +1,5 @@
-//! What a server receives, compared with what the client sent by an independent HPACK decoder.
+//! Tests of the `:authority` editing. An independent HPACK decoder compares the requests that the
+//! server receives with the requests that the client has sent.
 
 use csi_proto::pluginregistration::v1::InfoRequest;
 use grpc_socket::Authority;
@@ -11,6 +12,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::{bind, client, endpoint, with_timeout};
 
+/// The fixed text with which an HTTP/2 client starts a connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const DATA: u8 = 0;
@@ -23,31 +25,37 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
+/// The name and the value of an HTTP header.
 type HeaderField = (String, String);
 
-/// A request, and one of the many ways to write it.
+/// The headers of an HTTP/2 request, and the choices that decide how these headers are encoded.
 #[derive(Clone, Debug)]
 struct TestRequest {
     fields: Vec<HeaderField>,
-    /// How the encoder writes each field.
+    /// The HPACK encoder's flags for each header, which select Huffman coding and indexing.
     flags: Vec<u8>,
+    /// The new size of HPACK's dynamic table, if the request changes that size.
     table_size: Option<u32>,
     /// Where the header block is cut into frames.
     cuts: Vec<Index>,
+    /// The number of padding bytes in the HEADERS frame, or `None` for a frame without padding.
     padding: Option<u8>,
     has_priority: bool,
 }
 
+/// Returns a proptest strategy for `:authority` values: valid host names, and socket paths as real
+/// clients send them.
 fn any_authority() -> impl Strategy<Value = String> {
     prop_oneof![
         "localhost|\\[::1\\]:80|[a-z0-9.-]{1,20}(:[0-9]{1,4})?",
-        // Paths, as they are sent by Go since 1.29 of the kubelet, by Go before that, and by Python.
+        // These are the paths of kubelets since 1.29, of older kubelets, and of gRPC for Python.
         "(%2F[a-zA-Z0-9._~-]{1,20}){1,8}",
         "/[a-zA-Z0-9/%:. _~-]{0,150}",
         "[a-z]{1,9}(%2F[a-z0-9.-]{1,9}){1,5}",
     ]
 }
 
+/// Returns a proptest strategy for requests to `path`, with random headers and a random encoding.
 fn any_request(path: &'static str) -> impl Strategy<Value = TestRequest> {
     let pseudo = any_authority().prop_map(|authority| {
         [
@@ -87,12 +95,14 @@ fn any_request(path: &'static str) -> impl Strategy<Value = TestRequest> {
         })
 }
 
+/// Encodes one HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&len[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
 impl TestRequest {
+    /// Encodes the request as HTTP/2 frames: the header block, followed by one DATA frame.
     fn encode(&self, encoder: &mut Encoder<'_>, stream: u32) -> Vec<u8> {
         let mut block = Vec::new();
         if let Some(size) = self.table_size {
@@ -133,7 +143,7 @@ impl TestRequest {
     }
 }
 
-/// Decodes the header blocks of a client.
+/// Decodes the bytes that a client has sent, and returns the headers of each complete request.
 fn decode_requests(bytes: &[u8]) -> Vec<Vec<HeaderField>> {
     let mut rest = bytes.strip_prefix(PREFACE).unwrap();
     let (mut decoder, mut block, mut requests) = (Decoder::default(), Vec::new(), Vec::new());
@@ -161,7 +171,8 @@ fn decode_requests(bytes: &[u8]) -> Vec<Vec<HeaderField>> {
     requests
 }
 
-/// What a server gets when a client writes `bytes`, if it reads them in pieces of these sizes.
+/// Sends `bytes` to a `Listener`, and returns the edited bytes that the server reads. The server
+/// reads in chunks of the given `sizes`.
 async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
@@ -184,7 +195,8 @@ async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
     tokio::join!(write, read).1
 }
 
-/// How many requests an h2 server accepts, up to the one for `/last`.
+/// Feeds `bytes` to an h2 server, and returns the number of accepted requests up to and including
+/// the request for `/last`.
 async fn count_accepted_requests(bytes: &[u8]) -> usize {
     let (mut client, server) = tokio::io::duplex(1 << 20);
     client.write_all(bytes).await.unwrap();
@@ -199,12 +211,13 @@ async fn count_accepted_requests(bytes: &[u8]) -> usize {
     unreachable!()
 }
 
+/// Runs a future with a timeout on a new runtime, for use in the synchronous proptest cases.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().unwrap().block_on(with_timeout(future))
 }
 
-// Set PROPTEST_CASES for more.
+// Set the environment variable PROPTEST_CASES to run more cases.
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_time: 30_000, ..ProptestConfig::default() })]
 

@@ -1,4 +1,4 @@
-//! Connecting to a socket, and the reason when that fails.
+//! Tests of connecting to a socket, of the errors when connecting fails, and of `PathWatch`.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -13,6 +13,7 @@ use grpc_socket::{Channel, ConnectOptions, Endpoint, PathWatch, ServeOptions};
 
 use crate::{TestServer, run_unprivileged, with_timeout};
 
+/// Connects to the socket at `path`, expects the connection to fail, and returns the error message.
 async fn connect_error(path: &Path) -> String {
     let options =
         ConnectOptions { timeout: Duration::from_millis(100), ..ConnectOptions::default() };
@@ -106,7 +107,7 @@ async fn a_path_watch_wakes_up_immediately_when_the_file_is_created_or_deleted()
     let inner = directory.path().join("a/b");
     let path = inner.join("file");
     let mut watch = PathWatch::new(&path);
-    // Without events, each step would take up to a second, and all of them longer than `with_timeout`.
+    // Without inotify events, each step would take up to a second, and the test would time out.
     with_timeout(async {
         for _ in 0..20 {
             for exists in [true, false] {

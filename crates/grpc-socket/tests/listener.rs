@@ -1,4 +1,5 @@
-//! Binding a socket: its permissions, what it replaces, and races between servers.
+//! Tests of binding a socket: its permissions, the files that it replaces, and races between
+//! servers.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
@@ -10,7 +11,7 @@ use grpc_socket::{BindError, BindOptions, Endpoint, Listener};
 
 use crate::{bind, endpoint, run_unprivileged};
 
-/// The names in a directory, hidden ones too.
+/// Returns the names of all files in a directory, including hidden files.
 fn file_names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
@@ -38,7 +39,7 @@ async fn bind_replaces_a_stale_socket() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     drop(UnixListener::bind(endpoint.path()).unwrap());
-    // By a process that was killed while it was binding.
+    // A process that is killed during a bind leaves the hidden temporary name behind.
     drop(UnixListener::bind(directory.path().join(".bind~")).unwrap());
     let _listener = bind(&endpoint);
     UnixStream::connect(endpoint.path()).unwrap();
@@ -168,7 +169,7 @@ async fn a_client_can_connect_as_soon_as_the_socket_file_exists() {
         let endpoints = (0..100).map(|round| Endpoint::from_path(path(round)).unwrap());
         let listeners: Vec<_> = endpoints.map(|endpoint| bind(&endpoint)).collect();
         done.store(true, Relaxed);
-        // Open until the client is done.
+        // Returning the listeners keeps them open until the client thread has finished.
         listeners
     });
 }

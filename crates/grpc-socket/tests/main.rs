@@ -1,4 +1,4 @@
-//! Tests on real sockets.
+//! Integration tests on real Unix sockets, and their shared helpers.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -25,11 +25,12 @@ use tonic::service::Routes;
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 
-/// Fails a test that would hang.
+/// Awaits a future, and panics after 20 seconds so that a test cannot hang.
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future).await.expect("takes too long")
 }
 
+/// Returns the endpoint `test.sock` in a temporary directory.
 fn endpoint(directory: &TempDir) -> Endpoint {
     Endpoint::from_path(directory.path().join("test.sock")).unwrap()
 }
@@ -43,7 +44,8 @@ fn client(endpoint: &Endpoint, authority: Authority) -> RegistrationClient<Chann
     RegistrationClient::new(Channel::new(endpoint.clone(), &options))
 }
 
-/// Runs code as a user without any rights, in a separate thread and runtime.
+/// Runs test code as a non-root user, in a separate thread and runtime. If the tests run as root,
+/// that thread switches to another user.
 fn run_unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
     let run = || {
         if rustix::process::geteuid().is_root() {
@@ -58,7 +60,8 @@ fn run_unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(run).join().unwrap())
 }
 
-/// Answers GetInfo with the process ID of the client, and NotifyRegistrationStatus once it may.
+/// A gRPC service for tests. GetInfo returns the client's process ID, and NotifyRegistrationStatus
+/// waits until the test allows the response.
 #[derive(Clone, Default)]
 struct TestService {
     /// How many calls wait for their answer.
@@ -67,12 +70,13 @@ struct TestService {
 }
 
 impl TestService {
+    /// Waits until exactly `count` NotifyRegistrationStatus calls are waiting for their response.
     async fn wait_for_pending_calls(&self, count: usize) {
         with_timeout(self.waiting.subscribe().wait_for(|now| *now == count)).await.unwrap();
     }
 }
 
-/// Counts a call until it ends or is dropped.
+/// A guard that decrements the number of pending calls when its call finishes or is cancelled.
 struct PendingCallGuard<'a>(&'a watch::Sender<usize>);
 
 impl Drop for PendingCallGuard<'_> {
@@ -103,7 +107,8 @@ impl Registration for TestService {
     }
 }
 
-/// A socket that is being served.
+/// A gRPC server that serves a [`TestService`] in a background task, on a socket in a temporary
+/// directory.
 struct TestServer {
     endpoint: Endpoint,
     service: TestService,
@@ -133,7 +138,8 @@ impl TestServer {
         client(&self.endpoint, Authority::Localhost)
     }
 
-    /// Makes a call that is waiting for its answer when this returns.
+    /// Starts a NotifyRegistrationStatus call, and returns once the call is waiting inside the
+    /// service.
     async fn start_pending_call(&self, authority: Authority) -> JoinHandle<Result<(), Status>> {
         let mut client = client(&self.endpoint, authority);
         let count = *self.service.waiting.borrow();

@@ -1,4 +1,4 @@
-//! Serving on a socket: limits for clients, shutdown, and a socket that was deleted.
+//! Tests of serving on a socket: the limits for clients, the shutdown, and a deleted socket.
 
 use std::fs;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use tonic::Code;
 
 use crate::{TestServer, run_unprivileged, with_timeout};
 
-/// What the server sends until it closes the connection.
+/// Returns all bytes that the server sends on a connection before the server closes the connection.
 async fn read_until_closed(mut stream: UnixStream) -> Vec<u8> {
     let mut received = Vec::new();
-    // It is reset if the server has not read everything.
+    // The read fails with a reset if the server closes without having read all data.
     let _ = with_timeout(stream.read_to_end(&mut received)).await;
     received
 }
@@ -86,10 +86,11 @@ async fn a_client_that_exceeds_a_limit_is_disconnected_and_other_clients_keep_wo
     let mut client = server.client();
     client.get_info(InfoRequest {}).await.unwrap();
     let silent = connect().await.unwrap();
-    // One too many.
+    // The third connection exceeds the limit, so the server closes it.
     assert_eq!(read_until_closed(connect().await.unwrap()).await, b"");
     assert_eq!(read_until_closed(silent).await, b"");
-    // There is room again, and clients that have said something may be idle.
+    // A new client fits under the limit again. The first client is still connected, because the
+    // timeout applies only before a client's first bytes.
     server.client().get_info(InfoRequest {}).await.unwrap();
     client.get_info(InfoRequest {}).await.unwrap();
 
@@ -129,7 +130,7 @@ async fn a_deleted_socket_is_recreated_or_stops_the_server_if_restoring_is_off()
 
     let server =
         TestServer::start(ServeOptions { restore_socket: false, ..ServeOptions::default() });
-    // Another file in its place counts, and stays.
+    // A socket that is replaced by another file counts as deleted, and the server keeps that file.
     fs::remove_file(server.endpoint.path()).unwrap();
     fs::write(server.endpoint.path(), "data").unwrap();
     let error = with_timeout(server.result).await.unwrap().unwrap_err();

@@ -1,10 +1,10 @@
-//! Health and metrics over HTTP.
+//! The HTTP endpoints for health checks and metrics.
 //!
-//! | path | 200 | otherwise |
+//! | path | returns 200 if | otherwise |
 //! |---|---|---|
-//! | `/healthz` | Probe says ready | 500, as livenessprobe |
-//! | `/livez` | the driver answers, whatever it says; unless it says that a restart helps | 503 |
-//! | `/readyz` | Probe says ready or is not implemented, and the agent's checks pass | 503 |
+//! | `/healthz` | Probe returns ready | 500, as livenessprobe does |
+//! | `/livez` | the driver responds, even with an error, unless it says that a restart helps | 503 |
+//! | `/readyz` | Probe returns ready or is not implemented, and the agent's checks pass | 503 |
 //! | `/healthz/leader-election` | the controllers work or wait for a Lease, or there are none | 500 |
 //! | `/registrationz` | the kubelet has registered the driver | 404 without a socket, else 503 |
 //! | `/metrics` | always | |
@@ -33,18 +33,22 @@ pub(crate) use self::connections::bind;
 use crate::agent::prober::{Prober, is_alive, is_ready};
 use crate::{AgentOptions, AgentStatus, Metrics, RegistrationState};
 
-/// How long a client may take to send a request, also after its last one.
+/// How long an HTTP client may take to send the headers of a request. The same timeout closes an
+/// idle connection between two requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Also ends connections whose client does not read.
+/// The maximum lifetime of an HTTP connection. This timeout also closes connections whose client
+/// never reads its responses.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Answers requests about one driver.
+/// The HTTP server for the health endpoints and the metrics of one driver.
 #[derive(Debug)]
 pub(crate) struct HealthServer {
     prober: Arc<Prober>,
+    /// The driver's registration status, or `None` if registration is off.
     registration: Option<watch::Receiver<AgentStatus>>,
     metrics_path: String,
+    /// Whether `/healthz` reports on the registration socket instead of the driver.
     healthz_of_registration: bool,
     /// Why only a restart of the driver's container helps.
     restart_needed: OnceLock<String>,
@@ -68,16 +72,17 @@ impl HealthServer {
         }
     }
 
-    /// Lets `/livez` fail from now on.
+    /// Makes `/livez` fail permanently, so that Kubernetes restarts the container.
     pub(crate) fn request_restart(&self, reason: String) {
         let _ = self.restart_needed.set(reason);
     }
 
+    /// Serves HTTP on `listener` until the future is dropped.
     pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) -> Infallible {
         let serve = |stream: TcpStream, activity| {
             let health = Arc::clone(&self);
             async move {
-                // A silent connection gets no buffers.
+                // The buffers of a connection are allocated only when its client sends data.
                 if timeout(HEADER_TIMEOUT, stream.readable()).await.is_ok() {
                     let serving = Box::pin(health.serve_connection(stream, activity));
                     let _ = timeout(CONNECTION_TIMEOUT, serving).await;
@@ -105,11 +110,12 @@ impl HealthServer {
             .await;
     }
 
+    /// Routes an HTTP request by its path, and returns the response.
     async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let path = request.uri().path();
         let status = || self.registration.as_ref().map(|status| status.borrow().clone());
-        // Most responses wait for nothing, so one client could keep the thread for many of them.
         match path {
+            // These requests yield anyway while they wait for Probe.
             "/healthz" if !self.healthz_of_registration => {}
             "/livez" | "/readyz" => {}
             "/healthz" | "/healthz/leader-election" | "/registrationz" => yield_now().await,

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use crate::agent::prober::Prober;
 use crate::{AgentStatus, Metrics, Readiness};
 
-/// Follows the readiness and the registration of one driver.
+/// A handle with which code in the same process watches the readiness and the registration of a
+/// driver.
 ///
 /// Clones share Probe calls with each other and with the health endpoints. A clone works on any
 /// tokio runtime, and dropping that runtime does not disturb the health endpoints.
@@ -26,13 +27,14 @@ use crate::{AgentStatus, Metrics, Readiness};
 /// let mut readiness = monitor.readiness();
 /// tokio::spawn(plugin.run_until(Options::default(), std::future::pending()));
 /// tokio::spawn(async move { monitor.keep_probing(Duration::from_secs(1)).await });
-/// readiness.wait_for(|it| *it == Some(Readiness::Ready)).await?;
+/// readiness.wait_for(|current| *current == Some(Readiness::Ready)).await?;
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Monitor {
     pub(crate) prober: Arc<Prober>,
+    /// The latest registration status, or `None` while this process does not register the driver.
     pub(crate) registration: watch::Sender<Option<AgentStatus>>,
 }
 
@@ -50,9 +52,9 @@ impl Monitor {
         self.prober.metrics.clone()
     }
 
-    /// Follows the combined result of the latest Probe and the [agent's
-    /// checks](crate::Agent::checks). The value is `None` before the first result. The receiver is
-    /// notified only of changes.
+    /// Returns a receiver for the driver's readiness, which combines the latest Probe and the
+    /// [agent's checks](crate::Agent::checks). The value is `None` before the first result. The
+    /// receiver is notified only of changes.
     ///
     /// `ready: false` becomes [`Readiness::waiting`]. A missing response, or an error other than
     /// UNIMPLEMENTED, becomes [`Readiness::broken`]. Without
@@ -61,8 +63,8 @@ impl Monitor {
         self.prober.readiness()
     }
 
-    /// Follows the [faults](crate::ReadinessHandle::set_fault) that the latest Probe or the agent's
-    /// checks have reported, as one line. The receiver is notified only of changes.
+    /// Returns a receiver for the [faults](crate::ReadinessHandle::set_fault) that the latest Probe
+    /// or the agent's checks have reported, as one line. The receiver is notified only of changes.
     pub fn faults(&self) -> watch::Receiver<Option<String>> {
         self.prober.faults.subscribe()
     }
@@ -80,8 +82,8 @@ impl Monitor {
         self.prober.allow_slow_probes(limit);
     }
 
-    /// Follows the registration state. The value is `None` while this process does not register the
-    /// driver.
+    /// Returns a receiver for the registration status. The value is `None` while this process does
+    /// not register the driver.
     pub fn registration(&self) -> watch::Receiver<Option<AgentStatus>> {
         self.registration.subscribe()
     }

@@ -1,4 +1,4 @@
-//! Settings of registration and health.
+//! The agent's settings for registration and health checks, and their command-line flags.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,11 +8,12 @@ use grpc_socket::Endpoint;
 
 use crate::InvalidValue;
 
-/// How long the registration waits for readiness by default.
+/// How long the registration with the kubelet waits by default for the driver to become ready.
 pub(crate) const DEFAULT_READINESS_WAIT: Duration = Duration::from_secs(30);
 
-/// Whether the command line has `--register-when=ready`. [`AgentOptions`] and [`RegisterWhen`] are
-/// exhaustive, so a new field or variant for this would break the code of drivers.
+/// Whether the command line has `--register-when=ready`, which makes the registration wait for
+/// readiness without a timeout. The value is a global, because [`AgentOptions`] and
+/// [`RegisterWhen`] are exhaustive, and a new field or variant would break the code of drivers.
 static IS_READY_EXPLICIT: AtomicBool = AtomicBool::new(false);
 
 /// Settings for registration and health checks. Both are off by default.
@@ -53,19 +54,20 @@ pub struct AgentOptions {
     /// Wait at most this long for a Probe call
     #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_timeout))]
     pub probe_timeout: Duration,
-    /// A second HTTP address, like the `--metrics-address` of livenessprobe.
+    /// A second address on which the agent serves HTTP, like the `--metrics-address` of
+    /// livenessprobe.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub metrics_endpoint: Option<String>,
-    /// Makes `/healthz` report on the registration socket instead of the driver, as
+    /// Whether `/healthz` reports on the registration socket instead of the driver, as
     /// node-driver-registrar does.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub healthz_of_registration: bool,
 }
 
-/// When to register a driver with the kubelet.
+/// The condition that a driver must meet before the agent registers the driver with the kubelet.
 ///
-/// The kubelet cannot unmount the volumes of an unregistered driver. So [`Ready`](Self::Ready) waits
-/// for at most 30 s, unless the command line has `--register-when=ready`, or you call
+/// The kubelet cannot unmount the volumes of an unregistered driver. So [`Ready`](Self::Ready)
+/// waits for at most 30 s, unless the command line has `--register-when=ready`, or you call
 /// [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
@@ -98,13 +100,15 @@ impl Default for AgentOptions {
 }
 
 impl AgentOptions {
-    /// Whether there is nothing to do: neither registration nor HTTP.
+    /// Returns whether both registration and HTTP are off, so that an agent would have nothing to
+    /// do.
     #[doc(hidden)]
     pub fn is_idle(&self) -> bool {
         !self.registers() && self.http_endpoint.is_none() && self.metrics_endpoint.is_none()
     }
 
-    /// How long the registration waits for readiness. The flag overrides the driver's `default`.
+    /// Returns how long the registration waits for the driver to become ready. The flag
+    /// `--register-when` overrides the driver's `default`.
     pub(crate) fn readiness_wait(&self, default: Duration) -> Duration {
         match self.register_when {
             RegisterWhen::Serving => Duration::ZERO,
@@ -113,6 +117,7 @@ impl AgentOptions {
         }
     }
 
+    /// Returns whether the options turn on the registration with the kubelet.
     pub(crate) fn registers(&self) -> bool {
         self.register || self.kubelet_registration_path.is_some()
     }
@@ -140,6 +145,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     Err(InvalidValue::new("duration", text, expected))
 }
 
+/// Returns the clap parser for `--register-when`. The flag's default is the hidden value `default`,
+/// so that the parser can detect an explicit `ready` and set [`IS_READY_EXPLICIT`].
 #[cfg(feature = "clap")]
 fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = RegisterWhen> {
     use clap::ValueEnum;
@@ -154,7 +161,7 @@ fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = Regist
     )
 }
 
-/// For limits within which something has to happen.
+/// Parses the duration of a timeout flag, and rejects zero.
 #[cfg(feature = "clap")]
 fn parse_timeout(text: &str) -> Result<Duration, InvalidValue> {
     match parse_duration(text)? {

@@ -1,4 +1,15 @@
-//! Asks the driver whether it is ready, once for all who want to know at the same time.
+//! Calls the driver's Probe, and shares each call among all concurrent callers.
+//!
+//! Health requests, scrapes of `/metrics` and [`Monitor`](crate::Monitor)s all need the result of
+//! Probe. A caller joins the call that is in flight, or starts a new call. Each call runs in its
+//! own task, so the result is published even if all callers have timed out.
+//!
+//! The published readiness combines the latest Probe with the agent's own checks. These rules
+//! always hold:
+//!
+//! - A caller does not join a call that is older than the probe timeout, so one hanging call cannot
+//!   fail later health requests. Several calls can therefore be in flight.
+//! - The readiness from an older call never replaces the readiness from a newer call.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,23 +25,27 @@ use crate::identity::service::RESTART_HELPS_KEY;
 use crate::text::one_line;
 use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
 
-/// Whether the driver is ready or still starting, or why it is neither.
+/// The result of a Probe call, which several callers can share: whether the driver is ready, or why
+/// the call failed.
 pub(crate) type SharedProbeResult = Result<bool, Arc<CallError>>;
 
-/// A scrape starts a Probe if the last one is older.
+/// The age of the latest Probe result at which a scrape of `/metrics` starts a new Probe call.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(10);
 
-/// How long a starting agent waits for the first results of its checks before it reports that they
-/// are missing. Otherwise each start would be reported as a short outage.
+/// How long a starting agent waits for the first results of its checks before it reports that the
+/// results are missing. Without this wait, each start would be reported as a short outage.
 const FIRST_CHECK_RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Some charts give their calls hours, and Probes that hang would pile up.
+/// The upper limit for the extended timeout of slow Probe calls. Some Helm charts configure
+/// timeouts of hours, with which hanging calls would pile up.
 const MAX_SLOW_PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How many intervals may lie between two Probes that return errors. Some drivers log in to the
-/// array for each Probe, so a wrong password could lock the account.
+/// The maximum factor by which the Probe interval grows while Probe returns errors. Some drivers
+/// log in to the storage array for each Probe, so frequent calls with a wrong password could lock
+/// the account.
 const MAX_BACKOFF_FACTOR: u32 = 6;
 
+/// Calls Probe on one driver, and publishes the driver's readiness and faults.
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
     pub(crate) metrics: Metrics,
@@ -38,36 +53,46 @@ pub(crate) struct Prober {
     local: Option<ReadinessHandle>,
     /// The results of an agent's own checks, which count together with the driver's Probe.
     pub(crate) checks: ReadinessHandle,
+    /// The driver to call. Probe calls wait until this value is set.
     target: SetOnce<ProbeTarget>,
     /// When the latest Probe began, and its result. The sender is gone once it is answered.
     in_flight: Mutex<Option<(Instant, watch::Receiver<Option<SharedProbeResult>>)>>,
     /// How long a Probe may run on after the health requests have given up.
     slow_limit: Mutex<Duration>,
     history: Mutex<ProbeHistory>,
+    /// The published readiness of the driver, or `None` before the first result.
     readiness: watch::Sender<Option<Readiness>>,
+    /// The published faults of the driver and of the agent's checks, as one line.
     pub(crate) faults: watch::Sender<Option<String>>,
-    /// Why the controllers in this process cannot work.
+    /// The reason why the controllers in this process cannot work, or `None` if they have no
+    /// problem.
     pub(crate) controller_problem: watch::Sender<Option<String>>,
 }
 
+/// The driver that a [`Prober`] calls, and the settings of these calls.
 #[derive(Debug)]
 struct ProbeTarget {
     plugin: Endpoint,
+    /// How long a health request waits for Probe.
     timeout: Duration,
+    /// The tokio runtime for the Probe calls, or `None` to use the runtime of each caller.
     runtime: Option<Handle>,
 }
 
+/// The results of earlier Probe calls that a [`Prober`] remembers.
 #[derive(Debug, Default)]
 struct ProbeHistory {
-    /// When the Probe began whose result is published.
+    /// The start time of the newest Probe call that has finished.
     probed_at: Option<Instant>,
-    /// The result of that Probe.
+    /// The driver's readiness according to the newest Probe call that has finished.
     readiness: Option<Readiness>,
-    /// What the latest Probe has named.
+    /// The faults that the driver listed in the latest Probe response, as one line.
     faults: Option<String>,
+    /// Whether the initial wait for the first results of the agent's checks is over.
     has_waited_for_checks: bool,
     /// Whether a process ever listened on the socket.
     has_started: bool,
+    /// The Probe error that was logged last, or `None` if the latest call succeeded.
     logged_error: Option<String>,
 }
 
@@ -88,13 +113,16 @@ impl Prober {
         *lock(&self.slow_limit) = limit.min(MAX_SLOW_PROBE_TIMEOUT);
     }
 
+    /// Returns a receiver for the published readiness of the driver.
     pub(crate) fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
         self.readiness.subscribe()
     }
 
-    /// Returns the answer for a health request.
+    /// Returns a current Probe result for an HTTP health request, or an error after the probe
+    /// timeout.
     pub(crate) async fn probe(self: &Arc<Self>) -> SharedProbeResult {
         let target = self.target.wait().await;
+        // Unless slow calls are allowed, the call itself ends at the probe timeout.
         if self.call_timeout(target) == target.timeout {
             return self.shared_result(target).await;
         }
@@ -102,7 +130,7 @@ impl Prober {
         answer.unwrap_or_else(|_| Err(Arc::new(CallError::Timeout(target.timeout))))
     }
 
-    /// Returns the answer to the Probe in flight, or to a new one.
+    /// Waits for the result of the Probe call that is in flight, or starts a new call.
     async fn shared_result(self: &Arc<Self>, target: &ProbeTarget) -> SharedProbeResult {
         let mut runtime = target.runtime.clone();
         loop {
@@ -112,11 +140,14 @@ impl Prober {
             if let Some(answer) = answer.borrow().clone() {
                 return answer;
             }
-            // The Probe's runtime was shut down. Try ours, unless it is the same.
+            // The call has no result because its runtime was shut down, so retry on the current
+            // runtime. The yield ends this loop if the current runtime is shutting down too.
             yield_now().await;
         }
     }
 
+    /// Calls Probe whenever `interval` has passed since the latest call. The interval grows while
+    /// the driver returns errors.
     pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
         let target = self.target.wait().await;
         let mut backoff = 1;
@@ -143,7 +174,8 @@ impl Prober {
         }
     }
 
-    /// Keeps the metrics current if nothing else asks the driver. Does not wait for the answer.
+    /// Starts a Probe call in the background if the latest result is missing or old. This keeps the
+    /// metrics current when nothing else calls Probe.
     pub(crate) fn refresh(self: &Arc<Self>) {
         if self.time_until_due(MAX_PROBE_AGE).is_none() {
             self.join_or_start_probe(&Handle::current());
@@ -161,7 +193,8 @@ impl Prober {
         self.publish_combined(&history);
     }
 
-    /// Publishes each change of the checks at once, without a new Probe.
+    /// Publishes the readiness again whenever a result of the agent's checks changes, without
+    /// calling Probe.
     pub(crate) async fn publish_check_changes(self: Arc<Self>) -> Infallible {
         let follow = || self.checks.on_change(|| self.publish_combined(&lock(&self.history)));
         let _ = timeout(FIRST_CHECK_RESULTS_TIMEOUT, follow()).await;
@@ -169,7 +202,8 @@ impl Prober {
         follow().await
     }
 
-    /// Publishes what the latest Probe and the checks say together.
+    /// Combines the latest Probe result with the agent's checks, and publishes the resulting faults
+    /// and readiness.
     fn publish_combined(&self, history: &ProbeHistory) {
         let faults =
             Vec::from_iter(history.faults.clone().into_iter().chain(self.checks.fault_summary()));
@@ -185,15 +219,21 @@ impl Prober {
         self.readiness.send_if_modified(|old| std::mem::replace(old, readiness) != *old);
     }
 
+    /// Returns the timeout of a Probe call, which exceeds the timeout of health requests if slow
+    /// calls are allowed.
     fn call_timeout(&self, target: &ProbeTarget) -> Duration {
         target.timeout.max(*lock(&self.slow_limit))
     }
 
+    /// Returns the time until the latest Probe result is `interval` old, or `None` if a new call is
+    /// due now.
     fn time_until_due(&self, interval: Duration) -> Option<Duration> {
         let age = lock(&self.history).probed_at?.elapsed();
         interval.checked_sub(age).filter(|rest| !rest.is_zero())
     }
 
+    /// Returns a receiver for the result of the Probe call that is in flight. Starts a new call on
+    /// `runtime` if no recent call is in flight.
     fn join_or_start_probe(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -208,15 +248,18 @@ impl Prober {
         }
         let (sender, answer) = watch::channel(None);
         let prober = Arc::clone(self);
-        // A task, because callers may give up before a plugin that hangs is reported.
+        // The call runs in a task, so that a hanging driver is reported even if all callers give
+        // up.
         runtime.spawn(async move { _ = sender.send(Some(prober.call_probe().await)) });
         in_flight.insert((Instant::now(), answer)).1.clone()
     }
 
+    /// Calls Probe once, and records the result in the metrics, the readiness and the log. Also
+    /// calls GetPluginInfo if the metrics do not have the driver's name yet.
     async fn call_probe(&self) -> SharedProbeResult {
         let target = self.target.wait().await;
-        // A new connection, as the kubelet opens for each call. An old connection would still work
-        // after the socket was deleted.
+        // Each call opens a new connection, as the kubelet does. An old connection would still work
+        // after the socket was deleted, and would hide that failure.
         let client =
             Client::new(target.plugin.clone(), self.call_timeout(target)).count_in(&self.metrics);
         let started = Instant::now();
@@ -280,7 +323,8 @@ pub(crate) fn is_alive(answer: Result<bool, &CallError>) -> bool {
 }
 
 impl ProbeHistory {
-    /// Logs a change of the driver's health.
+    /// Logs the driver's health if the error of the latest Probe differs from the previous error.
+    /// `error` is `None` after a successful call.
     fn log_health_change(&mut self, error: Option<&CallError>) {
         let had_started = self.has_started;
         self.has_started |= !matches!(
@@ -299,6 +343,7 @@ impl ProbeHistory {
     }
 }
 
+/// Locks a mutex, even if another thread has panicked while holding the mutex.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,11 +1,27 @@
-//! Registration with the kubelet, as a state machine without I/O.
+//! The registration of a driver with the kubelet, as a state machine without I/O.
 //!
-//! The kubelet watches a directory. When a socket appears there, it asks for the driver's name
-//! and endpoint, calls the driver, and says whether it accepted it. When the socket disappears,
-//! it forgets the driver.
+//! The kubelet watches its `plugins_registry` directory. When a *registration socket* appears
+//! there, the kubelet calls GetInfo on that socket to get the driver's name and endpoint. It then
+//! calls the driver, and reports on the registration socket whether it has accepted the driver.
+//! When the socket disappears, the kubelet deregisters the driver.
 //!
-//! The [`Registrar`] turns what happens to the driver, the socket and timers into [`RegistrationEvent`]s. After
-//! each one it creates, replaces or removes the socket to match [`RegistrationMachine::socket`].
+//! | state | the state is entered when | the socket |
+//! |---|---|---|
+//! | `WaitingForPlugin` | the agent starts, or an unregistered driver is unusable | is absent |
+//! | `WaitingForKubelet` | the driver becomes usable, or needs a new socket | exists |
+//! | `Registered` | the kubelet accepts the driver | exists |
+//! | `Refused` | the kubelet refuses the driver | is recreated after a backoff |
+//! | `Blocked` | the socket cannot be created | is retried every second |
+//!
+//! A driver needs a new socket if its name or node information changes, if the socket is deleted,
+//! or if the kubelet's decision does not arrive.
+//!
+//! Two rules protect the node. A registered driver keeps its socket while the driver restarts, so
+//! that the kubelet can still unmount volumes afterwards. And each socket has a new number, so that
+//! calls on a removed socket are ignored.
+//!
+//! The [`Registrar`] does the I/O. It passes each [`RegistrationEvent`] to the state machine, and
+//! then creates, replaces or removes the socket to match [`RegistrationMachine::wanted_socket`].
 
 mod driver_check;
 mod registrar;
@@ -22,17 +38,19 @@ use crate::text::one_line;
 
 pub(crate) use registrar::Registrar;
 
-/// Pauses after a refusal.
+/// The delay before the registration is retried after the kubelet's first refusal.
 const MIN_REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
+/// The maximum delay before the registration is retried after repeated refusals.
 const MAX_REFUSAL_BACKOFF: Duration = Duration::from_secs(120);
 
-/// How often to try again while something is in the way of the socket.
+/// The time between attempts to create the registration socket while the creation fails.
 const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The kubelet gives the driver two minutes to answer.
+/// How long to wait after GetInfo for the kubelet to accept or refuse the driver. The timeout
+/// exceeds the two minutes for which the kubelet waits for the driver.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// How far the registration of a driver has come.
+/// The state of a driver's registration with the kubelet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "State", rename_all = "snake_case")]
 pub enum RegistrationState {
@@ -42,34 +60,33 @@ pub enum RegistrationState {
     WaitingForKubelet,
     /// The kubelet has accepted the driver.
     Registered,
-    /// The kubelet refused the driver. Registration is retried after a pause.
+    /// The kubelet refused the driver. The registration is retried after a backoff.
     Refused,
     /// The registration socket cannot be created, for example because another registrar uses the
     /// path.
     Blocked,
 }
 
-/// The registration status that logs, `/registrationz`, metrics and the state file report.
-///
-/// This is not a gRPC status. For gRPC errors, use [`tonic::Status`].
+/// The status of a driver's registration with the kubelet, as the logs, `/registrationz`, the
+/// metrics and the state file report it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Status", expecting = "struct Status")]
 pub struct AgentStatus {
-    /// How far the registration has come.
+    /// The current state of the registration.
     pub state: RegistrationState,
-    /// The reason for the state, as one line. It can be empty.
+    /// The reason for the state, as one line. The reason can be empty.
     pub reason: String,
     /// Whether the state needs an administrator's attention.
     pub problem: bool,
-    /// When this state began.
+    /// The time at which the registration entered the current state.
     #[serde(with = "state_file::rfc3339")]
     pub since: SystemTime,
-    /// Name of the driver, once it is known.
+    /// The name of the driver, or `None` until the driver has been offered to the kubelet.
     pub driver: Option<String>,
 }
 
 impl RegistrationState {
-    /// All states, in the order of a registration.
+    /// All registration states, in the order in which a registration usually reaches them.
     pub const ALL: [Self; 5] = [
         Self::WaitingForPlugin,
         Self::WaitingForKubelet,
@@ -78,7 +95,7 @@ impl RegistrationState {
         Self::Blocked,
     ];
 
-    /// The name in logs, metrics and JSON, such as `waiting_for_plugin`.
+    /// Returns the name of the state in logs, metrics and JSON, such as `waiting_for_plugin`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::WaitingForPlugin => "waiting_for_plugin",
@@ -106,6 +123,7 @@ impl fmt::Display for AgentStatus {
 }
 
 impl AgentStatus {
+    /// Logs the registration status, as a warning if the status is a problem.
     fn log(&self) {
         let message = match self.state {
             RegistrationState::WaitingForPlugin => "waiting for driver",
@@ -125,75 +143,94 @@ impl AgentStatus {
     }
 }
 
-/// What the kubelet learns from a driver when it registers it.
+/// The name and the node information that the kubelet stores when it registers a driver.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DriverDetails {
     pub(crate) name: PluginName,
-    /// None while NodeGetInfo is slow.
+    /// The driver's NodeGetInfo response, or `None` if that call was too slow to wait for.
     pub(crate) node: Option<NodeGetInfoResponse>,
 }
 
 impl DriverDetails {
+    /// Returns whether the two values have different names or different node information. Missing
+    /// node information does not count as a difference.
     fn contradicts(&self, other: &Self) -> bool {
         let nodes = self.node.as_ref().zip(other.node.as_ref());
         self.name != other.name || nodes.is_some_and(|(own, other)| own != other)
     }
 }
 
-/// Why a driver cannot be registered now.
+/// The reason why a driver cannot be registered with the kubelet at the moment.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(crate) enum DriverError {
-    /// It does not answer.
+    /// The driver does not respond.
     #[error("{0}")]
     Down(String),
+    /// The driver responds, but returns `ready: false` or an error.
     #[error("{0}")]
     NotReady(String),
-    /// The kubelet or the API server would refuse what it answers.
+    /// The kubelet or the API server would reject the driver's responses.
     #[error("{0}")]
     Invalid(String),
 }
 
+/// An input of the registration's state machine.
 #[derive(Debug)]
 pub(crate) enum RegistrationEvent {
+    /// A check of the driver has returned the driver's details, or the reason why the driver cannot
+    /// be registered.
     Driver(Result<DriverDetails, DriverError>),
-    /// The kubelet used the socket with this number.
+    /// The kubelet has made a call on the registration socket with this number.
     Kubelet(u64, KubeletCall),
+    /// The registrar has created the registration socket.
     SocketCreated,
+    /// Another process has deleted the registration socket, or the socket's server has failed.
     SocketDeleted,
+    /// The registrar could not create the registration socket, for this reason.
     SocketBlocked(String),
-    /// The time given by [`RegistrationMachine::wake_at`] has come.
+    /// The deadline from [`RegistrationMachine::timer_deadline`] has passed.
     Timeout,
 }
 
+/// A call of the kubelet on the registration socket.
 #[derive(Debug)]
 pub(crate) enum KubeletCall {
+    /// The kubelet requests the driver's name and endpoint, which starts a registration.
     GetInfo,
+    /// The kubelet reports that it has registered the driver.
     Accepted,
+    /// The kubelet reports that it has refused the driver, for this reason.
     Refused(String),
 }
 
+/// The state machine of a driver's registration. It decides which registration socket should exist,
+/// and performs no I/O.
 #[derive(Debug)]
 pub(crate) struct RegistrationMachine {
     status: AgentStatus,
     plugin: Result<DriverDetails, DriverError>,
-    /// What the latest socket offers to the kubelet.
+    /// The driver's details that the latest registration socket offers to the kubelet.
     offered: Option<DriverDetails>,
     has_socket: bool,
+    /// The number of the latest registration socket. Each new socket gets the next number.
     socket_number: u64,
     timer: Option<(TimerKind, Instant)>,
     pause: Duration,
+    /// How long the kubelet may take to call a new socket before the status reports a problem.
     expect_kubelet_within: Duration,
-    /// Where the kubelet has to look for the socket.
+    /// The directory that the kubelet must watch to find the socket. It is used only in messages.
     watched_directory: String,
 }
 
+/// The event that a timer of the registration waits for.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum TimerKind {
-    /// A kubelet should have called.
+    /// The timer waits for the kubelet's first call on a new socket, and then reports a problem.
     FirstCall,
-    /// The kubelet should have accepted or refused the driver.
+    /// The timer waits for the kubelet to accept or refuse the driver, and then replaces the
+    /// socket.
     Decision,
-    /// Try another socket.
+    /// The timer waits for the end of a backoff, and then requests a new socket.
     Retry,
 }
 
@@ -229,10 +266,13 @@ impl RegistrationMachine {
         self.offered.as_ref().filter(|_| self.has_socket).map(|it| (self.socket_number, it))
     }
 
+    /// Returns the time at which the state machine needs a [`RegistrationEvent::Timeout`], or
+    /// `None` if no timer is running.
     pub(crate) fn timer_deadline(&self) -> Option<Instant> {
         self.timer.map(|(_, at)| at)
     }
 
+    /// Updates the status, the wanted socket and the timer for an event that has happened at `now`.
     pub(crate) fn handle(&mut self, event: RegistrationEvent, now: Instant) {
         match event {
             RegistrationEvent::Driver(plugin) => self.handle_driver(plugin, now),
@@ -275,8 +315,8 @@ impl RegistrationMachine {
                 self.pause = MIN_REFUSAL_BACKOFF;
                 self.start_over(now);
             }
-            // A registered plugin keeps its socket while it restarts. Without it the kubelet would
-            // forget the plugin and could not unmount its volumes.
+            // A registered driver keeps its socket while the driver restarts. Without the socket,
+            // the kubelet would deregister the driver and could not unmount its volumes.
             (RegistrationState::Registered, Ok(_)) => {
                 self.enter(RegistrationState::Registered, "", false);
             }
@@ -289,11 +329,13 @@ impl RegistrationMachine {
         }
     }
 
+    /// Handles a call of the kubelet on the current registration socket.
     fn handle_kubelet(&mut self, call: KubeletCall, now: Instant) {
         match call {
             KubeletCall::GetInfo => match self.status.state {
-                // A kubelet that was restarted asks again. While the plugin is down it would fail
-                // and double its pauses, up to two minutes, so hide the socket until then.
+                // A restarted kubelet registers the driver again. While the driver is down, the
+                // kubelet would fail and double its backoff, up to two minutes. So the socket is
+                // removed until the driver is back.
                 RegistrationState::Registered
                     if matches!(self.plugin, Err(DriverError::Down(_))) =>
                 {
@@ -324,6 +366,7 @@ impl RegistrationMachine {
         }
     }
 
+    /// Handles a timer that has expired.
     fn handle_timer(&mut self, timer: TimerKind, now: Instant) {
         match timer {
             TimerKind::FirstCall => {
@@ -337,7 +380,8 @@ impl RegistrationMachine {
                 self.enter(RegistrationState::WaitingForKubelet, &reason, true);
             }
             TimerKind::Decision => self.start_over(now),
-            // The state stays until the socket is there, or the kubelet has decided again.
+            // The state stays `Blocked` until the socket exists, or `Refused` until the kubelet has
+            // decided again.
             TimerKind::Retry => self.request_new_socket(),
         }
     }
@@ -359,6 +403,8 @@ impl RegistrationMachine {
         }
     }
 
+    /// Requests a new registration socket that offers the driver to the kubelet. Does nothing if
+    /// the driver is unusable.
     fn request_new_socket(&mut self) {
         if let Ok(plugin) = &self.plugin {
             self.status.driver = Some(plugin.name.to_string());
@@ -393,12 +439,14 @@ impl RegistrationMachine {
 mod tests {
     use super::*;
 
+    /// A registration state machine with a simulated clock.
     struct Simulation {
         registration: RegistrationMachine,
         now: Instant,
     }
 
     impl Simulation {
+        /// Creates a state machine, and passes these events to it.
         fn new(events: impl IntoIterator<Item = RegistrationEvent>) -> Self {
             let expect_kubelet_within = Duration::from_secs(30);
             let directory = "/var/lib/kubelet/plugins_registry".to_owned();
@@ -412,7 +460,8 @@ mod tests {
             self.registration.handle(event, self.now);
         }
 
-        /// Lets the next timer run out, and returns the time until then.
+        /// Advances the clock until the running timer expires, and returns the time that has
+        /// passed.
         fn advance_to_timer(&mut self) -> Duration {
             let at = self.registration.timer_deadline().unwrap();
             let waited = at - self.now;
@@ -425,13 +474,14 @@ mod tests {
             &self.registration.status().reason
         }
 
-        /// The state and the number of the socket.
+        /// Returns the registration state and the number of the wanted socket.
         fn state(&self) -> (RegistrationState, Option<u64>) {
             let socket = self.registration.wanted_socket().map(|(number, _)| number);
             (self.registration.status().state, socket)
         }
     }
 
+    /// Returns the registration state and the number of the wanted socket after these events.
     fn state_after(
         events: impl IntoIterator<Item = RegistrationEvent>,
     ) -> (RegistrationState, Option<u64>) {
@@ -540,7 +590,8 @@ mod tests {
         assert_eq!(run.state(), (RegistrationState::WaitingForPlugin, None));
         run.handle(driver_up());
         assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
-        // One that answers can let go of volumes, ready or not.
+        // A driver that responds keeps its socket, because it can unmount volumes even if it is not
+        // ready.
         assert_eq!(
             state_after([driver_up(), accepted(1), driver_not_ready(), get_info(1)]),
             (RegistrationState::Registered, Some(1))

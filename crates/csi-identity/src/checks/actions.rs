@@ -1,4 +1,4 @@
-//! One run of each kind of check.
+//! The actions that a check can perform, such as connecting to a port or running a command.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -23,17 +23,27 @@ use super::blocking_call::{BlockingCallLock, run_blocking_call};
 use super::network::{HttpCheck, connect};
 use crate::{CallError, Client, Mounts};
 
+/// The test that one run of a check performs.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum CheckAction {
+    /// Opens a TCP connection to this host and port.
     Tcp(Authority),
+    /// Sends an HTTP or HTTPS request, and checks the response.
     Http(Box<HttpCheck>),
+    /// Runs this program with these arguments, and expects the exit code 0.
     Exec(Vec<OsString>),
+    /// Checks that this path exists.
     Path(PathBuf),
+    /// Checks that a filesystem is mounted at `path`, and that the filesystem has the given type.
     Mount { path: PathBuf, fs_type: Option<String> },
+    /// Checks that a gRPC server is ready, with CSI's Probe or with `grpc.health.v1`.
     Grpc { endpoint: Endpoint, health_service: Option<String> },
+    /// Calls a function of the driver.
     Function(CheckFunction),
 }
 
+/// The driver's function that a function check calls. Two values are equal only if they share the
+/// same closure.
 #[derive(Clone)]
 pub(super) struct CheckFunction(pub(super) Arc<dyn Fn() -> Result<(), String> + Send + Sync>);
 
@@ -50,7 +60,7 @@ impl PartialEq for CheckFunction {
 }
 
 impl CheckAction {
-    /// The server that it connects to over the network.
+    /// Returns the host and port of a TCP or HTTP action, and `None` for all other actions.
     pub(super) fn address(&self) -> Option<&Authority> {
         match self {
             Self::Tcp(address) => Some(address),
@@ -106,7 +116,7 @@ async fn check_grpc_server(
 ) -> Result<(), String> {
     let channel = Channel::new(endpoint.clone(), &ConnectOptions::default());
     if health_service.is_none() {
-        // The caller's limit is shorter.
+        // The client needs no timeout, because the caller applies the timeout of the check.
         match Client::with_channel(channel.clone(), Duration::MAX).probe().await {
             Ok(None | Some(true)) => return Ok(()),
             Ok(Some(false)) => return Err(format!("{endpoint} is starting")),
@@ -146,7 +156,8 @@ async fn run_command(command: &[OsString], turn: OwnedMutexGuard<()>) -> Result<
     }
 }
 
-/// A command and everything it started. Killed when dropped.
+/// The process group of a running command and its child processes. Dropping this value kills the
+/// group.
 struct ProcessGroup {
     id: Pid,
     /// The ID may belong to others from then on.
@@ -163,7 +174,8 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Waits for a command, and returns what it wrote to standard error.
+/// Waits until a command exits, kills the processes that remain in its group, and returns the
+/// command's exit status and standard error.
 fn wait_for_command(
     mut child: Child,
     group: Pid,

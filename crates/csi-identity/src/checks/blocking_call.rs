@@ -1,22 +1,27 @@
-//! Runs calls that may hang in the kernel, one at a time for each check.
+//! Runs the blocking calls of checks on their own threads.
+//!
+//! A call such as `stat` on a dead NFS mount can hang in the kernel, and cannot be cancelled. The
+//! thread holds a lock until the call returns, and the next run of the check waits for that lock.
+//! A hanging check therefore occupies one thread, instead of one more thread for each run.
 
 use std::sync::Arc;
 use std::{io, thread};
 
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-/// Lets a call that may hang in the kernel wait until the one before it has returned.
+/// The lock that keeps a check from starting a blocking call while its previous call still hangs.
 pub(super) type BlockingCallLock = Arc<tokio::sync::Mutex<()>>;
 
-/// Runs a call that may hang on its own thread. Tokio would wait for its own threads when the
-/// process ends.
+/// Runs a blocking call on a new thread, which holds `guard` until the call returns.
+///
+/// The thread is not from tokio's blocking pool, because tokio waits for that pool at shutdown.
 pub(super) async fn run_blocking_call<T: Send + 'static>(
     turn: OwnedMutexGuard<()>,
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (sender, result) = oneshot::channel();
     thread::Builder::new().name("check".into()).spawn(move || {
-        // Fails if the caller has given up.
+        // Sending fails if the caller has already timed out.
         let _ = sender.send(call());
         drop(turn);
     })?;

@@ -1,4 +1,8 @@
-//! Runs the checks of a driver, which can be replaced while they run.
+//! Runs the set of checks of a driver, and publishes their results as readiness and metrics.
+//!
+//! The set can be replaced while it runs. An unchanged check keeps running, a removed or changed
+//! check is aborted, and a new or changed check is started. All checks run in one task, so an
+//! aborted check cannot publish a result after its replacement has published a result.
 
 use std::convert::Infallible;
 
@@ -14,8 +18,11 @@ use crate::{Fault, Metrics, Readiness, ReadinessHandle};
 
 type NamedCheck = (String, Check);
 
-/// The background checks of a [`Plugin`](crate::Plugin) or an [`Agent`](crate::Agent). Clones share
-/// them.
+/// A handle to the background checks of a [`Plugin`](crate::Plugin) or an [`Agent`](crate::Agent).
+/// Clones share the same checks.
+///
+/// A driver whose checks never change adds them with [`Plugin::check`](crate::Plugin::check)
+/// instead.
 ///
 /// ```
 /// use csi_identity::{Check, Plugin};
@@ -27,17 +34,20 @@ type NamedCheck = (String, Check);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Checks {
+    /// The checks that should run. The channel has a receiver only while `run` is running.
     wanted: watch::Sender<Vec<NamedCheck>>,
     readiness: ReadinessHandle,
     metrics: Metrics,
 }
 
 impl Checks {
+    /// Creates an empty set of checks, whose results go to `readiness` and `metrics`.
     pub(crate) fn new(readiness: ReadinessHandle, metrics: Metrics) -> Self {
         Self { wanted: watch::Sender::default(), readiness, metrics }
     }
 
-    /// Replaces all checks. If two have the same name, the second is called `NAME (2)`.
+    /// Replaces all checks. If two checks have the same name, the second check is called `NAME
+    /// (2)`.
     ///
     /// An unchanged check keeps its results. A new or changed check takes effect with its first
     /// result. So the replacement itself changes the readiness of a running driver only if it just
@@ -58,14 +68,13 @@ impl Checks {
         self.wanted.send_replace(named);
     }
 
+    /// Adds one check, and keeps the existing checks.
     pub(crate) fn add(&self, name: &str, check: Check) {
         let before = self.wanted.borrow().clone();
         self.replace(before.into_iter().chain([(name.to_owned(), check)]));
     }
 
-    /// Runs the checks until the future is dropped.
-    ///
-    /// They share one task, so a check that was replaced cannot report after its successor.
+    /// Runs the checks until the future is dropped, and applies each replacement of the checks.
     pub(crate) async fn run(self) -> Infallible {
         let mut changes = self.wanted.subscribe();
         let mut current = Vec::<NamedCheck>::new();
@@ -75,14 +84,15 @@ impl Checks {
         loop {
             tokio::select! {
                 Some(_) = futures.next() => continue,
-                // It cannot fail while `self` has the sender.
+                // `changed` cannot fail, because `self` holds the sender.
                 _ = changes.changed() => {}
             }
             let wanted = changes.borrow_and_update().clone();
             for (_, stop) in running.extract_if(.., |(old, _)| !wanted.contains(old)) {
                 stop.abort();
             }
-            // A failing check may only have been renamed.
+            // A driver that is not ready must wait for the new checks, because a failing check may
+            // only have been renamed.
             if self.readiness.get() != Readiness::Ready {
                 self.mark_unchecked(&current, &wanted);
             }

@@ -1,4 +1,4 @@
-//! One run of a check over TCP or HTTP.
+//! The TCP, HTTP and HTTPS actions of checks.
 
 use std::io;
 use std::net::ToSocketAddrs;
@@ -18,14 +18,15 @@ use super::blocking_call::{BlockingCallLock, run_blocking_call};
 #[cfg(feature = "https")]
 use super::tls::TlsSettings;
 
-/// A GET request and the response to expect.
+/// The GET request of an HTTP or HTTPS check, and the response that the check expects.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct HttpCheck {
     pub(super) url: Uri,
+    /// The host and the optional port of `url`.
     pub(super) address: Authority,
     pub(super) status: Option<u16>,
     pub(super) body: Option<String>,
-    /// None for an `http://` URL.
+    /// The TLS settings for an `https://` URL, or `None` for an `http://` URL.
     #[cfg(feature = "https")]
     pub(super) tls: Option<TlsSettings>,
 }
@@ -94,6 +95,7 @@ impl HttpCheck {
     }
 }
 
+/// Resolves the host name in `address`, and opens a TCP connection to the host.
 pub(super) async fn connect(
     address: &Authority,
     default_port: u16,

@@ -1,4 +1,7 @@
-//! TLS for checks of `https://` URLs.
+//! The TLS client for checks of `https://` URLs.
+//!
+//! A server is trusted if a trusted certificate authority has signed its certificate for the
+//! expected name, or if the server's own certificate is in the list of trusted certificates.
 
 mod key;
 
@@ -26,19 +29,24 @@ use tokio_rustls::client::TlsStream;
 use self::key::PublicKey;
 use crate::read_limited;
 
+/// The maximum size of a CA file, in MiB.
 const MAX_CA_FILE_MIB: u32 = 16;
 
-/// How a check decides whether to trust its server.
+/// The settings with which an HTTPS check verifies the server's certificate.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct TlsSettings {
-    /// None for the system's certificate authorities.
+    /// The PEM file with the trusted certificates, or `None` to use the system's certificate
+    /// authorities.
     pub(super) ca_file: Option<PathBuf>,
+    /// The name to expect in the server's certificate, or `None` to expect the host of the URL.
     pub(super) server_name: Option<String>,
+    /// Whether the check accepts any certificate.
     pub(super) skips_verification: bool,
 }
 
 impl TlsSettings {
-    /// Reads the trusted certificates. Each run of a check does, so that a renewed file counts.
+    /// Reads the trusted certificates and builds a TLS connector. Each run of a check builds a new
+    /// connector, so that a renewed CA file takes effect.
     pub(super) fn build_connector(&self) -> io::Result<TlsConnector> {
         let trusted = match &self.ca_file {
             _ if self.skips_verification => None,
@@ -66,6 +74,7 @@ impl TlsSettings {
         Ok(Arc::new(config).into())
     }
 
+    /// Performs the TLS handshake on an open TCP connection to `host`.
     pub(super) async fn handshake(
         &self,
         connector: TlsConnector,
@@ -75,11 +84,13 @@ impl TlsSettings {
         let name = self.server_name.as_deref().unwrap_or(host.trim_matches(['[', ']']));
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| format!("invalid server name {name:?}"))?;
-        // Its buffers would be part of every check's future.
+        // The future is boxed, because its large buffers would otherwise enlarge the future of
+        // every check.
         Box::pin(connector.connect(name, stream)).await.map_err(|error| describe_tls_error(&error))
     }
 }
 
+/// Reads all certificates from a PEM file. Fails if the file contains no certificate.
 pub(super) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let failed = |reason: String| io::Error::other(format!("CA file {}: {reason}", file.display()));
     let text = read_limited(file, MAX_CA_FILE_MIB).map_err(|error| failed(error.to_string()))?;
@@ -91,6 +102,7 @@ pub(super) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'s
     }
 }
 
+/// Returns the certificate authorities of the operating system. Fails if the system has none.
 fn system_certificates() -> io::Result<Vec<CertificateDer<'static>>> {
     let certificates = rustls_native_certs::load_native_certs().certs;
     if certificates.is_empty() {
@@ -99,7 +111,8 @@ fn system_certificates() -> io::Result<Vec<CertificateDer<'static>>> {
     Ok(certificates)
 }
 
-/// Adds what helps to the errors that storage arrays often cause.
+/// Returns the message for a failed TLS handshake. The message includes advice for the errors that
+/// storage arrays often cause.
 fn describe_tls_error(error: &io::Error) -> String {
     use CertificateError::{NotValidForName, NotValidForNameContext, UnknownIssuer};
     let advice = match error.get_ref().and_then(|error| error.downcast_ref()) {
@@ -110,7 +123,8 @@ fn describe_tls_error(error: &io::Error) -> String {
             "set server_name, or put the server's own certificate into ca_file"
         }
         Some(Error::InvalidCertificate(cause)) if !is_validity_period_error(cause) => {
-            // Some of these errors go on with a list of all algorithms.
+            // Only the first word is shown, because some errors continue with a list of all
+            // algorithms.
             let cause = format!("{cause:?}");
             return format!(
                 "unsupported certificate ({}); put only the server's own certificate into ca_file",
@@ -126,19 +140,23 @@ fn describe_tls_error(error: &io::Error) -> String {
     format!("{error}; {advice}")
 }
 
-/// Also accepts a server whose own certificate is trusted. Storage arrays often have a self-signed
-/// certificate from the factory, without a usable name, and with X.509 version 1 or a short key.
+/// A verifier of server certificates that accepts a valid certificate chain, and also accepts a
+/// server whose own certificate is trusted. Storage arrays often have a self-signed certificate
+/// from the factory, without a usable name, and with X.509 version 1 or a short key.
 #[derive(Debug)]
 struct CertificateVerifier {
-    /// None if any server is accepted.
+    /// The trusted certificates, or `None` if any server is accepted.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
     has_short_key: bool,
 }
 
 impl CertificateVerifier {
-    /// Checks that the server owns the key of its certificate. `usual` is the check of rustls, which
-    /// rejects old certificates.
+    /// Checks the handshake signature, which proves that the server owns the key of its
+    /// certificate.
+    ///
+    /// `rustls_result` is the result of the same check by rustls, which rejects old certificates.
+    /// If the server's own certificate is trusted, this method then verifies the signature itself.
     fn verify_signature(
         &self,
         message: &[u8],
@@ -177,7 +195,8 @@ impl ServerCertVerifier for CertificateVerifier {
             verify_server_name(&parsed, name)
         });
         match result {
-            // The dates are checked first. The issuer and the name of a trusted certificate do not matter.
+            // If the server's own certificate is trusted, its issuer and its name do not matter.
+            // rustls checks the validity period before the issuer and the name.
             Err(Error::InvalidCertificate(error))
                 if !is_validity_period_error(&error) && trusted.contains(certificate) => {}
             result => result?,
@@ -213,6 +232,7 @@ impl ServerCertVerifier for CertificateVerifier {
     }
 }
 
+/// Returns whether the error says that a certificate has expired or is not valid yet.
 fn is_validity_period_error(error: &CertificateError) -> bool {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     matches!(error, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })

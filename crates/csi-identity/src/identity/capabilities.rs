@@ -1,4 +1,4 @@
-//! What the driver can do, derived from the services it serves.
+//! The plugin capabilities that GetPluginCapabilities reports.
 
 use std::collections::BTreeSet;
 
@@ -6,27 +6,33 @@ pub use csi_proto::csi::v1::plugin_capability::volume_expansion::Type as VolumeE
 use csi_proto::csi::v1::plugin_capability::{self, Type, service};
 use csi_proto::csi::v1::{GetPluginCapabilitiesResponse, PluginCapability};
 
-/// A CSI service besides Identity.
+/// An optional CSI service that a driver reports in GetPluginCapabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Service {
-    /// `csi.v1.Controller`
+    /// The service `csi.v1.Controller`, which creates, deletes and attaches volumes.
     Controller,
-    /// `csi.v1.GroupController`
+    /// The service `csi.v1.GroupController`, which manages snapshots of groups of volumes.
     GroupController,
-    /// `csi.v1.SnapshotMetadata`
+    /// The service `csi.v1.SnapshotMetadata`, which lists the allocated or changed blocks of
+    /// snapshots.
     SnapshotMetadata,
 }
 
-/// What all instances of the driver do together. Each instance has to report the same.
+/// The plugin capabilities of a driver. They describe all instances of the driver together, so each
+/// instance must report the same capabilities.
 #[derive(Debug, Default)]
 pub(crate) struct Capabilities {
+    /// The optional services that this instance or another instance serves.
     pub(crate) services: BTreeSet<Service>,
+    /// Whether some volumes are accessible only from some nodes.
     pub(crate) accessibility_constraints: bool,
+    /// Whether volumes can be expanded online or only offline. `None` means that they cannot be
+    /// expanded.
     pub(crate) expansion: Option<VolumeExpansion>,
 }
 
 impl Capabilities {
-    /// The answer to GetPluginCapabilities.
+    /// Returns the response to GetPluginCapabilities.
     pub(crate) fn to_response(&self) -> GetPluginCapabilitiesResponse {
         let services = self.services.iter().map(|service| match service {
             Service::Controller => service::Type::ControllerService,

@@ -1,4 +1,5 @@
-//! Name, version and manifest of a driver, with the limits of CSI and Kubernetes.
+//! The name, version and manifest that GetPluginInfo returns, validated against the limits of CSI
+//! and Kubernetes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,16 +8,21 @@ use csi_proto::csi::v1::GetPluginInfoResponse;
 
 use crate::InvalidValue;
 
-/// What GetPluginInfo returns.
+/// A validated GetPluginInfo response: the name, version and manifest of a driver.
+///
+/// A driver does not need this type, because [`Plugin::new`](crate::Plugin::new) creates it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PluginInfo(pub(crate) GetPluginInfoResponse);
 
 impl PluginInfo {
-    /// Limits of the CSI specification, in bytes.
+    /// The maximum length of the vendor version in the CSI specification, in bytes.
     const MAX_VERSION_LEN: usize = 128;
+    /// The maximum total length of the manifest's keys and values in the CSI specification, in
+    /// bytes.
     const MAX_MANIFEST_LEN: usize = 4096;
 
-    /// Creates the response. The version can be any text, but SemVer is the convention.
+    /// Creates the GetPluginInfo response with an empty manifest. The version can be any text, but
+    /// SemVer is the convention.
     ///
     /// # Errors
     ///
@@ -72,7 +78,8 @@ impl PluginInfo {
     }
 }
 
-/// Whether tools can compare a version: it begins with three numbers, with or without a `v`.
+/// Returns whether a version has the form `1.2.3`, so that tools can compare it with other
+/// versions. A leading `v` and a suffix after `-` or `+` are allowed.
 #[doc(hidden)]
 pub fn is_semver(version: &str) -> bool {
     let version = version.strip_prefix('v').unwrap_or(version);
@@ -91,10 +98,10 @@ pub fn is_semver(version: &str) -> bool {
 pub struct PluginName(String);
 
 impl PluginName {
-    /// Limit of the CSI specification, in bytes.
+    /// The maximum length of a driver name in the CSI specification, in bytes.
     pub const MAX_LEN: usize = 63;
 
-    /// The name as text.
+    /// Returns the driver name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }

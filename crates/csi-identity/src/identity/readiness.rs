@@ -1,4 +1,12 @@
-//! Whether the driver is ready to work.
+//! Stores the readiness of a driver's parts, and combines them into the result of Probe.
+//!
+//! A *part* is a named component of the driver, such as a background check. Each part is ready,
+//! waiting or broken, and the driver has the state of its worst part. A part can also have a
+//! [`Fault`], which is reported but leaves the driver ready.
+//!
+//! The driver is in its *startup* until all parts are ready at the same time, and never returns to
+//! the startup. Two settings make a waiting driver broken, and both apply only during the startup:
+//! the startup timeout, and `fail_while_starting`.
 
 #![allow(deprecated, reason = "other modules use the constructors of `Readiness`")]
 
@@ -23,26 +31,28 @@ use crate::text::one_line;
 /// | only a restart helps | [`Readiness::broken`] | an error | fails |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// Ready for work.
+    /// The driver or the part is ready for work.
     Ready,
-    /// The value that [`Readiness::waiting`] returns.
+    /// The driver is starting, or a dependency is down. Create this value with
+    /// [`Readiness::waiting`].
     Starting(String),
-    /// The value that [`Readiness::broken`] returns. Despite its name, it is not `ready: false`.
+    /// The driver needs a restart. Create this value with [`Readiness::broken`]. Despite the name,
+    /// Probe returns an error instead of `ready: false`.
     #[deprecated(note = "this restarts the container: use `Readiness::broken` if you mean that, \
                          and `Readiness::waiting` for a dependency that is down")]
     NotReady(String),
 }
 
 impl Readiness {
-    /// The driver is starting, or a dependency such as the storage array is down. Probe returns
-    /// `ready: false`, callers wait, and `/livez` passes.
+    /// Returns the readiness of a driver that is starting, or whose dependency, such as the storage
+    /// array, is down. Probe returns `ready: false`, callers wait, and `/livez` passes.
     #[doc(alias("NOT_READY", "not_ready"))]
     pub fn waiting(reason: impl Into<String>) -> Self {
         Self::Starting(reason.into())
     }
 
-    /// The driver needs a restart. Probe returns an error and `/livez` fails, so Kubernetes
-    /// restarts the container.
+    /// Returns the readiness of a driver that needs a restart. Probe returns an error and `/livez`
+    /// fails, so Kubernetes restarts the container.
     pub fn broken(reason: impl Into<String>) -> Self {
         Self::NotReady(reason.into())
     }
@@ -60,7 +70,8 @@ impl Readiness {
         matches!(self, Self::NotReady(_))
     }
 
-    /// The worse of two, with the reasons of both.
+    /// Returns the worse of two readiness values. If neither value is ready, the result has both
+    /// reasons.
     pub(crate) fn combine(self, other: Self) -> Self {
         use Readiness::{NotReady, Ready, Starting};
         match (self, other) {
@@ -80,9 +91,10 @@ impl Readiness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// The part works with limits, for example because it is full or read-only.
+    /// The affected part of the storage works with limits, for example because the part is full or
+    /// read-only.
     Degraded(String),
-    /// The part does not work at all.
+    /// The affected part of the storage does not work at all.
     Unreachable(String),
 }
 
@@ -116,19 +128,23 @@ pub(crate) const SHUTTING_DOWN: &str = "shutting down";
 #[derive(Clone, Debug)]
 pub struct ReadinessHandle(watch::Sender<ReadinessState>);
 
+/// The state that all clones of a [`ReadinessHandle`] share.
 #[derive(Debug)]
 struct ReadinessState {
     parts: BTreeMap<String, Readiness>,
+    /// The current faults, by the name of the affected part.
     faults: BTreeMap<String, Fault>,
     /// Whether all parts were ready at the same time once. That ends the start.
     started: bool,
     created: Instant,
+    /// How long the startup may take before the driver is reported as broken.
     startup_timeout: Option<Duration>,
+    /// Whether Probe returns an error instead of `ready: false` during the startup.
     fail_while_starting: bool,
 }
 
 impl ReadinessHandle {
-    /// Sets the readiness of one part.
+    /// Sets the readiness of one part of the driver. You choose the name of the part.
     pub fn set(&self, part: &str, readiness: Readiness) {
         let old = self.replace_part(part, Some(readiness.clone()));
         // A part that stays broken may give another reason every few seconds.
@@ -137,7 +153,8 @@ impl ReadinessHandle {
         }
     }
 
-    /// Sets or removes a part without logging it, and returns what it was.
+    /// Sets the state of a part, or removes the part if `part_state` is `None`. Returns the
+    /// previous state of the part, and logs nothing.
     pub(crate) fn replace_part(
         &self,
         part: &str,
@@ -166,14 +183,17 @@ impl ReadinessHandle {
         });
     }
 
-    /// All that [`set_fault`](Self::set_fault) has set, in one line.
+    /// Returns all current faults as one line, or `None` if no part has a fault.
     pub(crate) fn fault_summary(&self) -> Option<String> {
         let state = self.0.borrow();
         let faults = state.faults.iter().map(|(part, fault)| format!("{part}: {}", fault.reason()));
         (!state.faults.is_empty()).then(|| one_line(&Vec::from_iter(faults).join("; ")))
     }
 
-    /// Each part that is not ready or has a fault. A check without a result and a stop do not count.
+    /// Returns the name and fault of each unhealthy part, for NodeGetStorageHealth.
+    ///
+    /// A part that is waiting or broken is reported as unreachable. A check without a result and
+    /// the shutdown of the driver are omitted, because they say nothing about the storage.
     pub(crate) fn faulty_parts(&self) -> Vec<(String, Fault)> {
         let state = self.0.borrow();
         let unready = state.parts.iter().filter_map(|(part, readiness)| match readiness {
@@ -242,27 +262,29 @@ impl ReadinessHandle {
         let mut changes = self.0.subscribe();
         loop {
             function();
-            // It cannot fail while `self` has the sender.
+            // `changed` cannot fail, because `self` holds the sender.
             _ = changes.changed().await;
         }
     }
 
-    /// Whether a check has no result yet.
+    /// Returns whether any check is still waiting for its first result.
     pub(crate) fn has_unchecked_part(&self) -> bool {
         let is_unchecked =
             |part: &Readiness| matches!(part, Readiness::Starting(reason) if reason == NOT_CHECKED);
         self.0.borrow().parts.values().any(is_unchecked)
     }
 
-    /// Whether the driver was ready once.
+    /// Returns whether the driver has been ready at least once, which ends its startup.
     pub(crate) fn has_started(&self) -> bool {
         self.0.borrow().started
     }
 
+    /// Sets how long the startup may take before the driver is reported as broken.
     pub(crate) fn set_startup_timeout(&self, timeout: Duration) {
         self.0.send_modify(|state| state.startup_timeout = Some(timeout));
     }
 
+    /// Makes Probe return an error instead of `ready: false` during the startup.
     pub(crate) fn set_fail_while_starting(&self) {
         self.0.send_modify(|state| state.fail_while_starting = true);
     }

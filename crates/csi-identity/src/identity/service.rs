@@ -10,13 +10,16 @@ use tonic::{Request, Response, Status};
 
 use crate::{Readiness, ReadinessHandle};
 
-/// Metadata of a failed Probe: restarting the driver may help. Others ignore it.
+/// The gRPC metadata key that a failed Probe sets if restarting the driver may help. The agent then
+/// fails `/livez`. Other clients ignore the key.
 pub(crate) const RESTART_HELPS_KEY: &str = "csi-identity-restart-helps";
 
-/// Metadata of a Probe that succeeds: the faults of a driver, as UTF-8. Others ignore it.
+/// The gRPC metadata key under which a successful Probe lists the driver's faults, as UTF-8 text.
+/// Third-party clients ignore the key.
 pub(crate) const FAULTS_KEY: &str = "csi-identity-faults-bin";
 
-/// Answers all three calls from memory, however many clients ask.
+/// The gRPC Identity service. All three calls return stored values, so many clients cause no load
+/// on the storage backend.
 #[derive(Debug)]
 pub(crate) struct IdentityService {
     pub(crate) info: GetPluginInfoResponse,

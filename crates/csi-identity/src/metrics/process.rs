@@ -3,10 +3,11 @@
 use std::fmt::Write;
 use std::fs;
 
-/// The unit of the times in `/proc/self/stat`. Linux keeps it at this value for its users.
+/// The number of clock ticks per second in `/proc/self/stat`. Linux keeps this value constant for
+/// user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Appends the metrics that can be read. Without `/proc`, there are none.
+/// Appends the `process_*` metrics to `text`. A metric that cannot be read from `/proc` is omitted.
 pub(super) fn append_process_metrics(text: &mut String) {
     let [stat, status, limits, system] = ["self/stat", "self/status", "self/limits", "stat"]
         .map(|file| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default());
@@ -38,14 +39,15 @@ pub(super) fn append_process_metrics(text: &mut String) {
     }
 }
 
-/// Returns a field of `/proc/PID/stat`, counted from 1 as in proc(5). The second field, which is the name of
-/// the process, can contain spaces and parentheses.
+/// Returns a numeric field of `/proc/PID/stat`, counted from 1 as in proc(5). The parsing starts
+/// after the second field, because that field is the process name and can contain spaces and
+/// parentheses.
 fn stat_field(stat: &str, field: usize) -> Option<f64> {
     let (_, from_third) = stat.rsplit_once(") ")?;
     from_third.split(' ').nth(field - 3)?.parse().ok()
 }
 
-/// Returns the first number in the line that starts with a name.
+/// Finds the line of `text` that starts with `name`, and returns the first number after the name.
 fn number_after(text: &str, name: &str) -> Option<f64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()

@@ -1,4 +1,8 @@
-//! Completes a driver, binds its socket, and serves it.
+//! Runs a [`Plugin`]: finishes its setup, binds its socket, and serves gRPC until the shutdown.
+//!
+//! If the options enable registration or HTTP, an [`Agent`] runs next to the gRPC server. At
+//! shutdown, the agent stops first, so that the kubelet deregisters the driver while the driver
+//! still responds.
 
 use std::mem::take;
 
@@ -36,8 +40,8 @@ impl Plugin {
         until_signal(|shutdown| self.run_until(options, shutdown)).await
     }
 
-    /// Like [`run`](Self::run), but stops when `shutdown` completes. Use it if your code handles
-    /// signals itself.
+    /// Serves the driver like [`run`](Self::run), but stops when `shutdown` completes. Use this
+    /// method only if your code handles signals itself.
     ///
     /// # Errors
     ///
@@ -64,7 +68,7 @@ impl Plugin {
         let mut serving = std::pin::pin!(self.serve_grpc(listener, options.serve, stopped));
         let agent_result = tokio::select! {
             result = &mut serving => return result,
-            // The kubelet forgets the plugin before it stops.
+            // The agent stops first, so that the kubelet deregisters the driver before gRPC stops.
             result = agent.run_until(shutdown) => result,
         };
         drop(stop);
@@ -90,7 +94,8 @@ impl Plugin {
         plugin.serve_grpc(listener, ServeOptions::default(), shutdown).await
     }
 
-    /// Adds what depends on the node ID, or on all declarations.
+    /// Performs the setup steps that need the node ID or all declarations: adds the node's topology
+    /// segment for local volumes, and adds the services that were passed to [`Plugin::with`].
     fn finish_setup(mut self) -> Result<Self, InvalidValue> {
         if self.has_local_volumes {
             self = self.add_node_to_topology()?;
@@ -117,6 +122,8 @@ impl Plugin {
         Ok(self)
     }
 
+    /// Adds a topology segment whose value is the node ID, unless a segment already identifies the
+    /// node.
     fn add_node_to_topology(self) -> Result<Self, InvalidValue> {
         let node = self.node_info.node_id.clone();
         if node.is_empty() {
@@ -137,16 +144,20 @@ impl Plugin {
         self.topology(&key, &node)
     }
 
+    /// Gives the driver's socket to the monitor, which cannot call Probe until it knows the socket.
     fn set_probe_target(&self, listener: &Listener, options: &AgentOptions) {
         let endpoint = listener.endpoint().clone();
         self.monitor.prober.set_target(endpoint, options.probe_timeout, Some(Handle::current()));
     }
 
+    /// Returns warnings about the driver's name, version and topology, which are logged when the
+    /// driver starts.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = [self.info.warnings(), topology_warnings(&self.node_info)].concat();
         let lacks_topology = self.capabilities.accessibility_constraints
             && self.node_info.accessible_topology.is_none();
-        // A driver's own Node service may know the topology.
+        // A driver with its own Node service gets no warning, because that service may return a
+        // topology.
         if lacks_topology && self.node.is_none() && !self.node_info.node_id.is_empty() {
             warnings.push(
                 "volumes have accessibility constraints, but this node has no topology; the \
@@ -158,6 +169,7 @@ impl Plugin {
         warnings
     }
 
+    /// Serves all gRPC services and runs the background checks until `shutdown` completes.
     async fn serve_grpc(
         self,
         listener: Listener,

@@ -1,4 +1,4 @@
-//! How a library adds a whole service to a driver.
+//! The interface through which `csi-volumes` and `csi-node` add their services to a driver.
 
 use csi_proto::csi::v1::Topology;
 
@@ -10,39 +10,44 @@ use crate::{NodeCapability, Plugin, VolumeExpansion};
 /// The crates `csi-volumes` and `csi-node` implement this trait. Drivers do not need to implement
 /// it.
 pub trait StorageService: Send + Sync + 'static {
-    /// When this service can expand volumes. The driver's own declaration takes precedence.
+    /// Returns whether this service expands volumes online or offline, or `None` if the service
+    /// cannot expand volumes. [`Plugin::volume_expansion`] overrides this value.
     #[doc(hidden)]
     fn volume_expansion(&self) -> Option<VolumeExpansion> {
         None
     }
 
-    /// The filesystem that this service promises for volumes that name none.
+    /// Returns the filesystem type that this service promises for volumes whose request has no
+    /// `fs_type`.
     #[doc(hidden)]
     fn default_fs_type(&self) -> Option<&str> {
         None
     }
 
-    /// Adds the service to the [`Plugin`]. This happens at the start, so the order of the builder's
-    /// methods does not matter.
+    /// Adds the service to the [`Plugin`]. The plugin calls this method when the driver starts, so
+    /// the order of the builder's methods does not matter.
     #[doc(hidden)]
     fn add_to(self: Box<Self>, plugin: Plugin, declared: &Declared) -> Plugin;
 }
 
-/// What a [`StorageService`] has to know about the rest of its driver.
+/// The driver's settings that a [`StorageService`] receives when the driver starts.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct Declared {
-    /// When volumes can be expanded, if they can.
+    /// Whether volumes can be expanded online or only offline. `None` means that they cannot be
+    /// expanded.
     pub expansion: Option<VolumeExpansion>,
-    /// The filesystem for volumes that name none, if the Controller service has one.
+    /// The Controller service's filesystem type for volumes whose request has no `fs_type`.
     pub default_fs_type: Option<String>,
     /// The topology of this node, if volumes are [local](Plugin::local_volumes).
     pub local_topology: Option<Topology>,
-    /// What the driver has given to [`Plugin::node_with`], if it has called that.
+    /// The capabilities that the driver has passed to [`Plugin::node_with`], or `None` if the
+    /// driver has not called that method.
     pub node_capabilities: Option<Vec<NodeCapability>>,
-    /// The locks of all calls.
+    /// The volume locks that all storage calls of the driver share.
     pub locks: Locks,
-    /// False after [`Plugin::without_health_calls`].
+    /// Whether the Node service offers health calls. [`Plugin::without_health_calls`] turns them
+    /// off.
     pub has_health_calls: bool,
 }

@@ -1,4 +1,4 @@
-//! The calls of the Node service that the library answers for a driver.
+//! Default implementations of NodeGetInfo, NodeGetCapabilities and NodeGetStorageHealth.
 
 use std::sync::Arc;
 
@@ -11,25 +11,34 @@ use tonic::{Code, Request, Response, Status};
 use crate::text::one_line;
 use crate::{Fault, NodeCapability, ReadinessHandle};
 
-/// The API server refuses a CSINode with more entries, or with a longer reason.
+/// The maximum number of entries in a NodeGetStorageHealth response. The API server rejects a
+/// CSINode with more entries.
 const MAX_HEALTH_ENTRIES: usize = 16;
+/// The length to which the reason of a storage health entry is truncated. The API server rejects a
+/// CSINode whose reasons are too long.
 const MAX_REASON_LEN: usize = 200;
 
+/// The Node capability that tells the kubelet to call NodeGetStorageHealth.
 const STORAGE_HEALTH_CAPABILITY: NodeServiceCapability = NodeServiceCapability {
     r#type: Some(Type::Rpc(Rpc { r#type: NodeCapability::GetStorageHealth as i32 })),
 };
 
-/// Answers what the driver does not answer itself. A driver without a Node service needs it too, or
-/// a kubelet could not register it.
+/// A Node service that calls the driver's Node service first, and provides defaults for the calls
+/// that the driver does not implement. A driver without a Node service needs the defaults too,
+/// because the kubelet cannot register a driver without NodeGetInfo.
 pub(crate) struct NodeWithDefaults {
+    /// The driver's own Node service, if the driver has a Node service.
     pub(crate) driver: Option<Arc<dyn Node>>,
+    /// The default response to NodeGetInfo.
     pub(crate) info: NodeGetInfoResponse,
-    /// None if the library does not report the health of the storage.
+    /// The readiness that the default NodeGetStorageHealth reports, or `None` if the driver has
+    /// turned that default off.
     pub(crate) readiness: Option<ReadinessHandle>,
 }
 
 impl NodeWithDefaults {
-    /// They take precedence over the driver's service.
+    /// The gRPC paths that are routed to this service instead of directly to the driver's Node
+    /// service.
     pub(crate) const PATHS: [&str; 3] = [
         "/csi.v1.Node/NodeGetInfo",
         "/csi.v1.Node/NodeGetCapabilities",
@@ -83,7 +92,8 @@ impl Node for NodeWithDefaults {
     }
 }
 
-/// Kubernetes tells entries apart by status and reason.
+/// Converts the faulty parts of a driver into the entries of a NodeGetStorageHealth response. Each
+/// entry gets a different reason, because Kubernetes identifies an entry by its status and reason.
 fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
     let mut entries = Vec::<StorageBackendHealth>::new();
     for (part, fault) in parts.into_iter().take(MAX_HEALTH_ENTRIES) {
@@ -101,7 +111,8 @@ fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
     entries
 }
 
-/// The name of a part as Kubernetes wants a reason: `pool fast` is `PoolFast`.
+/// Converts the name of a part into a CamelCase reason that Kubernetes accepts. For example,
+/// `pool fast` becomes `PoolFast`.
 fn reason_from_part_name(part: &str) -> String {
     let words = part.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let mut reason: String = words.map(|it| it[..1].to_ascii_uppercase() + &it[1..]).collect();

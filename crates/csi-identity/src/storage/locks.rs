@@ -1,4 +1,9 @@
 //! Locks on volumes and snapshots, by name or ID.
+//!
+//! A call that changes a volume holds the volume's exclusive lock. A call that only copies from a
+//! volume or snapshot holds a shared lock on that source. Volumes and snapshots use the same table
+//! of locks, and the locks are not reentrant. A call that cannot get a lock returns ABORTED, and
+//! Kubernetes retries the call.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,13 +13,13 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio::time::timeout;
 use tonic::Status;
 
-/// The volumes and snapshots that calls change or use. Waiting calls get a lock in the order in
-/// which they came.
+/// The table of locks on a driver's volumes and snapshots. Waiting calls get a lock in the order of
+/// their arrival. Clones share the table.
 #[derive(Clone, Debug, Default)]
 #[doc(hidden)]
 pub struct Locks(Arc<Mutex<HashMap<String, Arc<RwLock<()>>>>>);
 
-/// Unlocks its volume when it is dropped.
+/// A held lock on one volume or snapshot. Dropping this value releases the lock.
 #[derive(Debug, Default)]
 #[must_use = "the volume is unlocked when this is dropped"]
 #[doc(hidden)]
@@ -24,11 +29,11 @@ pub struct Lock {
 }
 
 impl Locks {
-    /// Takes the exclusive lock on a volume or snapshot.
+    /// Takes the exclusive lock on a volume or snapshot, without waiting.
     ///
     /// # Errors
     ///
-    /// ABORTED if any call has a lock on it, even the calling one.
+    /// Returns ABORTED if any call holds a lock on `id`, even if that call is the current call.
     pub fn try_lock(&self, id: &str) -> Result<Lock, Status> {
         let guard = self.get_or_create(id).try_write_owned().map_err(|_| in_use_error(id))?;
         Ok(Lock { _exclusive: Some(guard), _shared: None })
@@ -62,14 +67,16 @@ impl Locks {
         Ok(Lock { _exclusive: None, _shared: Some(guard.ok_or_else(|| in_use_error(id))?) })
     }
 
+    /// Returns the lock for `id`, and adds the lock to the table if it is missing.
     fn get_or_create(&self, id: &str) -> Arc<RwLock<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Drops the locks of calls that have ended.
+        // Remove the locks that no call holds or waits for, so that the table does not grow.
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(id.to_owned()).or_default())
     }
 }
 
+/// Returns the ABORTED status for a volume or snapshot that another call has locked.
 fn in_use_error(id: &str) -> Status {
     Status::aborted(format!("another operation on {id} is running; repeat the call later"))
 }

@@ -1,5 +1,15 @@
-//! What every Controller and Node service needs: declared capabilities, checked requests, one
-//! operation at a time per volume, and a log without secrets.
+//! Wraps a driver's Controller or Node service with capability checks, request validation, volume
+//! locks, and logs without secrets.
+//!
+//! Each call passes these steps:
+//!
+//! 1. If the driver has not declared the call's capability, the call returns UNIMPLEMENTED.
+//! 2. If a required field is missing, the call returns INVALID_ARGUMENT.
+//! 3. The call locks the volumes that it changes or copies, or returns ABORTED.
+//! 4. The driver's method runs on a new thread, where the method may block.
+//!
+//! The thread owns the locks. A volume therefore stays locked until the driver's method returns,
+//! even if the caller has timed out or disconnected.
 
 use std::sync::Arc;
 use std::thread;
@@ -19,29 +29,32 @@ use super::request_checks::{RequestField, check_required_fields};
 use crate::code_name;
 use crate::storage::locks::{Lock, Locks};
 
-/// Metadata key in a GetCapacity response. Its UTF-8 value says why the StorageClass cannot have
-/// volumes in this topology. The provisioner of `csi-controllers` shows it on a PVC that fits on no
-/// node.
+/// The gRPC metadata key under which a GetCapacity response explains, as UTF-8 text, why the
+/// StorageClass cannot have volumes in the requested topology. The provisioner of `csi-controllers`
+/// shows the text on a PVC that fits on no node.
 #[doc(hidden)]
 pub const NO_CAPACITY: &str = "csi-identity-no-capacity-bin";
 
-/// How long a caller waits. Kubernetes waits no longer, and repeats the call.
+/// How long a storage call may run before it returns DEADLINE_EXCEEDED. Kubernetes does not wait
+/// longer either, and retries the call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long the call for a pod waits for its volume. The kubelet makes those of all pods at once, and
-/// would double its backoff after each ABORTED.
+/// How long NodePublishVolume and NodeUnpublishVolume wait for the volume's lock. The kubelet makes
+/// these calls for all pods of a volume at once, and would double its backoff after each ABORTED.
 const PUBLISH_LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A driver's Controller or Node service, with everything around its methods.
+/// A wrapper around a driver's Controller or Node service `S`. The wrapper checks capabilities and
+/// requests, locks volumes, and runs each method on its own thread.
 pub(crate) struct ManagedService<S, C> {
     service: Arc<S>,
+    /// The Controller or Node capabilities that the driver has declared.
     capabilities: Vec<C>,
-    /// None if the service takes the locks itself.
+    /// The driver's volume locks, or `None` if the wrapped service takes the locks itself.
     locks: Option<Locks>,
 }
 
 impl<S, C> ManagedService<S, C> {
-    /// Services that share volumes have to share the locks.
+    /// Wraps a service. Services that work on the same volumes must get the same `locks`.
     pub(crate) fn new(
         service: S,
         capabilities: impl IntoIterator<Item = C>,
@@ -51,7 +64,8 @@ impl<S, C> ManagedService<S, C> {
         Self { service: Arc::new(service), capabilities, locks: locks.cloned() }
     }
 
-    /// Keeps other calls from changing both volumes, and from copying the changed one.
+    /// Takes the exclusive lock on the volume or snapshot that a call changes, and a shared lock on
+    /// the source that the call copies. Only the exclusive lock is awaited, for up to `max_wait`.
     async fn lock_volumes(
         &self,
         changed: Option<&str>,
@@ -68,9 +82,19 @@ impl<S, C> ManagedService<S, C> {
     }
 }
 
-/// Implements a service for [`ManagedService`]. Each method has the capability that it needs, the fields
-/// that must be set, the fields with the volumes and snapshots that it changes or copies, and how
-/// long it waits for them.
+/// Implements the gRPC trait of the Controller or Node service for [`ManagedService`].
+///
+/// The header names the trait, its capability type, and the method and messages that report the
+/// capabilities. Each other method has a block with these optional clauses:
+///
+/// | clause | meaning |
+/// |---|---|
+/// | `needs` | the capability that the driver must have declared |
+/// | `requires` | the fields that must be set in the request |
+/// | `changes` | the field that names the volume or snapshot to lock exclusively |
+/// | `copies` | the field that names the source, which gets a shared lock |
+/// | `waits` | how long the call waits for the exclusive lock; by default it does not wait |
+/// | `default` | the response if the driver's method returns UNIMPLEMENTED |
 macro_rules! impl_managed_service {
     (
         $service:ident, $capability:ident, $capabilities:ident($message:ident, $module:ident),
@@ -157,7 +181,7 @@ impl_managed_service! {
     }
     validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse {
         requires volume_id, volume_capabilities;
-        // Every Controller service has to answer this one.
+        // CSI requires every Controller service to implement this call.
         default ValidateVolumeCapabilitiesResponse {
             confirmed: None,
             message: "this driver does not check capabilities".to_owned(),
@@ -258,10 +282,11 @@ impl_managed_service! {
     node_get_info(NodeGetInfoRequest) -> NodeGetInfoResponse {}
 }
 
-/// Runs a method on its own thread, where it may block. If it takes too long, the caller gets an
-/// error, and the method keeps its lock until it ends.
+/// Runs a driver's method on a new thread, where the method may block, and logs the result.
 ///
-/// Tokio would wait for its own threads at the end, and a hanging mount never returns.
+/// After [`CALL_TIMEOUT`], the caller gets DEADLINE_EXCEEDED, but the thread keeps `held_locks`
+/// until the method returns. The thread is not from tokio's blocking pool, because tokio waits for
+/// that pool at shutdown, and a hanging mount never returns.
 async fn run_on_thread<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>(
     name: &'static str,
     volumes: String,
@@ -278,7 +303,7 @@ async fn run_on_thread<T: Send + 'static, F: Future<Output = Result<Response<T>,
         log_call(name, &volumes, start.elapsed(), result.as_ref().err());
         // First, so that the caller's next call finds the volume free.
         drop(lock);
-        // The caller may have given up.
+        // Sending fails if the caller has timed out or disconnected.
         let _ = sender.send(result);
     });
     thread.map_err(|error| Status::unavailable(format!("cannot run {name}: {error}")))?;
@@ -292,10 +317,11 @@ async fn run_on_thread<T: Send + 'static, F: Future<Output = Result<Response<T>,
     }
 }
 
-/// Calls that change nothing are frequent, so only their errors are worth a line.
+/// Logs the result of a storage call. A successful call that changes no volume is logged only at
+/// debug level, because read-only calls are frequent.
 fn log_call(call: &str, volumes: &str, took: Duration, error: Option<&Status>) {
     match error {
-        // Drivers leave out optional methods.
+        // UNIMPLEMENTED is no reason for a warning, because drivers may omit optional methods.
         Some(error) if error.code() != Code::Unimplemented => {
             let code = code_name(error.code());
             tracing::warn!(call, volumes, ?took, code, error = error.message(), "call failed");
@@ -319,7 +345,7 @@ mod tests {
         let lock = async || locks.lock("volume-1", Duration::ZERO).await;
         let (release, hangs) = mpsc::channel::<()>();
         let (ended, end) = oneshot::channel::<()>();
-        // Time is made up, so the limit is reached at once.
+        // The test's clock is paused, so the timeout expires immediately.
         let result = run_on_thread(
             "NodeStageVolume",
             String::new(),

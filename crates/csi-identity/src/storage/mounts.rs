@@ -1,7 +1,7 @@
-//! What is mounted where.
+//! Reads the mount table, and finds the mount that is visible at a path.
 //!
-//! A crate such as `procfs` would only replace the parser, which is the small part. Callers also need
-//! to know which mounts are covered by others.
+//! A crate such as `procfs` would replace only the parser, which is the small part of this file.
+//! Callers also need to know which mounts are hidden by other mounts.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -21,24 +21,27 @@ pub struct Mounts(Vec<Mount>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mount {
-    /// ID of this mount. The kernel reuses IDs.
+    /// The ID of this mount. The kernel reuses the IDs of removed mounts.
     pub id: u64,
-    /// ID of the parent mount, which may be missing from the table.
+    /// The ID of the parent mount, which may be missing from the table.
     pub parent: u64,
-    /// Number of the device that has the filesystem.
+    /// The device number of the mounted filesystem.
     pub device: u64,
-    /// What is mounted, as a path on that filesystem.
+    /// The path within the filesystem that is mounted. It is `/` unless the mount is a bind mount
+    /// or a subvolume.
     pub root: PathBuf,
-    /// Where it is mounted.
+    /// The mount point.
     pub point: PathBuf,
-    /// Type of the filesystem, such as `ext4`.
+    /// The type of the filesystem, such as `ext4`.
     pub fs_type: String,
     /// Whether the mount has shared propagation, so that mounts below it propagate between the node
     /// and containers.
     pub is_shared: bool,
     /// The device or address that was mounted, such as `/dev/sda1`.
     pub source: PathBuf,
+    /// The comma-separated options of this mount, such as `ro,noexec`.
     options: String,
+    /// The comma-separated options of the filesystem, which apply to all mounts of that filesystem.
     fs_options: String,
 }
 
@@ -60,7 +63,7 @@ impl Mounts {
         Self(table.split(|byte| *byte == b'\n').filter_map(Mount::parse).collect())
     }
 
-    /// All mounts, the oldest first.
+    /// Returns all mounts in the order of the table, which has the oldest mount first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Mount> {
         self.0.iter()
     }
@@ -73,11 +76,12 @@ impl Mounts {
         self.above(path).filter(|mount| mount.point == path)
     }
 
-    /// Returns the mount that contains `path`.
+    /// Returns the mount that contains `path`. Mounts that are hidden by another mount are ignored.
     pub fn above(&self, path: &Path) -> Option<&Mount> {
         let mut candidates: Vec<_> = self.iter().filter(|it| path.starts_with(&it.point)).collect();
         let mut top: Option<&Mount> = None;
-        // As the kernel walks a path: always into the first mount on the way, the newest if it has a choice.
+        // Walk the path as the kernel does: always enter the mount with the shortest mount point.
+        // Among mounts at the same mount point, the newest mount wins, so the search is reversed.
         loop {
             let is_next = |mount: &Mount| match top {
                 Some(top) if mount.parent == top.id => true,
@@ -96,22 +100,25 @@ impl Mounts {
 }
 
 impl Mount {
-    /// Whether this one mount has a flag, such as `ro` or `noexec`.
+    /// Returns whether this mount has a per-mount option, such as `ro` or `noexec`.
     pub fn has_option(&self, option: &str) -> bool {
         self.options.split(',').any(|it| it == option)
     }
 
-    /// Whether the filesystem has an option, for all of its mounts.
+    /// Returns whether the mounted filesystem has an option. A filesystem option applies to all
+    /// mounts of that filesystem.
     pub fn has_fs_option(&self, option: &str) -> bool {
         self.fs_options.split(',').any(|it| it == option)
     }
 
-    /// Whether the filesystem has any value for an option, such as `context`.
+    /// Returns whether the mounted filesystem has an option of the form `name=VALUE`, such as
+    /// `context=...`.
     pub fn has_fs_value(&self, name: &str) -> bool {
         self.fs_options.split(',').any(|it| it.split_once('=').is_some_and(|it| it.0 == name))
     }
 
-    /// Reads a line such as `36 35 98:0 /sub /mnt rw,noatime shared:1 - ext3 /dev/root rw`.
+    /// Parses one line of `mountinfo`, or returns `None` if the line is malformed. An example is
+    /// `36 35 98:0 /sub /mnt rw,noatime shared:1 - ext3 /dev/root rw`.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.split(|byte| *byte == b' ');
         let mut text = || str::from_utf8(fields.next()?).ok();
@@ -143,7 +150,8 @@ impl Mount {
     }
 }
 
-/// The kernel writes bytes that would make the table ambiguous as `\040`.
+/// Decodes the octal escapes in a path from `mountinfo`, such as `\040` for a space. The kernel
+/// escapes the bytes that would make the table ambiguous.
 fn unescape(text: &[u8]) -> PathBuf {
     let mut path = Vec::with_capacity(text.len());
     let mut rest = text;

@@ -1,10 +1,10 @@
-//! What NodeGetInfo returns, and which topology labels Kubernetes accepts.
+//! Validates the node ID and the topology that NodeGetInfo returns, by the rules of Kubernetes.
 
 use csi_proto::csi::v1::NodeGetInfoResponse;
 
 use crate::InvalidValue;
 
-/// Labels of Kubernetes that a kubelet may set.
+/// The label keys that a kubelet may set on its Node, although Kubernetes reserves their domains.
 const KUBELET_LABELS: [&str; 11] = [
     "beta.kubernetes.io/arch",
     "beta.kubernetes.io/instance-type",
@@ -19,7 +19,7 @@ const KUBELET_LABELS: [&str; 11] = [
     "topology.kubernetes.io/zone",
 ];
 
-/// Whether the API server lets a kubelet add this topology segment as a new label to its Node.
+/// Checks that the API server lets a kubelet add this topology segment as a new label to its Node.
 ///
 /// A kubelet copies the topology of each driver to its Node. If one label is refused, the driver is
 /// not registered. A label that passes only [`check_label_syntax`] still works if an administrator
@@ -48,7 +48,8 @@ pub fn check_label(key: &str, value: &str) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-/// Whether a Node can have this label at all.
+/// Checks that a topology key and value are a syntactically valid Node label. Use [`check_label`]
+/// to also reject the keys that Kubernetes reserves.
 ///
 /// CSI is stricter in two ways: the value must not be empty, and the prefix before the `/` has at
 /// most 63 characters. A driver that breaks these two rules is registered with a warning.
@@ -80,11 +81,12 @@ pub fn check_label_syntax(key: &str, value: &str) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-/// Whether Kubernetes can accept the node ID and the topology of a driver.
+/// Checks that the node ID and the topology in a NodeGetInfo response are valid for Kubernetes.
 ///
 /// # Errors
 ///
-/// Only for what every cluster rejects. [`reserved_labels`] has what depends on the Node.
+/// Fails only for values that every cluster rejects. [`reserved_labels`] returns the labels whose
+/// acceptance depends on the Node.
 #[doc(hidden)]
 pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     if node.node_id.is_empty() || node.node_id.len() > 256 {
@@ -94,8 +96,8 @@ pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     topology.try_for_each(|(key, value)| check_label_syntax(key, value))
 }
 
-/// The topology segments that a kubelet may not add to its Node, as sorted `key=value`. The driver
-/// is registered if the Node has these labels already.
+/// Returns the topology segments that a kubelet may not add to its Node, as sorted `key=value`
+/// strings. The kubelet still registers the driver if the Node already has these labels.
 #[doc(hidden)]
 pub fn reserved_labels(node: &NodeGetInfoResponse) -> Vec<String> {
     let segments = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
@@ -107,14 +109,16 @@ pub fn reserved_labels(node: &NodeGetInfoResponse) -> Vec<String> {
     labels
 }
 
-/// The label of nodes that says where a local volume is. CSI allows 63 characters before the slash.
+/// Returns the topology key that names the node of a local volume: `topology.DRIVER/node`. The key
+/// of a long driver name is `DRIVER/node`, because CSI allows only 63 characters before the slash.
 pub(crate) fn node_topology_key(driver: &str) -> String {
     let prefix = format!("topology.{driver}");
     let prefix = if prefix.len() > 63 { driver } else { &prefix };
     format!("{}/node", prefix.to_lowercase())
 }
 
-/// What some clusters reject in a topology, and what only CSI forbids.
+/// Returns warnings about topology segments that only some clusters reject, or that CSI forbids
+/// although Kubernetes accepts them.
 pub(crate) fn topology_warnings(node: &NodeGetInfoResponse) -> Vec<String> {
     let mut warnings = Vec::new();
     for (key, value) in node.accessible_topology.iter().flat_map(|it| &it.segments) {
@@ -137,6 +141,8 @@ fn ends_a_label(rest: &str) -> bool {
     rest.is_empty() || rest.ends_with('.')
 }
 
+/// Returns whether `text` is a lower-case DNS name, as Kubernetes requires before the slash of a
+/// label key.
 fn is_domain(text: &str) -> bool {
     let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     text.len() <= 253
@@ -147,6 +153,7 @@ fn is_domain(text: &str) -> bool {
         })
 }
 
+/// Returns whether `text` is a valid value of a Kubernetes label. The value may be empty.
 fn is_label_value(text: &str) -> bool {
     let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
     text.is_empty()

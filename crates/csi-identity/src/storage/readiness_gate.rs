@@ -7,7 +7,8 @@ use tonic::Status;
 
 use crate::ReadinessHandle;
 
-/// Refuses storage calls while the driver is not ready. Callers repeat them later.
+/// A middleware that rejects storage calls with UNAVAILABLE while the driver is not ready.
+/// Kubernetes retries these calls later.
 pub(crate) async fn reject_while_not_ready(
     State(readiness): State<ReadinessHandle>,
     request: HttpRequest,
@@ -21,8 +22,11 @@ pub(crate) async fn reject_while_not_ready(
     next.run(request).await
 }
 
-/// All storage calls, except calls needed to remove pods, register nodes, and read capabilities and
-/// health. After an error, the kubelet would go on showing the last good health.
+/// Returns whether the gRPC method at `path` is rejected while the driver is not ready.
+///
+/// Storage calls need readiness, except for the calls that terminate pods, register the node, or
+/// read capabilities or health. If a health call failed, the kubelet would keep showing the last
+/// good health.
 fn needs_readiness(path: &str) -> bool {
     let call = path.strip_prefix("/csi.v1.").and_then(|path| path.split_once('/'));
     call.is_some_and(|(service, method)| {

@@ -4,12 +4,13 @@ use csi_proto::csi::v1::volume_content_source::Type as Source;
 use csi_proto::csi::v1::{CapacityRange, VolumeCapability, VolumeContentSource, volume_capability};
 use tonic::Status;
 
-/// A field of a request.
+/// A field of a CSI request that can be required, or that can name a volume or snapshot to lock.
 pub(super) trait RequestField: Sync {
-    /// Why a caller has to set it differently.
+    /// Returns why the value of this required field is invalid, such as `is missing`, or `None` if
+    /// the value is valid.
     fn problem(&self) -> Option<&'static str>;
 
-    /// The volume or snapshot that it names.
+    /// Returns the name or ID of the volume or snapshot that this field refers to.
     fn lock_key(&self) -> Option<&str> {
         None
     }
@@ -70,6 +71,8 @@ impl RequestField for Option<VolumeContentSource> {
     }
 }
 
+/// Returns INVALID_ARGUMENT for the first required field that is missing or incomplete. Each entry
+/// of `fields` is the name and the value of a field.
 pub(super) fn check_required_fields(fields: &[(&str, &dyn RequestField)]) -> Result<(), Status> {
     match fields.iter().find_map(|(name, field)| Some((name, field.problem()?))) {
         Some((name, problem)) => Err(Status::invalid_argument(format!("{name} {problem}"))),

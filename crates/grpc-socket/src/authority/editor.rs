@@ -1,11 +1,14 @@
-//! Edits the `:authority` of HTTP/2 requests while their bytes pass by.
+//! Edits the `:authority` of HTTP/2 requests in place, in the byte stream from a client.
 //!
-//! Every character that an authority cannot contain is replaced by one that it can, so
-//! `/run/csi.sock` becomes `-run-csi.sock`. No length changes, neither encoded nor decoded.
-//! Therefore nothing has to be buffered, and the HPACK tables of client and server stay the same:
-//! a later request that refers to an entry of the table gets the edited text.
+//! Every character that an authority cannot contain is replaced by a valid character, so
+//! `/run/csi.sock` becomes `-run-csi.sock`. An edit never changes a length, neither encoded nor
+//! decoded. Therefore nothing has to be buffered, and the HPACK tables of client and server keep
+//! the same layout: a later request that refers to an entry of the table gets the edited text.
 //!
-//! HTTP/2 is RFC 9113, and HPACK is RFC 7541.
+//! [`AuthorityEditor`] passes the bytes one at a time to [`HeaderParser`], through a shared
+//! [`ByteCursor`]. The parser may replace the current byte, or tell the editor to skip bytes.
+//!
+//! The comments cite RFC 9113 for HTTP/2, and RFC 7541 for HPACK.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -17,19 +20,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 
-/// Edits what a client sends on one connection.
+/// An editor that rewrites the `:authority` header in the bytes that a client sends on one
+/// connection.
 pub(crate) struct AuthorityEditor {
     cursor: Arc<ByteCursor>,
+    /// The running [`HeaderParser`], which is suspended whenever it needs the next byte.
     parser: Pin<Box<dyn Future<Output = Infallible> + Send + Sync>>,
 }
 
 impl AuthorityEditor {
-    /// Replaces what a server would not accept.
+    /// Creates an editor that replaces the characters of an authority that an HTTP/2 server would
+    /// reject.
     pub(crate) fn repair() -> Self {
         Self::new(None)
     }
 
-    /// Puts `authority` in the place of a text of the same length.
+    /// Creates an editor that overwrites the authority of each request with `authority`. The client
+    /// must send a placeholder of the same length.
     pub(crate) fn replace(authority: String) -> Self {
         Self::new(Some(authority))
     }
@@ -48,7 +55,7 @@ impl AuthorityEditor {
         editor
     }
 
-    /// Edits the next bytes of the connection.
+    /// Edits the next chunk of the client's byte stream in place. A chunk can have any size.
     pub(crate) fn edit(&mut self, bytes: &mut [u8]) {
         let mut bytes = bytes.iter_mut();
         loop {
@@ -74,19 +81,21 @@ impl fmt::Debug for AuthorityEditor {
     }
 }
 
-/// The current byte of the connection. The editor and the parser take turns with it.
+/// The shared position in the byte stream, through which the editor and the parser exchange one
+/// byte at a time.
 ///
-/// Bytes arrive in pieces of any size. The parser is an `async fn` so that it can wait for the next
-/// byte anywhere, and still read like the protocol. No runtime is involved.
+/// Bytes arrive in chunks of any size. The parser is an `async fn` so that it can wait for the next
+/// byte anywhere, and still read like the protocol. No async runtime is involved.
 #[derive(Default)]
 struct ByteCursor {
+    /// The current byte, which the parser may replace.
     byte: AtomicU8,
     /// How many bytes the parser does not want to see before the next one.
     skip: AtomicUsize,
 }
 
 impl ByteCursor {
-    /// Returns control to the editor until it has the next byte.
+    /// Suspends the parser until the editor provides the next byte, and returns that byte.
     async fn next_byte(&self) -> u8 {
         let mut is_next = false;
         poll_fn(|_| if mem::replace(&mut is_next, true) { Poll::Ready(()) } else { Poll::Pending })
@@ -94,51 +103,65 @@ impl ByteCursor {
         self.byte.load(Relaxed)
     }
 
+    /// Replaces the byte that the parser has read last.
     fn replace(&self, byte: u8) {
         self.byte.store(byte, Relaxed);
     }
 
+    /// Makes the editor pass over the next `len` bytes without showing them to the parser.
     fn skip(&self, len: usize) {
         self.skip.fetch_add(len, Relaxed);
     }
 }
 
+/// The length of the fixed text with which an HTTP/2 client starts a connection, in bytes.
 const PREFACE_LEN: usize = 24;
 
-/// Frame types and flags (HTTP/2, section 6).
+/// The type of the HTTP/2 frame that starts a header block (HTTP/2, section 6.2).
 const HEADERS_FRAME: u8 = 0x1;
+/// The type of the HTTP/2 frame that continues a header block (HTTP/2, section 6.10).
 const CONTINUATION_FRAME: u8 = 0x9;
+/// The flag of a HEADERS frame that has padding after its header block.
 const PADDED_FLAG: u8 = 0x8;
+/// The flag of a HEADERS frame that has five bytes of priority data before its header block.
 const PRIORITY_FLAG: u8 = 0x20;
 
-/// Kinds of header fields, by the number of zero bits they start with (HPACK, section 6). A literal
-/// field is either added to the dynamic table or not.
+/// The kind of an HPACK header field that only refers to an entry of a table.
 const INDEXED_FIELD: u32 = 0;
+/// The kind of an HPACK header field that has a literal value and is added to the dynamic table.
 const LITERAL_WITH_INDEXING: u32 = 1;
+/// The kind of the HPACK instruction that changes the size of the dynamic table.
 const TABLE_SIZE_UPDATE: u32 = 2;
+/// The kind of an HPACK header field that has a literal value and is not added to the dynamic
+/// table.
 const LITERAL_WITHOUT_INDEXING: u32 = 3;
 
-/// Index of `:authority` in the static table, and of the newest entry in the dynamic table (HPACK,
-/// section 2.3.3 and appendix A).
+/// The index of `:authority` in HPACK's static table (HPACK, appendix A).
 const AUTHORITY_INDEX: usize = 1;
+/// The index of the newest entry in HPACK's dynamic table (HPACK, section 2.3.3).
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
-/// The dynamic table has 4096 bytes, and an entry takes at least 32 (HPACK, section 4.1).
+/// The maximum number of entries in HPACK's dynamic table. The table has 4096 bytes, and an entry
+/// takes at least 32 bytes (HPACK, section 4.1).
 const MAX_DYNAMIC_ENTRIES: usize = 128;
 
-/// Reads a connection from the preface on. Errors are left to the server that reads it next.
+/// A parser that finds and edits the `:authority` values in a client's HTTP/2 byte stream. The
+/// parser does not report malformed input, because the server that reads the stream next does that.
 struct HeaderParser {
     cursor: Arc<ByteCursor>,
-    /// The authority to send. `None` repairs the one that is there.
+    /// The authority that overwrites the client's authority, or `None` to repair the client's
+    /// authority.
     replacement: Option<String>,
-    /// What is left of the current frame's part of a header block, and of the padding behind it.
+    /// The number of unread header block bytes in the current frame.
     block_len: usize,
+    /// The number of padding bytes that follow the header block in the current frame.
     padding_len: usize,
     /// Which entries of the dynamic table are authorities, the newest first.
     table: VecDeque<bool>,
 }
 
 impl HeaderParser {
+    /// Parses the whole connection, starting at the client's preface.
     async fn run(mut self) -> Infallible {
         self.cursor.skip(PREFACE_LEN);
         loop {
@@ -146,14 +169,14 @@ impl HeaderParser {
         }
     }
 
-    /// The next byte of a header block.
+    /// Returns the next byte of a header block, which may be in a later frame.
     async fn next_block_byte(&mut self) -> u8 {
         self.find_block().await;
         self.block_len -= 1;
         self.cursor.next_byte().await
     }
 
-    /// Passes over bytes of a header block.
+    /// Skips `len` bytes of a header block, which may span several frames.
     async fn skip_block_bytes(&mut self, mut len: usize) {
         while len > 0 {
             self.find_block().await;
@@ -164,7 +187,8 @@ impl HeaderParser {
         }
     }
 
-    /// Goes to the next frame if the header block continues there (HTTP/2, section 4.3).
+    /// Advances to the next frame with header block bytes, unless the current frame still has
+    /// unread header block bytes (HTTP/2, section 4.3).
     async fn find_block(&mut self) {
         while self.block_len == 0 {
             self.cursor.skip(mem::take(&mut self.padding_len));
@@ -172,8 +196,8 @@ impl HeaderParser {
         }
     }
 
-    /// Reads what comes before the header block in a frame, or skips a frame that has none (HTTP/2,
-    /// sections 4.1, 6.2 and 6.10).
+    /// Reads a frame up to the start of its header block, or skips a frame that has no header block
+    /// (HTTP/2, sections 4.1, 6.2 and 6.10).
     async fn read_frame_header(&mut self) {
         let mut header = [0; 9];
         for byte in &mut header {
@@ -195,7 +219,7 @@ impl HeaderParser {
         self.block_len = len;
     }
 
-    /// Reads a header field, and edits its value if it is an authority (HPACK, section 6).
+    /// Reads one header field, and edits its value if the field is `:authority` (HPACK, section 6).
     async fn read_field(&mut self) {
         let first = self.next_block_byte().await;
         let kind = first.leading_zeros().min(LITERAL_WITHOUT_INDEXING);
@@ -205,6 +229,7 @@ impl HeaderParser {
             return;
         }
         let is_authority = match index {
+            // The index 0 means that a literal name follows.
             0 => self.read_literal_name().await,
             AUTHORITY_INDEX => true,
             _ => self.table.get(index.wrapping_sub(FIRST_DYNAMIC_INDEX)) == Some(&true),
@@ -216,12 +241,13 @@ impl HeaderParser {
         self.read_value(is_authority).await;
     }
 
-    /// Reads a literal name (HPACK, section 5.2).
+    /// Reads the literal name of a header field, and returns whether the name is `:authority`
+    /// (HPACK, section 5.2).
     async fn read_literal_name(&mut self) -> bool {
         let first = self.next_block_byte().await;
         let expected: &[u8] = match first {
             ..0x80 => b":authority",
-            // The same in Huffman code.
+            // The high bit marks a Huffman-coded name. These bytes encode `:authority`.
             0x80.. => b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f",
         };
         let len = self.read_integer(first, 7).await;
@@ -232,7 +258,8 @@ impl HeaderParser {
         is_authority
     }
 
-    /// Reads a value, and edits it if it is an authority (HPACK, section 5.2).
+    /// Reads the value of a header field, and edits the value if `is_authority` is set (HPACK,
+    /// section 5.2).
     async fn read_value(&mut self, is_authority: bool) {
         let first = self.next_block_byte().await;
         if !is_authority {
@@ -273,22 +300,28 @@ impl HeaderParser {
     }
 }
 
-/// Shorter Huffman codes come first: `n` bits are a complete code if they are less than the number
-/// at index `n` (HPACK, appendix B). No authority has characters with longer codes.
+/// The upper bounds of HPACK's Huffman codes, by code length: `n` bits form a complete code if
+/// their value is less than the entry at index `n` (HPACK, appendix B). The table omits longer
+/// codes, because no authority has these characters.
 const HUFFMAN_CODE_LIMITS: [u16; 16] =
     [0, 0, 0, 0, 0, 0xa, 0x2e, 0x7c, 0xfe, 0, 0x3fd, 0x7fd, 0xffc, 0x1ffe, 0x3ffe, 0x7fff];
 
-/// Replaces the characters that an authority cannot contain.
+/// The state for repairing one `:authority` value, in which each invalid character is replaced by a
+/// valid character.
 #[derive(Default)]
 struct AuthorityRepair {
-    /// Whether a character was replaced. This is a path then, and a colon is not followed by a port.
+    /// Whether a character has been replaced already. The authority is then a socket path, so a
+    /// later colon does not start a port and must be replaced too.
     is_path: bool,
-    /// The Huffman code that is being read, and how many bits of it there are.
+    /// The bits of the current Huffman code that have been read so far.
     code: u16,
+    /// The number of bits of the current Huffman code that have been read so far.
     code_len: usize,
 }
 
 impl AuthorityRepair {
+    /// Returns the next byte of a plain-text authority unchanged, or `-` if the byte is not allowed
+    /// there.
     fn repair_plain_byte(&mut self, byte: u8) -> u8 {
         let allowed: &[u8] = if self.is_path { b"-._" } else { b"-._~!$&'()*+,;=:@[]" };
         if byte.is_ascii_alphanumeric() || allowed.contains(&byte) {
@@ -298,7 +331,8 @@ impl AuthorityRepair {
         b'-'
     }
 
-    /// Sets a bit in the code of a character, which turns it into another one of the same length.
+    /// Returns the repaired next byte of a Huffman-coded authority. Setting one bit turns the code
+    /// of an invalid character into the code of a valid character with the same length.
     fn repair_huffman_byte(&mut self, mut byte: u8) -> u8 {
         for bit in (0..8).rev().map(|shift| 1 << shift) {
             let sets_bit = match (self.code_len, self.code) {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::{Errno, FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType};
 
-/// The file of a socket. POSIX cannot open such a file, so only its path is known.
+/// The path of a socket file. POSIX cannot open a socket file, so no handle is available.
 pub(super) struct SocketFile(PathBuf);
 
 impl SocketFile {
@@ -21,7 +21,8 @@ impl SocketFile {
     }
 }
 
-/// The socket is non-blocking, because connecting to a busy server blocks.
+/// Creates an unbound Unix stream socket. The socket is non-blocking, because connecting to a busy
+/// server would block.
 pub(super) fn new() -> Result<OwnedFd, Errno> {
     let socket = rustix::net::socket(AddressFamily::UNIX, SocketType::STREAM, None)?;
     fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
@@ -29,7 +30,8 @@ pub(super) fn new() -> Result<OwnedFd, Errno> {
     Ok(socket)
 }
 
-/// The umask decides the mode of the file. No client can connect before the socket listens.
+/// Binds a socket to `path`. The umask decides the mode of the new file, which is safe because no
+/// client can connect before the socket listens.
 pub(super) fn bind(socket: &OwnedFd, path: &Path) -> io::Result<SocketFile> {
     rustix::net::bind(socket, &SocketAddrUnix::new(path)?)?;
     Ok(SocketFile(path.to_owned()))

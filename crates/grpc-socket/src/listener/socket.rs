@@ -1,4 +1,4 @@
-//! Creates a socket and its file on Linux. `portable.rs` does that on other systems.
+//! Creates a Unix socket and its file on Linux. `portable.rs` does the same on other systems.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -9,7 +9,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// The file of a socket. It stays the same file if another process replaces the path by a link.
+/// An `O_PATH` handle to a socket file. The handle keeps referring to that file, even if another
+/// process replaces the path with a symlink.
 pub(super) struct SocketFile(File);
 
 impl SocketFile {
@@ -17,19 +18,24 @@ impl SocketFile {
         self.0.metadata()
     }
 
+    /// Returns a path in `/proc` that always leads to this socket file, for `chown` and `chmod`.
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
 }
 
-/// The socket is non-blocking, because connecting to a busy server blocks.
+/// Creates an unbound Unix stream socket. The socket is non-blocking, because connecting to a busy
+/// server would block.
 pub(super) fn new() -> Result<OwnedFd, Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
 }
 
+/// Binds a socket to `path`, and returns a handle to the new socket file, which only its owner can
+/// use.
 pub(super) fn bind(socket: &OwnedFd, path: &Path) -> io::Result<SocketFile> {
-    // The file gets the mode of the socket, so that no client can connect too early.
+    // The file inherits the socket's mode, so no other user can connect before the final mode is
+    // set.
     rustix::fs::fchmod(socket, Mode::from_raw_mode(0o600))?;
     rustix::net::bind(socket, &SocketAddrUnix::new(path)?)?;
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;

@@ -1,4 +1,7 @@
-//! Learns of changes at a path from Linux's inotify.
+//! Detects changes at a path with Linux's inotify.
+//!
+//! inotify can watch only a directory that exists. So the watch is on the nearest existing ancestor
+//! of the path, and moves after each event as directories are created or deleted.
 
 use std::ffi::OsStr;
 use std::io;
@@ -15,9 +18,11 @@ use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
 
-/// How often to wake up without an event. Some changes have none, such as a new mount.
+/// The longest wait for an inotify event before the watch wakes up anyway. Some changes, such as a
+/// new mount, cause no event.
 const MAX_EVENT_WAIT: Duration = Duration::from_secs(1);
 
+/// An inotify instance that watches the nearest existing ancestor directory of a path.
 #[derive(Debug)]
 pub(super) struct InotifyWatch {
     inotify: AsyncFd<OwnedFd>,
@@ -26,12 +31,15 @@ pub(super) struct InotifyWatch {
 }
 
 impl InotifyWatch {
+    /// Creates an inotify instance, and starts to watch for changes at `path`.
     pub(super) fn watch(path: &Path) -> io::Result<Self> {
         let mut watch = Self { inotify: new_inotify()?, directory: None };
         watch.watch_nearest_directory(path);
         Ok(watch)
     }
 
+    /// Waits until `path` may have changed, and then moves the watch to the nearest existing
+    /// directory.
     pub(super) async fn changed(&mut self, path: &Path) {
         match &self.directory {
             Some((directory, watch)) => {
@@ -43,7 +51,8 @@ impl InotifyWatch {
         self.watch_nearest_directory(path);
     }
 
-    /// Watches the directory of the path, or the nearest one while that is missing.
+    /// Watches the parent directory of `path`, or the nearest existing ancestor while the parent is
+    /// missing.
     fn watch_nearest_directory(&mut self, path: &Path) {
         let inotify = &self.inotify;
         let flags = WatchFlags::CREATE
@@ -63,7 +72,8 @@ impl InotifyWatch {
                 let _ = inotify::remove_watch(inotify, old);
             }
             self.directory = watch.map(|watch| (directory.to_owned(), watch));
-            // The next directory may have been created in the meantime.
+            // A nearer directory may have been created before the watch was added, without an
+            // event.
             if directory == nearest_directory(path) {
                 return;
             }
@@ -71,6 +81,7 @@ impl InotifyWatch {
     }
 }
 
+/// Returns the nearest ancestor of `path` that is an existing directory.
 fn nearest_directory(path: &Path) -> &Path {
     path.ancestors().skip(1).find(|directory| directory.is_dir()).unwrap_or(Path::new("/"))
 }

@@ -1,7 +1,8 @@
-//! Accepts HTTP connections so that no client can keep the kubelet's probes out.
+//! Accepts HTTP connections in a way that keeps other clients from blocking the kubelet's probes.
 //!
-//! The server never stops accepting. At the limit, a new connection replaces one of the client that
-//! has the most connections, and an idle one if there is any.
+//! The server never stops accepting. At the connection limit, each new connection evicts an
+//! existing connection of the client that has the most connections. An idle connection is evicted
+//! before a busy connection, and an old connection before a new connection.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,15 +16,18 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 
+/// The maximum number of open HTTP connections on one port.
 const MAX_CONNECTIONS: usize = 256;
 
-/// The kernel drops connections beyond this, and their clients retry only after a second.
+/// The length of the kernel's queue of connections that wait to be accepted. The queue is long,
+/// because the kernel drops further connections, and their clients retry only after a second.
 const BACKLOG: i32 = 4096;
 
-/// A connection is not idle at this age, because its first request may be on the way.
+/// The minimum age at which a connection can count as idle. The first request of a younger
+/// connection may still be on its way.
 const MIN_IDLE_AGE: Duration = Duration::from_millis(100);
 
-/// Whether a connection waits for a response.
+/// A shared flag that is set while the server handles a request on a connection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BusyFlag(Arc<AtomicBool>);
 
@@ -33,15 +37,18 @@ impl BusyFlag {
     }
 }
 
+/// An open HTTP connection, with the data that decides whether to evict the connection.
 struct OpenConnection {
     /// Its IP address, as a number that is quick to compare.
     client: u128,
     accepted: Instant,
     activity: BusyFlag,
+    /// The task that serves the connection. Aborting the task closes the connection.
     task: AbortHandle,
 }
 
-/// Binds a host and port. Without a host it is reached by IPv4 and IPv6, as programs in Go are.
+/// Opens a TCP listener on `host:port`. An empty host or `0.0.0.0` accepts both IPv4 and IPv6, as
+/// it does in the upstream sidecars and other Go programs.
 pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
     let listener = match address.strip_prefix(':').or(address.strip_prefix("0.0.0.0:")) {
         None => TcpListener::bind(without_brackets_around_ipv4(address)).await?,
@@ -57,7 +64,8 @@ pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// Runs `serve` for each connection. The connections close when the future is dropped.
+/// Accepts connections forever, and runs `serve` in a new task for each connection. The connections
+/// close when the future is dropped.
 pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream, BusyFlag) -> F,
@@ -66,6 +74,7 @@ pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     let mut connections = Vec::<OpenConnection>::new();
     loop {
         let accepted = listener.accept().await;
+        // Forget the connections that have closed.
         while tasks.try_join_next().is_some() {}
         connections.retain(|connection| !connection.task.is_finished());
         // An error may mean that the process has no file descriptor left.
@@ -73,7 +82,7 @@ pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
         let evicted = is_full.then(|| connection_to_evict(&connections)).flatten();
         if let Some(index) = evicted {
             connections.remove(index).task.abort();
-            // Lets that connection close, and the others read their requests.
+            // Yield, so that the evicted connection closes and the others read their requests.
             yield_now().await;
         }
         match accepted {
@@ -96,7 +105,11 @@ pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// The index of the connection to close. `connections` has the oldest first.
+/// Returns the index of the connection to close when the server is full. `connections` must be
+/// sorted from oldest to newest.
+///
+/// The result is the oldest idle connection of the client with the most connections, or the oldest
+/// connection of that client if the client has no idle connection.
 fn connection_to_evict(connections: &[OpenConnection]) -> Option<usize> {
     let mut counts = BTreeMap::<u128, usize>::new();
     for connection in connections {
@@ -112,7 +125,8 @@ fn connection_to_evict(connections: &[OpenConnection]) -> Option<usize> {
     (0..connections.len()).rev().max_by_key(rank)
 }
 
-/// Charts write `[$(POD_IP)]:9808` for both kinds of address, which Go accepts.
+/// Turns `[10.0.0.1]:9808` into `10.0.0.1:9808`, and leaves other addresses unchanged. Helm charts
+/// write `[$(POD_IP)]:9808` for both IPv4 and IPv6, because Go accepts that form.
 fn without_brackets_around_ipv4(address: &str) -> String {
     match address.strip_prefix('[').and_then(|rest| rest.split_once("]:")) {
         Some((host, port)) if !host.contains(':') => format!("{host}:{port}"),
@@ -126,7 +140,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn eviction_closes_the_oldest_idle_connection_of_the_client_with_most_connections() {
-        // For each connection, the oldest first: the client, and whether it is busy, idle or new.
+        // Each word is one connection, and the oldest connection comes first. The digit is the
+        // client. The letter says whether the connection is busy, idle or new.
         for (states, expected) in
             [("1i 1i 1i", 0), ("1b 1i 1i", 1), ("1b 1b 1n", 0), ("1i 2b 2b", 1), ("1b 2i 3i 4n", 1)]
         {

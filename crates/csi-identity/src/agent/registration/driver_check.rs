@@ -1,9 +1,13 @@
-//! Asks a driver what its callers will ask. Only what every cluster refuses prevents the
-//! registration. The rest is a warning, and the kubelet decides.
+//! Checks that a driver can be registered, by making the calls that Kubernetes will make.
 //!
-//! For example, a topology key in a domain that Kubernetes reserves causes only a warning. An
-//! invalid driver is never offered, because kubelets before 1.36 do not retry a failed
-//! registration.
+//! Each attempt calls GetPluginInfo, GetPluginCapabilities, Probe and NodeGetInfo, and sends the
+//! result to the registrar. A failed attempt is retried with a backoff. After a successful attempt,
+//! the next attempt starts when the connection is lost or the driver's socket is replaced.
+//!
+//! A response prevents the registration only if every cluster would reject that response. Other
+//! findings, such as a topology key in a domain that Kubernetes reserves, cause only a warning, and
+//! the kubelet decides. An invalid driver is never offered to the kubelet, because kubelets before
+//! 1.36 do not retry a failed registration.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -23,30 +27,39 @@ use crate::backoff::{FileId, file_id};
 use crate::storage::node_info::topology_warnings;
 use crate::{Backoff, CallError, Client, PluginInfo, PluginName, check_node};
 
-/// A kubelet gives NodeGetInfo this much time.
+/// The minimum timeout of NodeGetInfo. The kubelet waits equally long for this call.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// First pause before a driver is asked again. It may have created its socket just before it listens.
+/// The delay before the first retry of a failed check. The delay is short, because a starting
+/// driver may create its socket just before it listens.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// A call that node-driver-registrar does not make delays the registration by at most this time.
-/// Charts restart a registrar that has no socket.
+/// The minimum time after which the driver is registered without the result of a slow call.
+/// node-driver-registrar does not make these calls, and Helm charts restart a registrar that has no
+/// socket, so the calls must not delay the registration for long.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
 
+/// The channel that passes the result of each check of the driver to the registrar.
 type ResultSender = mpsc::Sender<Result<DriverDetails, DriverError>>;
 
-/// What lasts from one attempt to the next.
+/// The state that the driver check keeps from one attempt to the next attempt.
 struct CheckProgress {
     results: ResultSender,
+    /// The time of the driver's first valid GetPluginInfo response. The wait for readiness starts
+    /// at this time.
     first_response: Option<Instant>,
-    /// Whether the last Probe returned `ready: false`.
+    /// Whether the latest attempt has failed because Probe returned `ready: false`.
     is_starting: bool,
-    /// Whether this attempt has offered the driver without waiting for a slow call.
+    /// Whether the current attempt has already offered the driver to the kubelet, because a call
+    /// was slow.
     is_offered: bool,
 }
 
 impl CheckProgress {
-    /// Waits for a call, and offers the driver to the kubelet if it takes longer than `patience`.
+    /// Waits for a call to the driver, and returns the result of the call.
+    ///
+    /// If the call takes longer than `max_wait` and [`SLOW_CALL_THRESHOLD`], the driver is offered
+    /// to the kubelet without node information while the call continues.
     async fn offer_if_slow<T>(
         &mut self,
         name: &PluginName,
@@ -67,22 +80,28 @@ impl CheckProgress {
     }
 }
 
+/// The check that decides whether a driver can be registered with the kubelet.
 #[derive(Clone, Debug)]
 pub(super) struct DriverCheck {
     pub(super) plugin: Endpoint,
-    /// How long after its first response a driver that is not ready is registered.
+    /// How long to wait for the driver to become ready, counted from the driver's first response.
+    /// After this time, the driver is registered even if it is not ready.
     pub(super) readiness_wait: Duration,
+    /// The timeout of each call to the driver. NodeGetInfo gets at least [`NODE_INFO_TIMEOUT`].
     pub(super) timeout: Duration,
-    /// The driver's socket on the host.
+    /// The driver's socket, at the path that the kubelet uses on the host.
     pub(super) host_path: Endpoint,
     pub(super) prober: Arc<Prober>,
 }
 
+/// The findings of a successful check of the driver.
 #[derive(PartialEq)]
 struct DriverReport {
     plugin: DriverDetails,
+    /// The vendor version from GetPluginInfo.
     version: String,
-    /// What would trouble callers other than the kubelet.
+    /// The problems that do not prevent the registration, but may affect other callers of the
+    /// driver.
     warnings: Vec<String>,
 }
 
@@ -94,8 +113,8 @@ impl DriverReport {
 }
 
 impl DriverCheck {
-    /// Asks whenever the socket is new, the connection was lost, or the driver could not be
-    /// registered.
+    /// Checks the driver, and sends each result to `results`. Checks again whenever the driver's
+    /// socket is replaced, the connection is lost, or the previous check has failed.
     pub(super) async fn check_repeatedly(self, results: ResultSender) -> Infallible {
         let path = self.plugin.path();
         let mut watch = PathWatch::new(path);
@@ -141,12 +160,14 @@ impl DriverCheck {
         }
     }
 
-    /// How much longer the registration waits for readiness.
+    /// Returns how much longer the registration waits for the driver to become ready.
     fn remaining_readiness_wait(&self, progress: &CheckProgress) -> Duration {
         let waited = progress.first_response.map(|time| time.elapsed());
         self.readiness_wait.saturating_sub(waited.unwrap_or_default())
     }
 
+    /// Calls GetPluginInfo, GetPluginCapabilities, Probe and NodeGetInfo once. Returns the
+    /// findings, or the reason why the driver cannot be registered.
     async fn check_once(
         &self,
         channel: &Channel,
@@ -219,7 +240,9 @@ impl DriverCheck {
         Ok(DriverReport { plugin, version: info.vendor_version, warnings })
     }
 
-    /// The paths on the host are only a guess, made from the path of the driver's socket.
+    /// Returns warnings about socket paths on the host that would cause trouble for the kubelet.
+    /// They are not errors, because the kubelet's directories are only guessed from the path of the
+    /// driver's socket.
     fn path_warnings(&self, name: &PluginName) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(registry) = host_registry_directory(&self.host_path)
@@ -249,6 +272,8 @@ pub(super) fn registration_socket_name(plugin: &PluginName) -> String {
     format!("{plugin}-reg.sock")
 }
 
+/// Calls NodeGetInfo, and checks that Kubernetes accepts the node ID and the topology in the
+/// response.
 async fn get_valid_node_info(client: Client) -> Result<NodeGetInfoResponse, DriverError> {
     let node = client.node_info().await.map_err(|error| match error {
         CallError::Status(_) => {
@@ -267,6 +292,7 @@ async fn wait_until_replaced(watch: &mut PathWatch, path: &Path, file: Option<Fi
     }
 }
 
+/// Converts a failed call of `method` into the reason why the driver cannot be registered.
 fn to_driver_error(method: &str, error: &CallError) -> DriverError {
     match error {
         CallError::Connect(error) => DriverError::Down(error.to_string()),

@@ -1,4 +1,9 @@
-//! Runs the registration: sockets, timers and calls become events of the state machine.
+//! The I/O of the registration: serves the registration socket, and feeds the state machine.
+//!
+//! One loop waits for the next check of the driver, call of the kubelet, deletion of the socket, or
+//! timer. It passes the event to the [`RegistrationMachine`], and then updates the socket and the
+//! published status. The kubelet's GetInfo succeeds only if the socket still exists after that
+//! update.
 
 use std::fs;
 use std::future::pending;
@@ -27,25 +32,30 @@ use crate::agent::prober::Prober;
 use crate::client::is_sent_by_csi_identity;
 use crate::{AgentOptions, Error, PluginName};
 
-/// Registers a driver with the kubelet and keeps it registered.
+/// Registers a driver with the kubelet, and keeps the driver registered.
 #[derive(Debug)]
 pub(crate) struct Registrar {
     check: DriverCheck,
     options: AgentOptions,
     registration: RegistrationMachine,
+    /// The published registration status.
     status: watch::Sender<AgentStatus>,
     /// The same for a `Monitor`, which outlives the registrar.
     monitored: watch::Sender<Option<AgentStatus>>,
     state_file: Option<StateFile>,
 }
 
-/// The registration socket. Dropping it removes the file and cuts connections.
+/// A registration socket that is being served. Dropping this value removes the socket file and
+/// closes the connections.
 struct RegistrationSocket {
+    /// The number that the state machine has given to this socket.
     number: u64,
     server: ServerFuture,
+    /// The sender that starts a graceful shutdown of the server when it is dropped.
     stop: oneshot::Sender<()>,
 }
 
+/// The future that runs the gRPC server of a registration socket.
 type ServerFuture = Pin<Box<dyn Future<Output = Result<(), ServeError>> + Send>>;
 
 impl Registrar {
@@ -84,8 +94,8 @@ impl Registrar {
         self.status.subscribe()
     }
 
-    /// Runs until `shutdown` completes, then removes the socket, so that the kubelet forgets the
-    /// driver.
+    /// Keeps the driver registered until `shutdown` completes. Then removes the registration
+    /// socket, so that the kubelet deregisters the driver.
     pub(crate) async fn run(
         mut self,
         shutdown: impl Future<Output = ()> + Send,
@@ -131,6 +141,7 @@ impl Registrar {
                 }
                 result = self.create_socket(&call_sender).map(|new| socket = new);
             }
+            // The status is published before an error is returned, so that it shows the reason.
             if *self.registration.status() != *self.status.borrow() {
                 self.registration.status().log();
                 self.publish_status();
@@ -143,7 +154,11 @@ impl Registrar {
         }
     }
 
-    /// Creates the socket that the state machine asks for, if any.
+    /// Creates the registration socket that the state machine wants, and tells the state machine
+    /// the outcome.
+    ///
+    /// Returns `None` if no socket is wanted, or if the creation has failed and will be retried.
+    /// Returns an error if the registration directory was deleted, because a retry cannot help.
     fn create_socket(
         &mut self,
         calls: &mpsc::Sender<PendingCall>,
@@ -184,6 +199,7 @@ impl Registrar {
         Ok(Some(RegistrationSocket { number, server: Box::pin(server), stop }))
     }
 
+    /// Writes the registration status to the state file, and sends the status to all receivers.
     fn publish_status(&mut self) {
         let status = self.registration.status();
         if let Some(file) = &mut self.state_file
@@ -213,6 +229,8 @@ fn bind_registration_socket(directory: &Path, plugin: &PluginName) -> Result<Lis
     })
 }
 
+/// Runs the server of the registration socket until the socket file is deleted or the server fails,
+/// and then sets `socket` to `None`. Waits forever if there is no socket.
 async fn wait_for_socket_deletion(socket: &mut Option<RegistrationSocket>) -> RegistrationEvent {
     let Some(running) = socket else { return pending().await };
     if let Err(error) = (&mut running.server).await {
@@ -229,7 +247,7 @@ async fn sleep_until_deadline(at: Option<Instant>) {
     }
 }
 
-/// A call of the kubelet. It is answered if the socket is still offered afterwards.
+/// A call of the kubelet that waits for the registrar to handle it.
 #[derive(Debug)]
 struct PendingCall {
     socket: u64,
@@ -237,15 +255,19 @@ struct PendingCall {
     answer: oneshot::Sender<()>,
 }
 
-/// What the kubelet calls on the registration socket.
+/// The gRPC service that the kubelet calls on the registration socket.
 #[derive(Debug)]
 struct KubeletService {
     socket: u64,
+    /// The response to GetInfo.
     info: PluginInfo,
+    /// The channel that passes the kubelet's calls to the registrar.
     calls: mpsc::Sender<PendingCall>,
 }
 
 impl KubeletService {
+    /// Passes a call of the kubelet to the registrar, and waits until the registrar has handled the
+    /// call. Returns UNAVAILABLE if the registrar removes the socket because of the call.
     async fn forward_to_registrar(&self, call: KubeletCall) -> Result<(), Status> {
         let (answer, answered) = oneshot::channel();
         let _ = self.calls.send(PendingCall { socket: self.socket, call, answer }).await;
@@ -274,7 +296,7 @@ impl Registration for KubeletService {
             true => KubeletCall::Accepted,
             false => KubeletCall::Refused(error),
         };
-        // A socket that was refused is removed.
+        // The error is ignored: a refusal always removes the socket, but this call should succeed.
         let _ = self.forward_to_registrar(call).await;
         Ok(Response::new(RegistrationStatusResponse {}))
     }

@@ -1,4 +1,8 @@
-//! A file with the latest status, for scripts and `wait-registered`.
+//! The state file, in which the agent stores its registration status for scripts and
+//! `wait-registered`.
+//!
+//! The agent holds an exclusive file lock on the current file. A reader that can lock the file
+//! therefore knows that the agent has exited, or that the agent has just replaced the file.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -19,9 +23,10 @@ impl AgentStatus {
             let file = File::open(&path)?;
             let status = serde_json::from_reader(&file)?;
             match file.try_lock_shared() {
+                // The agent holds the lock, so the agent is running.
                 Err(TryLockError::WouldBlock) => return Ok(status),
                 Err(TryLockError::Error(error)) => return Err(error),
-                // The agent has replaced the file since it was opened.
+                // The agent has replaced the file since it was opened, so read the new file.
                 Ok(()) if fs::metadata(&path)?.ino() != file.metadata()?.ino() => {}
                 Ok(()) => {
                     let reason = "no agent is running that keeps this file up to date";
@@ -32,7 +37,7 @@ impl AgentStatus {
     }
 }
 
-/// A file with the latest status.
+/// The writer of the file that holds the agent's latest registration status as JSON.
 #[derive(Debug)]
 pub(super) struct StateFile {
     path: PathBuf,
@@ -45,7 +50,7 @@ impl StateFile {
         Self { path, current: None }
     }
 
-    /// Replaces the file, so that readers always find a whole one.
+    /// Replaces the state file atomically, so that readers never see a partly written file.
     pub(super) fn write(&mut self, status: &AgentStatus) -> io::Result<()> {
         let mut draft = self.path.clone().into_os_string();
         draft.push(".new");
@@ -58,6 +63,7 @@ impl StateFile {
     }
 }
 
+/// Serializes and deserializes a `SystemTime` as an RFC 3339 timestamp.
 pub(super) mod rfc3339 {
     use std::time::SystemTime;
 

@@ -1,18 +1,23 @@
-//! The public key of a certificate that is too old for rustls.
+//! Verifies signatures with the public key of a certificate that rustls rejects as too old.
 
 use ring::signature::{RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, UnparsedPublicKey};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, alg_id};
 use rustls::{DigitallySignedStruct, RootCertStore};
 
+/// The public key of an X.509 certificate.
 pub(super) struct PublicKey {
+    /// The DER-encoded identifier of the key's algorithm.
     algorithm: Vec<u8>,
+    /// The key itself, in the encoding of its algorithm.
     bytes: Vec<u8>,
 }
 
 impl PublicKey {
+    /// Extracts the public key from a certificate, or returns `None` if the certificate is
+    /// malformed.
     pub(super) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
-        // rustls reads X.509 version 1 only as a trust anchor.
+        // rustls parses X.509 version 1 only for trust anchors, so a root store does the parsing.
         let mut store = RootCertStore::empty();
         store.add(certificate.clone()).ok()?;
         let (algorithm, rest) = split_der(&store.roots.first()?.subject_public_key_info)?;
@@ -21,10 +26,12 @@ impl PublicKey {
         Some(Self { algorithm: algorithm.to_vec(), bytes: bytes.to_vec() })
     }
 
+    /// Returns whether this key is an RSA key of less than 2048 bits, which rustls does not accept.
     pub(super) fn is_short_rsa(&self) -> bool {
         self.algorithm == *alg_id::RSA_ENCRYPTION && self.bytes.len() < 2048 / 8
     }
 
+    /// Returns whether `signed` is a valid signature of `message` by this key.
     pub(super) fn has_signed(
         &self,
         message: &[u8],
@@ -48,6 +55,7 @@ impl PublicKey {
 
 /// Returns the content of the first DER value, and the bytes after that value.
 fn split_der(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    // The first byte is the tag. A length above 0x7f follows the marker 0x81 or 0x82.
     match bytes {
         [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
             rest.split_at_checked(usize::from(*length))
