@@ -48,25 +48,31 @@ pub struct Agent {
     checks: Checks,
     /// The open HTTP ports. Each port serves all health endpoints and the metrics.
     listeners: Vec<TcpListener>,
-    is_in_plugin: bool,
+    /// Whether the agent runs in the same process as the driver.
+    is_in_driver_process: bool,
 }
 
 impl Agent {
-    /// Creates an agent and opens its HTTP port. The driver may start later.
+    /// Creates an agent for the driver at `driver_endpoint`, and opens the agent's HTTP port. The
+    /// driver may start later.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Http`] if the port cannot be opened.
-    pub async fn bind(plugin: Endpoint, options: AgentOptions) -> Result<Self, Error> {
+    pub async fn bind(driver_endpoint: Endpoint, options: AgentOptions) -> Result<Self, Error> {
         let prober = Prober::default();
-        prober.set_target(plugin.clone(), options.probe_timeout, Handle::try_current().ok());
-        Self::bind_with_monitor(plugin, options, Monitor::with_prober(prober)).await
+        prober.set_target(
+            driver_endpoint.clone(),
+            options.probe_timeout,
+            Handle::try_current().ok(),
+        );
+        Self::bind_with_monitor(driver_endpoint, options, Monitor::with_prober(prober)).await
     }
 
     /// Creates an agent that uses an existing monitor, and opens the agent's HTTP ports. An agent
     /// in the driver's process shares its Probe calls and metrics with the driver in this way.
     pub(crate) async fn bind_with_monitor(
-        plugin: Endpoint,
+        driver_endpoint: Endpoint,
         options: AgentOptions,
         monitor: Monitor,
     ) -> Result<Self, Error> {
@@ -79,13 +85,16 @@ impl Agent {
             listeners.push(listener);
         }
         let Monitor { prober, registration } = monitor.clone();
-        let new_registrar =
-            || Registrar::new(plugin, options.clone(), Arc::clone(&prober), registration);
-        let registrar = options.registers().then(new_registrar);
+        let registrar = if options.registers() {
+            let prober = Arc::clone(&prober);
+            Some(Registrar::new(driver_endpoint, options.clone(), prober, registration))
+        } else {
+            None
+        };
         let status = registrar.as_ref().map(Registrar::status);
-        let checks = Checks::new(prober.checks.clone(), prober.metrics.clone());
+        let checks = Checks::new(prober.agent_checks.clone(), prober.metrics.clone());
         let health = Arc::new(HealthServer::new(prober, &options, status));
-        Ok(Self { registrar, health, monitor, checks, listeners, is_in_plugin: false })
+        Ok(Self { registrar, health, monitor, checks, listeners, is_in_driver_process: false })
     }
 
     /// Marks the agent as running in the driver's own process.
@@ -94,14 +103,15 @@ impl Agent {
     /// that the driver keeps working until Kubernetes restarts the container. An agent without an
     /// HTTP port still stops with an error.
     pub(crate) fn in_driver_process(self) -> Self {
-        Self { is_in_plugin: true, ..self }
+        Self { is_in_driver_process: true, ..self }
     }
 
-    /// Like [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness), for a driver in
-    /// another process.
-    pub fn wait_for_readiness(mut self, limit: Duration) -> Self {
+    /// Sets how long the registration with the kubelet waits for the driver to become ready. See
+    /// [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness) for the default and the
+    /// risks.
+    pub fn wait_for_readiness(mut self, timeout: Duration) -> Self {
         if let Some(registrar) = &mut self.registrar {
-            registrar.wait_for_readiness(limit);
+            registrar.wait_for_readiness(timeout);
         }
         self
     }
@@ -141,7 +151,7 @@ impl Agent {
     /// parts, such as a configuration file. These parts have the same effects as
     /// [`checks`](Self::checks).
     pub fn readiness(&self) -> ReadinessHandle {
-        self.monitor.prober.checks.clone()
+        self.monitor.prober.agent_checks.clone()
     }
 
     /// Runs the agent until SIGTERM or SIGINT. The kubelet then deregisters the driver.
@@ -163,13 +173,13 @@ impl Agent {
     /// [`AgentOptions::exit_on_refusal`] is set. Returns [`Error::RegistryRemoved`] if the mounted
     /// registration directory was deleted.
     pub async fn run_until(self, shutdown: impl Future<Output = ()> + Send) -> Result<(), Error> {
-        let mut http = JoinSet::new();
+        let mut http_servers = JoinSet::new();
         for listener in self.listeners {
-            http.spawn(Arc::clone(&self.health).serve(listener));
+            http_servers.spawn(Arc::clone(&self.health).serve(listener));
         }
-        let mut checks = JoinSet::new();
-        checks.spawn(self.checks.run());
-        checks.spawn(self.monitor.prober.publish_check_changes());
+        let mut check_tasks = JoinSet::new();
+        check_tasks.spawn(self.checks.run());
+        check_tasks.spawn(self.monitor.prober.publish_check_changes());
         let mut shutdown = pin!(shutdown);
         let result = match self.registrar {
             Some(registrar) => registrar.run(&mut shutdown).await,
@@ -178,8 +188,9 @@ impl Agent {
                 Ok(())
             }
         };
+        let can_fail_livez = self.is_in_driver_process && !http_servers.is_empty();
         let result = match result {
-            Err(error @ Error::RegistryRemoved(_)) if self.is_in_plugin && !http.is_empty() => {
+            Err(error @ Error::RegistryRemoved(_)) if can_fail_livez => {
                 tracing::error!("{error}");
                 self.health.request_restart(error.to_string());
                 shutdown.await;
@@ -187,10 +198,11 @@ impl Agent {
             }
             result => result,
         };
-        // The caller may bind the same port next. Dropping the tasks would close it only later.
-        http.shutdown().await;
-        // Kills the commands that are running.
-        checks.shutdown().await;
+        // Wait until the HTTP ports are closed, because the caller may bind the same ports next.
+        // Dropping the tasks would close the ports only later.
+        http_servers.shutdown().await;
+        // Stopping the checks kills the commands that they are running.
+        check_tasks.shutdown().await;
         result
     }
 }

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 /// The delay before the first retry.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 
-/// Device, inode and time of the last change, because inodes are reused.
-pub(crate) type FileId = (u64, u64, i64, i64);
+/// How often a waiting backoff checks whether the driver has created a new socket.
+const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An exponential backoff for calls to a driver. The backoff resets when the driver's socket is
 /// created, replaced or deleted, which usually means that the driver has restarted.
@@ -20,8 +20,10 @@ pub(crate) type FileId = (u64, u64, i64, i64);
 #[derive(Debug)]
 pub struct Backoff {
     endpoint: Endpoint,
-    socket: Option<FileId>,
-    pause: Duration,
+    /// The socket file that existed when the backoff was last reset, or `None` if there was no
+    /// file.
+    socket_id: Option<FileId>,
+    next_delay: Duration,
 }
 
 impl Backoff {
@@ -35,27 +37,44 @@ impl Backoff {
     /// Creates a backoff for the driver at `endpoint`. Create the backoff before the first call, so
     /// that it notices a restart of the driver during that call.
     pub fn new(endpoint: Endpoint) -> Self {
-        Self { socket: file_id(endpoint.path()), endpoint, pause: FIRST_DELAY }
+        Self { socket_id: file_id(endpoint.path()), endpoint, next_delay: FIRST_DELAY }
     }
 
-    /// Waits until the next call is due, but not longer than `longest`.
-    pub async fn wait(&mut self, longest: Duration) {
-        let pause = self.pause.min(longest);
-        let due = Instant::now() + pause;
-        self.pause = pause * 2;
-        while Instant::now() < due {
-            sleep(FIRST_DELAY).await;
-            if file_id(self.endpoint.path()) != self.socket {
-                return *self = Self::new(self.endpoint.clone());
+    /// Waits for the current delay, but at most for `max_delay`, and doubles the next delay.
+    /// Returns early if the driver's socket changes.
+    pub async fn wait(&mut self, max_delay: Duration) {
+        let delay = self.next_delay.min(max_delay);
+        let deadline = Instant::now() + delay;
+        self.next_delay = delay * 2;
+        while Instant::now() < deadline {
+            sleep(SOCKET_POLL_INTERVAL).await;
+            if file_id(self.endpoint.path()) != self.socket_id {
+                *self = Self::new(self.endpoint.clone());
+                return;
             }
         }
     }
 }
 
+/// Identifies a file, to detect that another file has replaced it at the same path. The ID includes
+/// the ctime, because filesystems reuse inode numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FileId {
+    device: u64,
+    inode: u64,
+    ctime_seconds: i64,
+    ctime_nanoseconds: i64,
+}
+
 /// Returns the ID of the file at `path`, or `None` if the file is missing or inaccessible.
 pub(crate) fn file_id(path: &Path) -> Option<FileId> {
-    let file = fs::metadata(path).ok()?;
-    Some((file.dev(), file.ino(), file.ctime(), file.ctime_nsec()))
+    let metadata = fs::metadata(path).ok()?;
+    Some(FileId {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+        ctime_seconds: metadata.ctime(),
+        ctime_nanoseconds: metadata.ctime_nsec(),
+    })
 }
 
 #[cfg(test)]
@@ -67,15 +86,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("csi.sock");
         let mut backoff = Backoff::new(Endpoint::from_path(&path).unwrap());
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for attempt in 0..9 {
             if attempt == 6 {
                 fs::write(&path, "").unwrap();
             }
             let start = Instant::now();
             backoff.wait(Backoff::WHILE_STARTING).await;
-            pauses.push(start.elapsed().as_millis());
+            delays.push(start.elapsed().as_millis());
         }
-        assert_eq!(pauses, [100, 200, 400, 800, 1000, 1000, 100, 100, 200]);
+        assert_eq!(delays, [100, 200, 400, 800, 1000, 1000, 100, 100, 200]);
     }
 }

@@ -58,8 +58,9 @@ type CheckResult = Result<(), String>;
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct Check {
-    /// At least one. The check passes if any of them does.
-    probes: Vec<CheckAction>,
+    /// The actions that each run of the check performs. The list is never empty, and a run succeeds
+    /// if any action succeeds.
+    alternatives: Vec<CheckAction>,
     interval: Duration,
     timeout: Duration,
     failure_threshold: u32,
@@ -105,31 +106,30 @@ impl Check {
     /// Fails if the URL is invalid, contains a user name or password, or has a scheme other than
     /// `http://`. With the feature `https`, `https://` is accepted too.
     pub fn http(url: &str) -> Result<Self, InvalidValue> {
-        let expected = match cfg!(feature = "https") {
-            true => "http://host[:port]/path or https://host[:port]/path",
-            false => "http://host[:port]/path; https needs the feature `https` of csi-identity",
+        let expected = if cfg!(feature = "https") {
+            "http://host[:port]/path or https://host[:port]/path"
+        } else {
+            "http://host[:port]/path; https needs the feature `https` of csi-identity"
         };
         let invalid = || InvalidValue::new("URL", url, expected);
         let url = url.parse::<Uri>().map_err(|_| invalid())?;
-        let address = url.authority().filter(|address| {
-            let port = address.as_str().strip_prefix(address.host());
-            let has_valid_port = matches!(port, Some("" | ":")) || address.port_u16().is_some();
-            // A password would appear in the answer to Probe.
-            has_valid_port && !address.host().is_empty() && !address.as_str().contains('@')
-        });
-        let address = address.ok_or_else(invalid)?.clone();
+        let address = url.authority().ok_or_else(invalid)?.clone();
+        if !is_valid_http_address(&address) {
+            return Err(invalid());
+        }
         let is_https = cfg!(feature = "https") && url.scheme_str() == Some("https");
         if !is_https && url.scheme_str() != Some("http") {
             return Err(invalid());
         }
-        Ok(Self::new(CheckAction::Http(Box::new(HttpCheck {
+        let http = HttpCheck {
             url,
             address,
-            status: None,
-            body: None,
+            expected_status: None,
+            expected_text: None,
             #[cfg(feature = "https")]
             tls: is_https.then(tls::TlsSettings::default),
-        }))))
+        };
+        Ok(Self::new(CheckAction::Http(Box::new(http))))
     }
 
     /// Creates a check that passes if a command exits with 0. The command runs without a shell. At
@@ -174,17 +174,18 @@ impl Check {
     /// # Ok::<(), csi_identity::InvalidValue>(())
     /// ```
     pub fn or(mut self, other: Self) -> Self {
-        self.probes.extend(other.probes);
+        self.alternatives.extend(other.alternatives);
         self
     }
 
-    fn new(probe: CheckAction) -> Self {
-        let on_failure = match probe {
+    /// Creates a check with one action and the default settings.
+    fn new(action: CheckAction) -> Self {
+        let on_failure = match action {
             CheckAction::Function(_) => OnFailure::Error,
             _ => OnFailure::NotReady,
         };
         Self {
-            probes: vec![probe],
+            alternatives: vec![action],
             interval: DEFAULT_INTERVAL,
             timeout: Duration::from_secs(5),
             failure_threshold: 3,
@@ -197,14 +198,14 @@ impl Check {
     /// Sets the HTTP status code that an [`http`](Self::http) check expects, such as 401 for a
     /// server that requires a login.
     pub fn status(mut self, expected: u16) -> Self {
-        self.http_checks().for_each(|http| http.status = Some(expected));
+        self.http_checks().for_each(|http| http.expected_status = Some(expected));
         self
     }
 
     /// Sets text that the response to an [`http`](Self::http) check must contain. At most 64 KiB
     /// are read.
     pub fn body(mut self, expected: &str) -> Self {
-        self.http_checks().for_each(|http| http.body = Some(expected.to_owned()));
+        self.http_checks().for_each(|http| http.expected_text = Some(expected.to_owned()));
         self
     }
 
@@ -250,8 +251,8 @@ impl Check {
 
     /// Sets the filesystem type that a [`mount`](Self::mount) check expects, such as `xfs`.
     pub fn fs_type(mut self, expected: &str) -> Self {
-        for probe in &mut self.probes {
-            if let CheckAction::Mount { fs_type, .. } = probe {
+        for action in &mut self.alternatives {
+            if let CheckAction::Mount { fs_type, .. } = action {
                 *fs_type = Some(expected.to_owned());
             }
         }
@@ -261,8 +262,8 @@ impl Check {
     /// Makes a [`grpc`](Self::grpc) check query this service through `grpc.health.v1`, instead of
     /// calling Probe. An empty name means the whole server.
     pub fn health_service(mut self, name: &str) -> Self {
-        for probe in &mut self.probes {
-            if let CheckAction::Grpc { health_service, .. } = probe {
+        for action in &mut self.alternatives {
+            if let CheckAction::Grpc { health_service, .. } = action {
                 *health_service = Some(name.to_owned());
             }
         }
@@ -312,7 +313,7 @@ impl Check {
 
     /// Returns the HTTP and HTTPS actions among the alternatives of this check.
     fn http_checks(&mut self) -> impl Iterator<Item = &mut HttpCheck> {
-        self.probes.iter_mut().filter_map(|probe| match probe {
+        self.alternatives.iter_mut().filter_map(|action| match action {
             CheckAction::Http(http) => Some(&mut **http),
             _ => None,
         })
@@ -328,55 +329,71 @@ impl Check {
     /// Runs the check once per interval until the future is dropped. Calls `publish` with each
     /// result, except for changed results that have not reached their threshold yet.
     async fn run(&self, mut publish: impl FnMut(CheckResult)) -> Infallible {
-        let turns = Vec::from_iter(self.probes.iter().map(|_| BlockingCallLock::default()));
+        let locks: Vec<BlockingCallLock> =
+            self.alternatives.iter().map(|_| BlockingCallLock::default()).collect();
         let mut streak = ResultStreak::default();
         let mut ticks = interval(self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
-            let result = self.run_once(&turns).await;
-            if self.record_result(&mut streak, result.is_ok()) {
+            let result = self.run_once(&locks).await;
+            let should_publish = self.record_result(&mut streak, result.is_ok());
+            if should_publish {
                 publish(result);
             }
         }
     }
 
-    async fn run_once(&self, turns: &[BlockingCallLock]) -> CheckResult {
+    /// Runs all alternatives of the check concurrently, and succeeds as soon as any alternative
+    /// succeeds. `locks` has one lock for each alternative.
+    async fn run_once(&self, locks: &[BlockingCallLock]) -> CheckResult {
         let mut runs = FuturesUnordered::new();
-        for (index, (probe, turns)) in self.probes.iter().zip(turns).enumerate() {
-            runs.push(async move { (index, timeout(self.timeout, probe.run(turns)).await) });
+        for (index, (action, lock)) in self.alternatives.iter().zip(locks).enumerate() {
+            runs.push(async move { (index, timeout(self.timeout, action.run(lock)).await) });
         }
-        // In the order of the probes, so that the reason stays the same.
-        let mut reasons = vec![String::new(); self.probes.len()];
+        // The reasons keep the order of the alternatives, so that every run produces the same text.
+        let mut reasons = vec![String::new(); self.alternatives.len()];
         while let Some((index, result)) = runs.next().await {
-            let limit = humantime::format_duration(self.timeout);
-            reasons[index] = match (result, self.probes[index].address()) {
-                (Ok(Ok(())), _) => return Ok(()),
-                (Ok(Err(reason)), _) => reason,
-                (Err(_), Some(address)) => format!("no result within {limit} from {address}"),
-                (Err(_), None) => format!("no result within {limit}"),
+            reasons[index] = match result {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(reason)) => reason,
+                Err(_elapsed) => self.timeout_reason(&self.alternatives[index]),
             };
         }
         Err(reasons.join(", and "))
     }
 
+    /// Returns the failure reason for an action that has timed out.
+    fn timeout_reason(&self, action: &CheckAction) -> String {
+        let timeout = humantime::format_duration(self.timeout);
+        match action.address() {
+            Some(address) => format!("no result within {timeout} from {address}"),
+            None => format!("no result within {timeout}"),
+        }
+    }
+
     /// Adds the result of a run to `streak`, and returns whether to publish that result. A changed
     /// result is published only when it has reached the failure threshold or the success threshold.
     fn record_result(&self, streak: &mut ResultStreak, has_passed: bool) -> bool {
-        streak.changes = if has_passed == streak.passing { 0 } else { streak.changes + 1 };
-        let threshold = if has_passed { self.success_threshold } else { self.failure_threshold };
-        if streak.changes >= threshold {
-            *streak = ResultStreak { passing: has_passed, changes: 0 };
+        if has_passed == streak.is_passing {
+            streak.opposite_results = 0;
+        } else {
+            streak.opposite_results += 1;
         }
-        has_passed == streak.passing
+        let threshold = if has_passed { self.success_threshold } else { self.failure_threshold };
+        if streak.opposite_results >= threshold {
+            *streak = ResultStreak { is_passing: has_passed, opposite_results: 0 };
+        }
+        has_passed == streak.is_passing
     }
 
     /// Returns the readiness that a failure of this check causes. During the driver's startup, a
     /// failed check only makes the driver wait.
     fn readiness_after_failure(&self, reason: String, has_started: bool) -> Readiness {
-        match self.on_failure {
-            OnFailure::Error if has_started => Readiness::broken(reason),
-            _ => Readiness::Starting(reason),
+        if has_started && self.on_failure == OnFailure::Error {
+            Readiness::broken(reason)
+        } else {
+            Readiness::waiting(reason)
         }
     }
 }
@@ -384,9 +401,20 @@ impl Check {
 /// The state of a check, and the progress towards the threshold that changes this state.
 #[derive(Debug, Default)]
 struct ResultStreak {
-    passing: bool,
-    /// How many of the latest results disagree with `passing`.
-    changes: u32,
+    /// Whether the check currently counts as passing.
+    is_passing: bool,
+    /// The number of consecutive latest runs whose result differs from `is_passing`.
+    opposite_results: u32,
+}
+
+/// Returns whether the authority of a URL has a host, a valid port or no port, and no credentials.
+fn is_valid_http_address(address: &Authority) -> bool {
+    let after_host = address.as_str().strip_prefix(address.host());
+    let has_no_port = matches!(after_host, Some("" | ":"));
+    let has_valid_port = has_no_port || address.port_u16().is_some();
+    // Credentials are rejected because the password would appear in the error of Probe.
+    let has_credentials = address.as_str().contains('@');
+    has_valid_port && !address.host().is_empty() && !has_credentials
 }
 
 #[cfg(test)]
@@ -408,25 +436,28 @@ mod tests {
             (check(0, 0), "+-", "+-"),
         ] {
             let mut streak = ResultStreak::default();
-            let known = results.chars().map(|result| {
-                if check.record_result(&mut streak, result == '+') { result } else { '.' }
-            });
-            assert_eq!(known.collect::<String>(), expected, "{check:?}");
+            let mut published = String::new();
+            for result in results.chars() {
+                let should_publish = check.record_result(&mut streak, result == '+');
+                published.push(if should_publish { result } else { '.' });
+            }
+            assert_eq!(published, expected, "{check:?}");
         }
     }
 
     #[test]
     fn a_failed_check_makes_the_driver_broken_only_with_on_failure_error_and_after_startup() {
-        let (path, function) = (|| Check::path("/x"), || Check::function(|| Ok(())));
+        let path = || Check::path("/x");
+        let function = || Check::function(|| Ok(()));
         let error = |check: Check| check.on_failure(OnFailure::Error);
-        let starting = || Readiness::waiting("refused");
-        let not_ready = || Readiness::broken("refused");
+        let waiting = || Readiness::waiting("refused");
+        let broken = || Readiness::broken("refused");
         for (check, has_started, expected) in [
-            (error(path()), false, starting()),
-            (error(path()), true, not_ready()),
-            (path(), true, starting()),
-            (function(), true, not_ready()),
-            (function().on_failure(OnFailure::NotReady), true, starting()),
+            (error(path()), false, waiting()),
+            (error(path()), true, broken()),
+            (path(), true, waiting()),
+            (function(), true, broken()),
+            (function().on_failure(OnFailure::NotReady), true, waiting()),
         ] {
             assert_eq!(check.readiness_after_failure("refused".into(), has_started), expected);
         }

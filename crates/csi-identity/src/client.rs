@@ -16,7 +16,7 @@ use csi_proto::pluginregistration::v1::registration_client::RegistrationClient;
 use csi_proto::pluginregistration::v1::{InfoRequest, PluginInfo};
 use futures_util::FutureExt;
 use grpc_socket::{Channel, ConnectError, ConnectOptions, Endpoint};
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use crate::identity::service::FAULTS_KEY;
@@ -110,7 +110,8 @@ impl Client {
     /// Returns a [`CallError`] if the driver does not respond or returns an error. A broken driver
     /// returns FAILED_PRECONDITION.
     pub async fn probe(&self) -> Result<Option<bool>, CallError> {
-        Ok(self.probe_with_faults().await?.0)
+        let (ready, _faults) = self.probe_with_faults().await?;
+        Ok(ready)
     }
 
     /// Calls Probe like [`probe`](Self::probe), and also returns the driver's
@@ -122,9 +123,7 @@ impl Client {
     pub async fn probe_with_faults(&self) -> Result<(Option<bool>, Option<String>), CallError> {
         let mut client = IdentityClient::new(self.channel.clone());
         let response = self.wait_for_response(client.probe(ProbeRequest {})).await?;
-        let faults = response.metadata().get_bin(FAULTS_KEY).and_then(|it| it.to_bytes().ok());
-        let faults = faults.map(|it| String::from_utf8_lossy(&it).replace(char::is_control, " "));
-        Ok((response.get_ref().ready, faults.as_deref().map(one_line)))
+        Ok((response.get_ref().ready, faults_from_metadata(response.metadata())))
     }
 
     /// Calls NodeGetInfo, as the kubelet does when it registers a driver.
@@ -166,19 +165,26 @@ impl Client {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Response<T>, CallError> {
-        // tonic panics if the details of an error are not what they should be.
-        let answer = tokio::time::timeout(self.timeout, AssertUnwindSafe(call).catch_unwind());
-        match answer.await {
-            Ok(Ok(answer)) => Ok(answer?),
-            Ok(Err(_)) => Err(CallError::Lost("the driver's error cannot be read".to_owned())),
-            Err(_) => Err(CallError::Timeout(self.timeout)),
+        // tonic panics if the driver sends an error with malformed details.
+        let call = AssertUnwindSafe(call).catch_unwind();
+        match tokio::time::timeout(self.timeout, call).await {
+            Ok(Ok(result)) => Ok(result?),
+            Ok(Err(_panic)) => Err(CallError::Lost("the driver's error cannot be read".to_owned())),
+            Err(_elapsed) => Err(CallError::Timeout(self.timeout)),
         }
     }
 }
 
+/// Returns the faults that a driver has listed in the metadata of its Probe response, as one line.
+fn faults_from_metadata(metadata: &MetadataMap) -> Option<String> {
+    let bytes = metadata.get_bin(FAULTS_KEY)?.to_bytes().ok()?;
+    let text = String::from_utf8_lossy(&bytes).replace(char::is_control, " ");
+    Some(one_line(&text))
+}
+
 /// Returns whether a GetInfo request comes from [`Client::registration_info`] instead of a kubelet.
 pub(crate) fn is_sent_by_csi_identity<T>(request: &Request<T>) -> bool {
-    request.metadata().get("user-agent").is_some_and(|agent| agent == USER_AGENT)
+    request.metadata().get("user-agent").is_some_and(|user_agent| user_agent == USER_AGENT)
 }
 
 impl From<Status> for CallError {
@@ -186,8 +192,10 @@ impl From<Status> for CallError {
         if let Some(error) = ConnectError::of(&status) {
             return Self::Connect(error);
         }
-        // A status from the plugin has no source, only one that was made on this side.
-        match successors(status.source(), |&error| error.source()).last() {
+        // A status that the driver has sent has no source. Only a status that the client has
+        // created for a transport error has a source.
+        let root_cause = successors(status.source(), |&error| error.source()).last();
+        match root_cause {
             Some(cause) => Self::Lost(cause.to_string()),
             None => Self::Status(status),
         }
@@ -199,11 +207,11 @@ impl From<Status> for CallError {
 #[doc(hidden)]
 pub fn code_name(code: Code) -> String {
     let mut name = String::new();
-    for c in format!("{code:?}").chars() {
-        if c.is_uppercase() && !name.is_empty() {
+    for character in format!("{code:?}").chars() {
+        if character.is_uppercase() && !name.is_empty() {
             name.push('_');
         }
-        name.push(c.to_ascii_uppercase());
+        name.push(character.to_ascii_uppercase());
     }
     name
 }

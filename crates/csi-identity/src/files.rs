@@ -14,10 +14,10 @@ use std::path::Path;
 /// [`std::fs::read`]. The messages do not contain the path.
 #[doc(hidden)]
 pub fn read_limited(path: impl AsRef<Path>, max_mib: u32) -> io::Result<Vec<u8>> {
-    let limit = u64::from(max_mib) << 20;
+    let max_bytes = u64::from(max_mib) << 20;
     let mut bytes = Vec::new();
-    File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > limit {
+    File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_bytes {
         let message = format!("the file is too large: expected at most {max_mib} MiB");
         return Err(io::Error::new(ErrorKind::FileTooLarge, message));
     }

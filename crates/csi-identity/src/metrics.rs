@@ -69,9 +69,10 @@ struct MetricsState {
     registration: Family<Labels<1>, Gauge>,
     /// A constant 1, whose labels are the driver's name and version.
     plugin: Family<Labels<2>, Gauge>,
-    /// Name of the driver, once it is known.
-    driver: Mutex<Option<String>>,
-    more: Mutex<Vec<MetricsWriter>>,
+    /// The name of the driver, or `None` until the name is known.
+    driver_name: Mutex<Option<String>>,
+    /// The functions that were passed to [`Metrics::add_text`].
+    custom_writers: Mutex<Vec<MetricsWriter>>,
 }
 
 /// A function that appends custom metrics to the `/metrics` response, in the Prometheus text
@@ -93,7 +94,7 @@ impl Metrics {
     /// Adds a function that writes more metrics in the Prometheus text format. The function runs
     /// for each request to `/metrics`.
     pub fn add_text(&self, write: impl Fn(&mut String) + Send + Sync + 'static) {
-        lock(&self.0.more).push(Box::new(write));
+        lock(&self.0.custom_writers).push(Box::new(write));
     }
 
     /// Sets the driver's name and version, which appear in the labels of the metrics. Registration
@@ -104,17 +105,18 @@ impl Metrics {
         // The old labels must be removed, because an upgrade of the driver changes its version.
         self.0.plugin.clear();
         self.0.plugin.get_or_create(&labels).set(1);
-        *lock(&self.0.driver) = Some(info.name.clone());
+        *lock(&self.0.driver_name) = Some(info.name.clone());
     }
 
     /// Returns the name of the driver, or `None` if the name is not known yet.
     pub(crate) fn driver_name(&self) -> Option<String> {
-        lock(&self.0.driver).clone()
+        lock(&self.0.driver_name).clone()
     }
 
-    pub(crate) fn observe_probe(&self, answered: bool, took: Duration) {
-        self.0.probes.observe(took.as_secs_f64());
-        self.0.answering.get_or_create(&[]).set(answered.into());
+    /// Records the duration of a Probe call, and whether the driver responded to the call.
+    pub(crate) fn observe_probe(&self, has_responded: bool, duration: Duration) {
+        self.0.probes.observe(duration.as_secs_f64());
+        self.0.answering.get_or_create(&[]).set(has_responded.into());
     }
 
     pub(crate) fn set_ready(&self, is_ready: bool) {
@@ -123,10 +125,11 @@ impl Metrics {
 
     /// Sets whether a check passes, or removes the check's metric if `is_passing` is `None`.
     pub(crate) fn set_check_passing(&self, name: &str, is_passing: Option<bool>) {
-        let name = name.to_owned();
-        match is_passing {
-            Some(passes) => _ = self.0.checks.get_or_create(&[("check", name)]).set(passes.into()),
-            None => _ = self.0.checks.remove(&[("check", name)]),
+        let labels = [("check", name.to_owned())];
+        if let Some(is_passing) = is_passing {
+            self.0.checks.get_or_create(&labels).set(is_passing.into());
+        } else {
+            self.0.checks.remove(&labels);
         }
     }
 
@@ -139,7 +142,7 @@ impl Metrics {
     pub(crate) fn encode(&self) -> String {
         let mut text = String::new();
         prometheus_text::encode(&mut text, &self.0.registry).expect("a string takes any text");
-        for write in &*lock(&self.0.more) {
+        for write in &*lock(&self.0.custom_writers) {
             write(&mut text);
             if !text.ends_with('\n') {
                 text.push('\n');
@@ -155,7 +158,8 @@ impl Default for MetricsState {
         let operations =
             Family::<_, Histogram>::new_with_constructor(|| Histogram::new(OPERATION_BUCKETS));
         let probes = Histogram::new(PROBE_BUCKETS);
-        let (answering, ready) = (Family::default(), Family::default());
+        let answering = Family::default();
+        let ready = Family::default();
         let checks = Family::default();
         let registration = Family::default();
         let plugin = Family::default();
@@ -196,8 +200,8 @@ impl Default for MetricsState {
             checks,
             registration,
             plugin,
-            driver: Mutex::default(),
-            more: Mutex::default(),
+            driver_name: Mutex::default(),
+            custom_writers: Mutex::default(),
         }
     }
 }
@@ -208,9 +212,11 @@ impl fmt::Debug for Metrics {
     }
 }
 
-/// A service whose calls are counted; see [`Metrics::count`].
+/// A gRPC transport that records the duration and gRPC code of each call in [`Metrics`].
+///
+/// [`Metrics::count`] creates this wrapper. Pass the wrapper to a client that tonic generates,
+/// instead of the wrapped channel.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct Counted<S> {
     service: S,
     metrics: Metrics,
@@ -224,13 +230,13 @@ impl<S> Counted<S> {
     }
 }
 
-impl<S, B, A> Service<Request<B>> for Counted<S>
+impl<S, RequestBody, ResponseBody> Service<Request<RequestBody>> for Counted<S>
 where
-    S: Service<Request<B>, Response = Response<A>>,
+    S: Service<Request<RequestBody>, Response = Response<ResponseBody>>,
     S::Future: Send + 'static,
     S::Error: Into<StdError>,
-    A: HttpBody<Data = Bytes> + Send + 'static,
-    A::Error: Into<StdError>,
+    ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
+    ResponseBody::Error: Into<StdError>,
 {
     type Response = Response<Body>;
     type Error = Status;
@@ -240,17 +246,18 @@ where
         self.service.poll_ready(context).map_err(|error| Status::from_error(error.into()))
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
         let mut call = InFlightCall {
             metrics: self.metrics.clone(),
             method: request.uri().path().to_owned(),
             started: Instant::now(),
             code: None,
         };
-        let answer = self.service.call(request);
+        let pending_response = self.service.call(request);
         Box::pin(async move {
-            let answer = answer.await.map_err(|error| call.record_error(error.into()))?;
-            let (head, body) = answer.into_parts();
+            let response =
+                pending_response.await.map_err(|error| call.record_error(error.into()))?;
+            let (head, body) = response.into_parts();
             let body = Body::new(body);
             // An error response without a message has its gRPC code in the headers, not the
             // trailers.
@@ -285,13 +292,16 @@ impl InFlightCall {
 
 impl Drop for InFlightCall {
     fn drop(&mut self) {
+        let driver_name = self.metrics.driver_name().unwrap_or_else(|| "unknown-driver".into());
+        // A call without a code was dropped before its response, usually because of a timeout.
+        let code = self.code.unwrap_or(Code::DeadlineExceeded);
         let labels = [
-            ("driver_name", self.metrics.driver_name().unwrap_or_else(|| "unknown-driver".into())),
+            ("driver_name", driver_name),
             ("method_name", std::mem::take(&mut self.method)),
-            ("grpc_status_code", go_code_name(self.code.unwrap_or(Code::DeadlineExceeded))),
+            ("grpc_status_code", go_code_name(code)),
         ];
-        let took = self.started.elapsed().as_secs_f64();
-        self.metrics.0.operations.get_or_create_owned(&labels).observe(took);
+        let seconds = self.started.elapsed().as_secs_f64();
+        self.metrics.0.operations.get_or_create_owned(&labels).observe(seconds);
     }
 }
 

@@ -91,15 +91,17 @@ pub struct Plugin {
     /// The gRPC services that have been added so far. The Identity service is added when the driver
     /// starts.
     services: Routes,
-    /// They are added at the start.
-    libraries: Vec<Box<dyn StorageService>>,
+    /// The services that were passed to [`with`](Self::with). They add themselves to the gRPC
+    /// routes when the driver starts.
+    storage_services: Vec<Box<dyn StorageService>>,
     /// The driver's Node service, if a Node service was added.
     node: Option<Arc<dyn Node>>,
     /// The capabilities that were passed to [`node_with`](Self::node_with).
     node_capabilities: Option<Vec<NodeCapability>>,
     has_controller: bool,
-    /// The router would panic for it.
-    added_twice: Option<&'static str>,
+    /// The name of a service that was added twice. [`run`](Self::run) returns this name as an
+    /// error, because the gRPC router would panic at a duplicate service.
+    duplicate_service: Option<&'static str>,
     has_local_volumes: bool,
     /// The default response to NodeGetInfo. Its node ID is empty until the driver sets the ID.
     node_info: NodeGetInfoResponse,
@@ -135,11 +137,11 @@ impl Plugin {
             info,
             capabilities: Capabilities::default(),
             services: Routes::default(),
-            libraries: Vec::new(),
+            storage_services: Vec::new(),
             node: None,
             node_capabilities: None,
             has_controller: false,
-            added_twice: None,
+            duplicate_service: None,
             has_local_volumes: false,
             node_info: NodeGetInfoResponse::default(),
             locks: Locks::default(),
@@ -171,7 +173,7 @@ impl Plugin {
     /// [`controller_with`](Self::controller_with).
     pub fn with(mut self, service: impl StorageService) -> Self {
         self.capabilities.expansion = self.capabilities.expansion.or(service.volume_expansion());
-        self.libraries.push(Box::new(service));
+        self.storage_services.push(Box::new(service));
         self
     }
 
@@ -181,7 +183,7 @@ impl Plugin {
     /// new code, prefer [`with`](Self::with) or [`controller_with`](Self::controller_with).
     pub fn controller(mut self, service: impl Controller) -> Self {
         if self.has_controller {
-            return Self { added_twice: Some("Controller"), ..self };
+            return Self { duplicate_service: Some("Controller"), ..self };
         }
         self.has_controller = true;
         self.services = self.services.add_service(ControllerServer::new(service));
@@ -251,8 +253,9 @@ impl Plugin {
         capabilities: impl IntoIterator<Item = NodeCapability>,
         service: impl Node,
     ) -> Self {
-        let capabilities = self.node_capabilities.insert(capabilities.into_iter().collect());
-        let service = ManagedService::new(service, capabilities.clone(), Some(&self.locks));
+        let capabilities: Vec<NodeCapability> = capabilities.into_iter().collect();
+        self.node_capabilities = Some(capabilities.clone());
+        let service = ManagedService::new(service, capabilities, Some(&self.locks));
         self.node(service)
     }
 
@@ -266,7 +269,7 @@ impl Plugin {
     /// and the library declares its capability.
     pub fn node(mut self, service: impl Node) -> Self {
         if self.node.is_some() {
-            return Self { added_twice: Some("Node"), ..self };
+            return Self { duplicate_service: Some("Node"), ..self };
         }
         let service = Arc::new(service);
         self.services = self.services.add_service(NodeServer::from_arc(Arc::clone(&service)));
@@ -395,13 +398,13 @@ impl Plugin {
         self
     }
 
-    /// Sets how long the registration waits until the driver is ready. The default is 30 seconds,
-    /// and `--register-when` overrides it.
+    /// Sets how long the registration with the kubelet waits for the driver to become ready. The
+    /// default is 30 seconds, and `--register-when` overrides this setting.
     ///
     /// With [`Duration::MAX`], a driver that restarts during an outage stays unregistered. Its pods
     /// then cannot terminate.
-    pub fn wait_for_readiness(mut self, limit: Duration) -> Self {
-        self.readiness_wait = limit;
+    pub fn wait_for_readiness(mut self, timeout: Duration) -> Self {
+        self.readiness_wait = timeout;
         self
     }
 

@@ -21,22 +21,23 @@ pub async fn until_signal<F: Future<Output = Result<(), Error>>>(
 ) -> Result<(), Error> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let (stop, stopped) = oneshot::channel::<()>();
+    let (stop_sender, stop_receiver) = oneshot::channel::<()>();
     let mut next_signal = async || {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
     };
-    let signals = async {
+    let second_signal = async {
         next_signal().await;
         tracing::info!("stopping");
-        drop(stop);
+        drop(stop_sender);
         next_signal().await;
     };
+    let first_signal = async { _ = stop_receiver.await };
     tokio::select! {
-        result = run(Box::pin(async { _ = stopped.await })) => result,
-        () = signals => Err(Error::Aborted),
+        result = run(Box::pin(first_signal)) => result,
+        () = second_signal => Err(Error::Aborted),
     }
 }
 

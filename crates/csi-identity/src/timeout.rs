@@ -17,16 +17,16 @@ use std::time::Duration;
 #[doc(hidden)]
 pub fn run_with_timeout<T: Send + 'static>(
     name: &str,
-    limit: Duration,
+    timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    let (sender, result) = mpsc::sync_channel(1);
+    let (sender, receiver) = mpsc::sync_channel(1);
     // Sending fails if the caller has already timed out.
     thread::Builder::new().name(name.to_owned()).spawn(move || _ = sender.send(work()))?;
-    result.recv_timeout(limit).map_err(|error| match error {
+    receiver.recv_timeout(timeout).map_err(|error| match error {
         RecvTimeoutError::Timeout => {
-            let limit = humantime::format_duration(limit);
-            io::Error::new(ErrorKind::TimedOut, format!("no result within {limit}"))
+            let timeout = humantime::format_duration(timeout);
+            io::Error::new(ErrorKind::TimedOut, format!("no result within {timeout}"))
         }
         RecvTimeoutError::Disconnected => io::Error::other(format!("the thread {name} panicked")),
     })

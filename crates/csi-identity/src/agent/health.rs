@@ -50,10 +50,27 @@ pub(crate) struct HealthServer {
     metrics_path: String,
     /// Whether `/healthz` reports on the registration socket instead of the driver.
     healthz_of_registration: bool,
-    /// Why only a restart of the driver's container helps.
-    restart_needed: OnceLock<String>,
-    /// Requests that are not probes take turns, so that probes get in between.
-    other_requests: Mutex<()>,
+    /// The reason why the driver's container needs a restart. `/livez` fails once this is set.
+    restart_reason: OnceLock<String>,
+    /// The lock that queues requests for metrics and unknown paths, so that many of these requests
+    /// cannot delay the kubelet's health checks.
+    low_priority_queue: Mutex<()>,
+}
+
+/// The HTTP status code and the message that a health endpoint returns.
+struct HealthResult {
+    code: StatusCode,
+    message: String,
+}
+
+impl HealthResult {
+    fn new(code: StatusCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into() }
+    }
+
+    fn ok() -> Self {
+        Self::new(StatusCode::OK, "ok")
+    }
 }
 
 impl HealthServer {
@@ -67,39 +84,40 @@ impl HealthServer {
             registration,
             metrics_path: options.metrics_path.clone(),
             healthz_of_registration: options.healthz_of_registration,
-            restart_needed: OnceLock::new(),
-            other_requests: Mutex::new(()),
+            restart_reason: OnceLock::new(),
+            low_priority_queue: Mutex::new(()),
         }
     }
 
     /// Makes `/livez` fail permanently, so that Kubernetes restarts the container.
     pub(crate) fn request_restart(&self, reason: String) {
-        let _ = self.restart_needed.set(reason);
+        let _ = self.restart_reason.set(reason);
     }
 
     /// Serves HTTP on `listener` until the future is dropped.
     pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) -> Infallible {
-        let serve = |stream: TcpStream, activity| {
-            let health = Arc::clone(&self);
+        let handle_connection = |stream: TcpStream, busy_flag| {
+            let server = Arc::clone(&self);
             async move {
                 // The buffers of a connection are allocated only when its client sends data.
                 if timeout(HEADER_TIMEOUT, stream.readable()).await.is_ok() {
-                    let serving = Box::pin(health.serve_connection(stream, activity));
+                    let serving = Box::pin(server.serve_connection(stream, busy_flag));
                     let _ = timeout(CONNECTION_TIMEOUT, serving).await;
                 }
             }
         };
-        connections::accept_connections(listener, serve).await
+        connections::accept_connections(listener, handle_connection).await
     }
 
-    /// What goes wrong on a connection is its client's business.
-    async fn serve_connection(&self, stream: TcpStream, activity: BusyFlag) {
+    /// Serves the HTTP requests on one connection. Errors are ignored, because they affect only the
+    /// client of this connection.
+    async fn serve_connection(&self, stream: TcpStream, busy_flag: BusyFlag) {
         let _ = stream.set_nodelay(true);
-        let activity = &activity;
+        let busy_flag = &busy_flag;
         let service = service_fn(|request| async move {
-            activity.set_busy(true);
+            busy_flag.set_busy(true);
             let response = self.respond(&request).await;
-            activity.set_busy(false);
+            busy_flag.set_busy(false);
             Ok::<_, Infallible>(response)
         });
         let _ = http1::Builder::new()
@@ -113,103 +131,146 @@ impl HealthServer {
     /// Routes an HTTP request by its path, and returns the response.
     async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let path = request.uri().path();
-        let status = || self.registration.as_ref().map(|status| status.borrow().clone());
+        self.yield_to_other_clients(path).await;
+        let result = match path {
+            "/healthz" if self.healthz_of_registration => {
+                check_registration_socket(self.registration_status())
+            }
+            "/healthz" | "/livez" => self.check_driver(path).await,
+            "/readyz" => self.include_agent_checks(self.check_driver(path).await),
+            "/healthz/leader-election" => self.check_controllers(),
+            "/registrationz" => check_registration(self.registration_status()),
+            path if path == self.metrics_path => return self.metrics_response(),
+            _ => HealthResult::new(
+                StatusCode::NOT_FOUND,
+                "not found; try /healthz, /livez, /readyz or /registrationz",
+            ),
+        };
+        self.health_response(request, result)
+    }
+
+    /// Lets other tasks run before a request is handled. Most responses wait for nothing, so a
+    /// client with many requests could otherwise occupy the thread.
+    async fn yield_to_other_clients(&self, path: &str) {
         match path {
             // These requests yield anyway while they wait for Probe.
             "/healthz" if !self.healthz_of_registration => {}
             "/livez" | "/readyz" => {}
             "/healthz" | "/healthz/leader-election" | "/registrationz" => yield_now().await,
             _ => {
-                let _turn = self.other_requests.lock().await;
+                let _guard = self.low_priority_queue.lock().await;
                 yield_now().await;
             }
         }
-        let (code, text) = match path {
-            "/healthz" if self.healthz_of_registration => registration_socket(status()),
-            "/healthz" | "/livez" => self.probe(path).await,
-            "/readyz" => self.include_agent_checks(self.probe(path).await),
-            "/healthz/leader-election" => match self.prober.controller_problem.borrow().clone() {
-                Some(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason),
-                None => ok(),
-            },
-            "/registrationz" => registration(status()),
-            path if path == self.metrics_path => {
-                self.prober.refresh();
-                let metrics = &self.prober.metrics;
-                if let Some(status) = status() {
-                    for state in RegistrationState::ALL {
-                        metrics.set_registration_state(state.as_str(), state == status.state);
-                    }
-                }
-                return response(StatusCode::OK, Metrics::CONTENT_TYPE, metrics.encode());
-            }
-            _ => {
-                let text = "not found; try /healthz, /livez, /readyz or /registrationz".to_owned();
-                (StatusCode::NOT_FOUND, text)
-            }
+    }
+
+    /// Returns the current registration status, or `None` if registration is off.
+    fn registration_status(&self) -> Option<AgentStatus> {
+        self.registration.as_ref().map(|status| status.borrow().clone())
+    }
+
+    /// Calls Probe, and evaluates the result by the rules of `path`, which is `/healthz`, `/livez`
+    /// or `/readyz`.
+    async fn check_driver(&self, path: &str) -> HealthResult {
+        if path == "/livez"
+            && let Some(reason) = self.restart_reason.get()
+        {
+            return HealthResult::new(StatusCode::SERVICE_UNAVAILABLE, reason);
+        }
+        let shared_result = self.prober.probe().await;
+        let probe_result = shared_result.as_ref().copied().map_err(Arc::as_ref);
+        let passes = match path {
+            "/livez" => is_alive(probe_result),
+            "/readyz" => is_ready(probe_result),
+            // `/healthz` imitates livenessprobe, which fails even if Probe is not implemented.
+            _ => matches!(probe_result, Ok(true)),
         };
-        let status = status();
-        let driver = status.as_ref().and_then(|status| status.driver.clone());
-        let driver = driver.or_else(|| self.prober.metrics.driver_name());
+        if passes {
+            return HealthResult::ok();
+        }
+        let failure_code = match path {
+            "/healthz" => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        match probe_result {
+            // livenessprobe returns the same message.
+            Ok(_) => HealthResult::new(failure_code, "driver responded but is not ready"),
+            Err(error) => HealthResult::new(failure_code, error.to_string()),
+        }
+    }
+
+    /// Combines the driver's result for `/readyz` with the agent's own checks. The combined result
+    /// fails if any of these checks is not ready.
+    fn include_agent_checks(&self, driver_result: HealthResult) -> HealthResult {
+        let checks_readiness = self.prober.agent_checks.get();
+        let Some(reason) = checks_readiness.reason() else { return driver_result };
+        let message = if driver_result.code.is_success() {
+            reason.to_owned()
+        } else {
+            format!("{}; {reason}", driver_result.message)
+        };
+        HealthResult::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// Returns the result of `/healthz/leader-election`, which fails if the controllers in this
+    /// process have reported a problem.
+    fn check_controllers(&self) -> HealthResult {
+        match self.prober.controller_problem.borrow().clone() {
+            Some(reason) => HealthResult::new(StatusCode::INTERNAL_SERVER_ERROR, reason),
+            None => HealthResult::ok(),
+        }
+    }
+
+    /// Returns the response of `/metrics`, with an up-to-date registration state.
+    fn metrics_response(&self) -> Response<Full<Bytes>> {
+        self.prober.refresh();
+        let metrics = &self.prober.metrics;
+        if let Some(status) = self.registration_status() {
+            for state in RegistrationState::ALL {
+                metrics.set_registration_state(state.as_str(), state == status.state);
+            }
+        }
+        http_response(StatusCode::OK, Metrics::CONTENT_TYPE, metrics.encode())
+    }
+
+    /// Converts the result of a health endpoint into an HTTP response. The body is JSON if the
+    /// request accepts JSON or has the query `?verbose`, and plain text otherwise.
+    fn health_response(
+        &self,
+        request: &Request<Incoming>,
+        HealthResult { code, message }: HealthResult,
+    ) -> Response<Full<Bytes>> {
+        let status = self.registration_status();
+        let registered_name = status.as_ref().and_then(|status| status.driver.clone());
+        let driver_name = registered_name.or_else(|| self.prober.metrics.driver_name());
         let accept = request.headers().get(ACCEPT).and_then(|accept| accept.to_str().ok());
-        let wants_json = accept.is_some_and(|accept| accept.contains("application/json"));
-        let mut response = if wants_json || request.uri().query() == Some("verbose") {
-            let ok = code == StatusCode::OK;
+        let accepts_json = accept.is_some_and(|accept| accept.contains("application/json"));
+        let mut response = if accepts_json || request.uri().query() == Some("verbose") {
+            let is_ok = code == StatusCode::OK;
             let mut report = json!({
-                "ok": ok, "message": text, "driver": driver, "registration": status
+                "ok": is_ok, "message": message, "driver": driver_name, "registration": status
             });
             if let Some(faults) = self.prober.faults.borrow().as_deref() {
                 report["faults"] = faults.into();
             }
-            response(code, "application/json", format!("{report:#}\n"))
+            http_response(code, "application/json", format!("{report:#}\n"))
         } else {
-            response(code, "text/plain; charset=utf-8", text)
+            http_response(code, "text/plain; charset=utf-8", message)
         };
-        // Tells plugins apart that share a port by mistake.
-        if let Some(driver) = driver.and_then(|driver| HeaderValue::try_from(driver).ok()) {
-            response.headers_mut().insert("csi-driver", driver);
+        // The header reveals which driver has responded if two drivers use one port by mistake.
+        if let Some(driver_name) = driver_name
+            && let Ok(header_value) = HeaderValue::try_from(driver_name)
+        {
+            response.headers_mut().insert("csi-driver", header_value);
         }
         response
     }
-
-    fn include_agent_checks(&self, (code, text): (StatusCode, String)) -> (StatusCode, String) {
-        match self.prober.checks.get().reason().map(str::to_owned) {
-            None => (code, text),
-            Some(reason) => {
-                let text = if code.is_success() { reason } else { format!("{text}; {reason}") };
-                (StatusCode::SERVICE_UNAVAILABLE, text)
-            }
-        }
-    }
-
-    async fn probe(&self, path: &str) -> (StatusCode, String) {
-        if let Some(reason) = self.restart_needed.get().filter(|_| path == "/livez") {
-            return (StatusCode::SERVICE_UNAVAILABLE, reason.clone());
-        }
-        let failed = match path {
-            "/healthz" => StatusCode::INTERNAL_SERVER_ERROR,
-            _ => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        let answer = self.prober.probe().await;
-        let answer = answer.as_ref().copied().map_err(Arc::as_ref);
-        let passes = match path {
-            "/livez" => is_alive(answer),
-            "/readyz" => is_ready(answer),
-            // livenessprobe accepts nothing else, not even a missing Probe.
-            _ => matches!(answer, Ok(true)),
-        };
-        match answer {
-            _ if passes => ok(),
-            // The words of livenessprobe.
-            Ok(_) => (failed, "driver responded but is not ready".into()),
-            Err(error) => (failed, error.to_string()),
-        }
-    }
 }
 
-fn registration(status: Option<AgentStatus>) -> (StatusCode, String) {
+/// Returns the result of `/registrationz`, which passes if the kubelet has registered the driver.
+fn check_registration(status: Option<AgentStatus>) -> HealthResult {
     let Some(status) = status else {
-        return (StatusCode::NOT_FOUND, "registration is off".into());
+        return HealthResult::new(StatusCode::NOT_FOUND, "registration is off");
     };
     let code = match status.state {
         RegistrationState::Registered => StatusCode::OK,
@@ -218,26 +279,27 @@ fn registration(status: Option<AgentStatus>) -> (StatusCode, String) {
             StatusCode::SERVICE_UNAVAILABLE
         }
     };
-    (code, status.to_string())
+    HealthResult::new(code, status.to_string())
 }
 
-/// Whether the registration socket exists, in the words of node-driver-registrar.
-fn registration_socket(status: Option<AgentStatus>) -> (StatusCode, String) {
-    match registration(status) {
-        (StatusCode::NOT_FOUND, _) => {
-            (StatusCode::NOT_FOUND, "registration socket does not exist".into())
-        }
-        _ => ok(),
+/// Returns the result of node-driver-registrar's `/healthz`, which passes if the registration
+/// socket exists.
+fn check_registration_socket(status: Option<AgentStatus>) -> HealthResult {
+    if check_registration(status).code == StatusCode::NOT_FOUND {
+        // node-driver-registrar returns the same message.
+        HealthResult::new(StatusCode::NOT_FOUND, "registration socket does not exist")
+    } else {
+        HealthResult::ok()
     }
 }
 
-fn ok() -> (StatusCode, String) {
-    (StatusCode::OK, "ok".into())
-}
-
-fn response(code: StatusCode, kind: &'static str, text: String) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::from(text));
+fn http_response(
+    code: StatusCode,
+    content_type: &'static str,
+    body: String,
+) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(body));
     *response.status_mut() = code;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

@@ -39,11 +39,12 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Creates a monitor for a process without an agent or driver. Otherwise use
-    /// [`Agent::monitor`](crate::Agent::monitor) or [`Plugin::monitor`](crate::Plugin::monitor).
-    pub fn new(plugin: Endpoint, probe_timeout: Duration, metrics: Metrics) -> Self {
+    /// Creates a monitor of the driver at `driver_endpoint`, for a process that runs neither an
+    /// agent nor the driver. Other processes use [`Agent::monitor`](crate::Agent::monitor) or
+    /// [`Plugin::monitor`](crate::Plugin::monitor).
+    pub fn new(driver_endpoint: Endpoint, probe_timeout: Duration, metrics: Metrics) -> Self {
         let prober = Prober::new(metrics, None);
-        prober.set_target(plugin, probe_timeout, None);
+        prober.set_target(driver_endpoint, probe_timeout, None);
         Self::with_prober(prober)
     }
 
@@ -75,11 +76,11 @@ impl Monitor {
         self.prober.keep_probing(interval).await
     }
 
-    /// Lets a Probe take this long before it counts against the [readiness](Self::readiness).
-    /// Health requests keep their own timeout.
+    /// Extends the timeout after which a slow Probe makes the [readiness](Self::readiness) broken.
+    /// HTTP health requests keep their own timeout.
     #[doc(hidden)]
-    pub fn allow_slow_probes(&self, limit: Duration) {
-        self.prober.allow_slow_probes(limit);
+    pub fn allow_slow_probes(&self, timeout: Duration) {
+        self.prober.allow_slow_probes(timeout);
     }
 
     /// Returns a receiver for the registration status. The value is `None` while this process does

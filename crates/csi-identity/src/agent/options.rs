@@ -134,15 +134,13 @@ impl AgentOptions {
 ///
 /// Fails if the text is not a duration with units. It also rejects `M`, which would mean months.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
-    let expected = match text.contains('M') {
-        // For humantime these are months.
-        true => "m for minutes, such as 5m",
-        false => match humantime::parse_duration(text) {
-            Ok(duration) => return Ok(duration),
-            Err(_) => "numbers with units, such as 500ms, 5s or 2m",
-        },
-    };
-    Err(InvalidValue::new("duration", text, expected))
+    let invalid = |expected| InvalidValue::new("duration", text, expected);
+    // humantime would parse `M` as months, but users mean minutes.
+    if text.contains('M') {
+        return Err(invalid("m for minutes, such as 5m"));
+    }
+    humantime::parse_duration(text)
+        .map_err(|_| invalid("numbers with units, such as 500ms, 5s or 2m"))
 }
 
 /// Returns the clap parser for `--register-when`. The flag's default is the hidden value `default`,
@@ -153,12 +151,13 @@ fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = Regist
     use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
     let values = RegisterWhen::value_variants().iter().filter_map(ValueEnum::to_possible_value);
-    PossibleValuesParser::new(values.chain([PossibleValue::new("default").hide(true)])).map(
-        |name| {
-            IS_READY_EXPLICIT.fetch_or(name == "ready", Ordering::Relaxed);
-            RegisterWhen::from_str(&name, false).unwrap_or_default()
-        },
-    )
+    let hidden_default = PossibleValue::new("default").hide(true);
+    PossibleValuesParser::new(values.chain([hidden_default])).map(|name| {
+        if name == "ready" {
+            IS_READY_EXPLICIT.store(true, Ordering::Relaxed);
+        }
+        RegisterWhen::from_str(&name, false).unwrap_or_default()
+    })
 }
 
 /// Parses the duration of a timeout flag, and rejects zero.
@@ -166,7 +165,7 @@ fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = Regist
 fn parse_timeout(text: &str) -> Result<Duration, InvalidValue> {
     match parse_duration(text)? {
         Duration::ZERO => Err(InvalidValue::new("duration", text, "more than 0")),
-        limit => Ok(limit),
+        timeout => Ok(timeout),
     }
 }
 

@@ -49,16 +49,18 @@ const MAX_BACKOFF_FACTOR: u32 = 6;
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
     pub(crate) metrics: Metrics,
-    /// Of a driver in this process. `ready: false` carries no reason, but this has it.
-    local: Option<ReadinessHandle>,
-    /// The results of an agent's own checks, which count together with the driver's Probe.
-    pub(crate) checks: ReadinessHandle,
+    /// The readiness of the driver, if the driver runs in this process. This handle provides the
+    /// reason that a Probe response with `ready: false` lacks.
+    in_process_readiness: Option<ReadinessHandle>,
+    /// The results of the agent's own checks, which are combined with the result of Probe.
+    pub(crate) agent_checks: ReadinessHandle,
     /// The driver to call. Probe calls wait until this value is set.
     target: SetOnce<ProbeTarget>,
-    /// When the latest Probe began, and its result. The sender is gone once it is answered.
-    in_flight: Mutex<Option<(Instant, watch::Receiver<Option<SharedProbeResult>>)>>,
-    /// How long a Probe may run on after the health requests have given up.
-    slow_limit: Mutex<Duration>,
+    /// The Probe call that was started last, which may still be in flight.
+    latest_call: Mutex<Option<ProbeCall>>,
+    /// The extended timeout for slow Probe calls, which keep running after the health requests have
+    /// timed out. The value is zero unless slow calls are allowed.
+    slow_probe_timeout: Mutex<Duration>,
     history: Mutex<ProbeHistory>,
     /// The published readiness of the driver, or `None` before the first result.
     readiness: watch::Sender<Option<Readiness>>,
@@ -72,11 +74,19 @@ pub(crate) struct Prober {
 /// The driver that a [`Prober`] calls, and the settings of these calls.
 #[derive(Debug)]
 struct ProbeTarget {
-    plugin: Endpoint,
+    endpoint: Endpoint,
     /// How long a health request waits for Probe.
     timeout: Duration,
     /// The tokio runtime for the Probe calls, or `None` to use the runtime of each caller.
     runtime: Option<Handle>,
+}
+
+/// A Probe call that has been started in a background task.
+#[derive(Debug)]
+struct ProbeCall {
+    started_at: Instant,
+    /// The receiver for the result of the call. The sender is dropped when the call has finished.
+    result: watch::Receiver<Option<SharedProbeResult>>,
 }
 
 /// The results of earlier Probe calls that a [`Prober`] remembers.
@@ -90,27 +100,34 @@ struct ProbeHistory {
     faults: Option<String>,
     /// Whether the initial wait for the first results of the agent's checks is over.
     has_waited_for_checks: bool,
-    /// Whether a process ever listened on the socket.
-    has_started: bool,
+    /// Whether a process has ever listened on the driver's socket.
+    has_driver_started: bool,
     /// The Probe error that was logged last, or `None` if the latest call succeeded.
     logged_error: Option<String>,
 }
 
 impl Prober {
-    pub(crate) fn new(metrics: Metrics, local: Option<ReadinessHandle>) -> Self {
-        Self { metrics, local, ..Self::default() }
+    pub(crate) fn new(metrics: Metrics, in_process_readiness: Option<ReadinessHandle>) -> Self {
+        Self { metrics, in_process_readiness, ..Self::default() }
     }
 
-    /// Says where the driver is. Probes wait for this, and only the first call counts.
+    /// Sets the driver's socket and the probe timeout. Probe calls wait until this method has been
+    /// called, and later calls of this method have no effect.
     ///
-    /// Probes and their connection run on `runtime`, so that health checks do not depend on the
-    /// runtime of another caller.
-    pub(crate) fn set_target(&self, plugin: Endpoint, timeout: Duration, runtime: Option<Handle>) {
-        let _ = self.target.set(ProbeTarget { plugin, timeout, runtime });
+    /// Probe calls and their connections run on `runtime`, so that health checks do not depend on
+    /// the runtime of another caller.
+    pub(crate) fn set_target(
+        &self,
+        endpoint: Endpoint,
+        timeout: Duration,
+        runtime: Option<Handle>,
+    ) {
+        let _ = self.target.set(ProbeTarget { endpoint, timeout, runtime });
     }
 
-    pub(crate) fn allow_slow_probes(&self, limit: Duration) {
-        *lock(&self.slow_limit) = limit.min(MAX_SLOW_PROBE_TIMEOUT);
+    /// Lets Probe calls run for up to `timeout`, even after the health requests have timed out.
+    pub(crate) fn allow_slow_probes(&self, timeout: Duration) {
+        *lock(&self.slow_probe_timeout) = timeout.min(MAX_SLOW_PROBE_TIMEOUT);
     }
 
     /// Returns a receiver for the published readiness of the driver.
@@ -126,19 +143,21 @@ impl Prober {
         if self.call_timeout(target) == target.timeout {
             return self.shared_result(target).await;
         }
-        let answer = timeout(target.timeout, self.shared_result(target)).await;
-        answer.unwrap_or_else(|_| Err(Arc::new(CallError::Timeout(target.timeout))))
+        match timeout(target.timeout, self.shared_result(target)).await {
+            Ok(result) => result,
+            Err(_elapsed) => Err(Arc::new(CallError::Timeout(target.timeout))),
+        }
     }
 
     /// Waits for the result of the Probe call that is in flight, or starts a new call.
     async fn shared_result(self: &Arc<Self>, target: &ProbeTarget) -> SharedProbeResult {
-        let mut runtime = target.runtime.clone();
+        let mut preferred_runtime = target.runtime.clone();
         loop {
-            let mut answer =
-                self.join_or_start_probe(&runtime.take().unwrap_or_else(Handle::current));
-            let _ = answer.changed().await;
-            if let Some(answer) = answer.borrow().clone() {
-                return answer;
+            let runtime = preferred_runtime.take().unwrap_or_else(Handle::current);
+            let mut receiver = self.join_or_start_probe(&runtime);
+            let _ = receiver.changed().await;
+            if let Some(result) = receiver.borrow().clone() {
+                return result;
             }
             // The call has no result because its runtime was shut down, so retry on the current
             // runtime. The yield ends this loop if the current runtime is shutting down too.
@@ -150,26 +169,30 @@ impl Prober {
     /// the driver returns errors.
     pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
         let target = self.target.wait().await;
-        let mut backoff = 1;
+        let mut backoff_factor = 1;
         loop {
-            let started = Instant::now();
-            let limit = self.call_timeout(target);
-            // A plugin that blocks its runtime also blocks the time limits of the two calls in `call_probe`.
-            let answer = timeout(limit.saturating_mul(3), self.shared_result(target)).await;
-            if answer.is_err() {
-                self.publish(started, Err(&CallError::Timeout(limit)));
-            }
-            backoff = match answer {
-                // A driver in this process answers from memory.
-                Ok(Err(error))
-                    if matches!(*error, CallError::Status(_)) && self.local.is_none() =>
-                {
-                    (backoff * 2).min(MAX_BACKOFF_FACTOR)
+            let started_at = Instant::now();
+            let call_timeout = self.call_timeout(target);
+            // A driver that blocks its runtime also blocks the timeouts of the two gRPC calls in
+            // `call_probe`. This outer timeout is longer than both of these timeouts together.
+            let result = timeout(call_timeout.saturating_mul(3), self.shared_result(target)).await;
+            let driver_returned_error = match result {
+                Ok(Ok(_)) => false,
+                Ok(Err(error)) => matches!(*error, CallError::Status(_)),
+                Err(_elapsed) => {
+                    self.publish(started_at, Err(&CallError::Timeout(call_timeout)));
+                    false
                 }
-                _ => 1,
             };
-            while let Some(rest) = self.time_until_due(interval.saturating_mul(backoff)) {
-                sleep(rest).await;
+            // A driver in this process needs no backoff, because its Probe only reads memory.
+            if driver_returned_error && self.in_process_readiness.is_none() {
+                backoff_factor = (backoff_factor * 2).min(MAX_BACKOFF_FACTOR);
+            } else {
+                backoff_factor = 1;
+            }
+            // The loop is needed because a Probe of another caller postpones the next call.
+            while let Some(delay) = self.time_until_due(interval.saturating_mul(backoff_factor)) {
+                sleep(delay).await;
             }
         }
     }
@@ -182,12 +205,12 @@ impl Prober {
         }
     }
 
-    /// Publishes the result of a Probe, unless a later one has finished already.
-    pub(crate) fn publish(&self, started: Instant, answer: Result<bool, &CallError>) {
-        let readiness = self.to_readiness(answer);
+    /// Publishes the result of a Probe call, unless a call that started later has already finished.
+    pub(crate) fn publish(&self, started_at: Instant, result: Result<bool, &CallError>) {
+        let readiness = self.to_readiness(result);
         let mut history = lock(&self.history);
-        if history.probed_at <= Some(started) {
-            history.probed_at = Some(started);
+        if history.probed_at.is_none_or(|probed_at| probed_at <= started_at) {
+            history.probed_at = Some(started_at);
             history.readiness = Some(readiness);
         }
         self.publish_combined(&history);
@@ -196,40 +219,45 @@ impl Prober {
     /// Publishes the readiness again whenever a result of the agent's checks changes, without
     /// calling Probe.
     pub(crate) async fn publish_check_changes(self: Arc<Self>) -> Infallible {
-        let follow = || self.checks.on_change(|| self.publish_combined(&lock(&self.history)));
-        let _ = timeout(FIRST_CHECK_RESULTS_TIMEOUT, follow()).await;
+        let publish_changes =
+            || self.agent_checks.on_change(|| self.publish_combined(&lock(&self.history)));
+        let _ = timeout(FIRST_CHECK_RESULTS_TIMEOUT, publish_changes()).await;
         lock(&self.history).has_waited_for_checks = true;
-        follow().await
+        publish_changes().await
     }
 
     /// Combines the latest Probe result with the agent's checks, and publishes the resulting faults
     /// and readiness.
     fn publish_combined(&self, history: &ProbeHistory) {
+        let mut fault_lines = Vec::new();
+        fault_lines.extend(history.faults.clone());
+        fault_lines.extend(self.agent_checks.fault_summary());
         let faults =
-            Vec::from_iter(history.faults.clone().into_iter().chain(self.checks.fault_summary()));
-        let faults = (!faults.is_empty()).then(|| one_line(&faults.join("; ")));
-        self.faults.send_if_modified(|old| std::mem::replace(old, faults) != *old);
-        let Some(probe) = history.readiness.clone() else { return };
-        let waits = !history.has_waited_for_checks && self.checks.has_unchecked_part();
-        if probe == Readiness::Ready && waits {
+            if fault_lines.is_empty() { None } else { Some(one_line(&fault_lines.join("; "))) };
+        send_if_changed(&self.faults, faults);
+
+        let Some(probe_readiness) = history.readiness.clone() else { return };
+        let is_waiting_for_checks =
+            !history.has_waited_for_checks && self.agent_checks.has_unchecked_part();
+        if probe_readiness == Readiness::Ready && is_waiting_for_checks {
             return;
         }
-        let readiness = Some(probe.combine(self.checks.get()));
-        self.metrics.set_ready(readiness == Some(Readiness::Ready));
-        self.readiness.send_if_modified(|old| std::mem::replace(old, readiness) != *old);
+        let readiness = probe_readiness.combine(self.agent_checks.get());
+        self.metrics.set_ready(readiness == Readiness::Ready);
+        send_if_changed(&self.readiness, Some(readiness));
     }
 
     /// Returns the timeout of a Probe call, which exceeds the timeout of health requests if slow
     /// calls are allowed.
     fn call_timeout(&self, target: &ProbeTarget) -> Duration {
-        target.timeout.max(*lock(&self.slow_limit))
+        target.timeout.max(*lock(&self.slow_probe_timeout))
     }
 
     /// Returns the time until the latest Probe result is `interval` old, or `None` if a new call is
     /// due now.
     fn time_until_due(&self, interval: Duration) -> Option<Duration> {
         let age = lock(&self.history).probed_at?.elapsed();
-        interval.checked_sub(age).filter(|rest| !rest.is_zero())
+        interval.checked_sub(age).filter(|remaining| !remaining.is_zero())
     }
 
     /// Returns a receiver for the result of the Probe call that is in flight. Starts a new call on
@@ -238,20 +266,23 @@ impl Prober {
         self: &Arc<Self>,
         runtime: &Handle,
     ) -> watch::Receiver<Option<SharedProbeResult>> {
-        let mut in_flight = lock(&self.in_flight);
-        // One Probe that hangs must not fail the health requests after its own.
-        if let Some((started, answer)) = &*in_flight
-            && self.target.get().is_none_or(|target| started.elapsed() <= target.timeout)
-            && matches!(answer.has_changed(), Ok(false))
-        {
-            return answer.clone();
+        let mut latest_call = lock(&self.latest_call);
+        if let Some(call) = &*latest_call {
+            // An overdue call is not joined, so that one hanging call cannot fail later requests.
+            let is_overdue =
+                self.target.get().is_some_and(|target| call.started_at.elapsed() > target.timeout);
+            let is_in_flight = matches!(call.result.has_changed(), Ok(false));
+            if is_in_flight && !is_overdue {
+                return call.result.clone();
+            }
         }
-        let (sender, answer) = watch::channel(None);
+        let (sender, receiver) = watch::channel(None);
         let prober = Arc::clone(self);
         // The call runs in a task, so that a hanging driver is reported even if all callers give
         // up.
         runtime.spawn(async move { _ = sender.send(Some(prober.call_probe().await)) });
-        in_flight.insert((Instant::now(), answer)).1.clone()
+        *latest_call = Some(ProbeCall { started_at: Instant::now(), result: receiver.clone() });
+        receiver
     }
 
     /// Calls Probe once, and records the result in the metrics, the readiness and the log. Also
@@ -261,61 +292,59 @@ impl Prober {
         // Each call opens a new connection, as the kubelet does. An old connection would still work
         // after the socket was deleted, and would hide that failure.
         let client =
-            Client::new(target.plugin.clone(), self.call_timeout(target)).count_in(&self.metrics);
-        let started = Instant::now();
-        let (answer, faults) = match client.probe_with_faults().await {
-            Ok((ready, faults)) => (Ok(ready != Some(false)), faults),
+            Client::new(target.endpoint.clone(), self.call_timeout(target)).count_in(&self.metrics);
+        let started_at = Instant::now();
+        let (result, faults) = match client.probe_with_faults().await {
+            // CSI defines a missing `ready` field as ready.
+            Ok((ready, faults)) => (Ok(ready.unwrap_or(true)), faults),
             Err(error) => (Err(error), None),
         };
         lock(&self.history).faults = faults;
-        let answered = matches!(answer, Ok(_) | Err(CallError::Status(_)));
-        self.metrics.observe_probe(answered, started.elapsed());
-        self.publish(started, answer.as_ref().copied());
-        lock(&self.history).log_health_change(answer.as_ref().err());
-        if answer.is_ok()
+        let has_responded = matches!(result, Ok(_) | Err(CallError::Status(_)));
+        self.metrics.observe_probe(has_responded, started_at.elapsed());
+        self.publish(started_at, result.as_ref().copied());
+        lock(&self.history).log_health_change(result.as_ref().err());
+        if result.is_ok()
             && self.metrics.driver_name().is_none()
             && let Ok(info) = client.plugin_info().await
         {
             self.metrics.set_plugin(&info);
         }
-        answer.map_err(Arc::new)
+        result.map_err(Arc::new)
     }
 
-    fn to_readiness(&self, answer: Result<bool, &CallError>) -> Readiness {
-        match answer {
-            _ if is_ready(answer) => Readiness::Ready,
-            Ok(_) => match self.local.as_ref().map(ReadinessHandle::get) {
-                Some(starting @ Readiness::Starting(_)) => starting,
-                _ => Readiness::waiting("Probe returned ready=false"),
-            },
-            Err(error) => {
-                let message = match error {
-                    CallError::Status(status) => status.message(),
-                    _ => "",
-                };
-                Readiness::broken(match message.trim_start_matches("NOT_READY:").trim() {
-                    "" => one_line(&error.to_string()),
-                    reason => one_line(reason),
-                })
-            }
+    /// Converts a Probe result into a readiness: `ready: false` means waiting, and a failed call
+    /// means broken.
+    fn to_readiness(&self, result: Result<bool, &CallError>) -> Readiness {
+        if is_ready(result) {
+            return Readiness::Ready;
+        }
+        if let Err(error) = result {
+            return Readiness::broken(failure_reason(error));
+        }
+        match self.in_process_readiness.as_ref().map(ReadinessHandle::get) {
+            Some(waiting @ Readiness::Starting(_)) => waiting,
+            _ => Readiness::waiting("Probe returned ready=false"),
         }
     }
 }
 
-/// Whether this result of Probe means that the driver is ready. A driver without Probe is ready,
-/// because waiting would not help.
-pub(crate) fn is_ready(answer: Result<bool, &CallError>) -> bool {
-    match answer {
+/// Returns whether a Probe result means that the driver is ready. A driver that does not implement
+/// Probe counts as ready, because waiting would not help.
+pub(crate) fn is_ready(result: Result<bool, &CallError>) -> bool {
+    match result {
         Ok(is_ready) => is_ready,
         Err(CallError::Status(status)) => status.code() == tonic::Code::Unimplemented,
         Err(_) => false,
     }
 }
 
-/// Whether the driver should keep running. A restart would only take a responding driver away from
-/// the node's pods, unless the driver itself reports that a restart helps.
-pub(crate) fn is_alive(answer: Result<bool, &CallError>) -> bool {
-    match answer {
+/// Returns whether a Probe result means that the driver should keep running without a restart.
+///
+/// A driver that responds is alive, unless the driver itself reports that a restart helps. Any
+/// other restart would only take a working driver away from the node's pods.
+pub(crate) fn is_alive(result: Result<bool, &CallError>) -> bool {
+    match result {
         Ok(_) => true,
         Err(CallError::Status(status)) => !status.metadata().contains_key(RESTART_HELPS_KEY),
         Err(_) => false,
@@ -326,21 +355,47 @@ impl ProbeHistory {
     /// Logs the driver's health if the error of the latest Probe differs from the previous error.
     /// `error` is `None` after a successful call.
     fn log_health_change(&mut self, error: Option<&CallError>) {
-        let had_started = self.has_started;
-        self.has_started |= !matches!(
+        let had_started_before = self.has_driver_started;
+        let is_nobody_listening = matches!(
             error,
             Some(CallError::Connect(ConnectError::NotFound { .. } | ConnectError::Refused { .. }))
         );
+        if !is_nobody_listening {
+            self.has_driver_started = true;
+        }
         let error = error.map(CallError::to_string);
+        if error == self.logged_error {
+            return;
+        }
         match &error {
-            _ if error == self.logged_error => {}
-            Some(error) if self.has_started => tracing::warn!(%error, "driver is unhealthy"),
+            Some(error) if self.has_driver_started => tracing::warn!(%error, "driver is unhealthy"),
             Some(error) => tracing::info!(%error, "driver has not started yet"),
-            None if had_started => tracing::info!("driver is healthy again"),
+            None if had_started_before => tracing::info!("driver is healthy again"),
             None => tracing::info!("driver has started"),
         }
         self.logged_error = error;
     }
+}
+
+/// Returns the reason for a failed Probe call as one line. The reason is the driver's own message
+/// without the prefix `NOT_READY:`, or the whole error if the driver has sent no message.
+fn failure_reason(error: &CallError) -> String {
+    if let CallError::Status(status) = error {
+        let message = status.message().trim_start_matches("NOT_READY:").trim();
+        if !message.is_empty() {
+            return one_line(message);
+        }
+    }
+    one_line(&error.to_string())
+}
+
+/// Stores `value` in a watch channel, and notifies the receivers only if the value has changed.
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
 }
 
 /// Locks a mutex, even if another thread has panicked while holding the mutex.

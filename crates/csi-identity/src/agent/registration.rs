@@ -40,6 +40,7 @@ pub(crate) use registrar::Registrar;
 
 /// The delay before the registration is retried after the kubelet's first refusal.
 const MIN_REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
+
 /// The maximum delay before the registration is retried after repeated refusals.
 const MAX_REFUSAL_BACKOFF: Duration = Duration::from_secs(120);
 
@@ -134,7 +135,7 @@ impl AgentStatus {
             RegistrationState::Blocked => "cannot create the registration socket",
         };
         let driver = self.driver.as_deref();
-        let reason = Some(&*self.reason).filter(|reason| !reason.is_empty());
+        let reason = if self.reason.is_empty() { None } else { Some(self.reason.as_str()) };
         if self.problem {
             tracing::warn!(driver, reason, "{message}");
         } else {
@@ -155,8 +156,13 @@ impl DriverDetails {
     /// Returns whether the two values have different names or different node information. Missing
     /// node information does not count as a difference.
     fn contradicts(&self, other: &Self) -> bool {
-        let nodes = self.node.as_ref().zip(other.node.as_ref());
-        self.name != other.name || nodes.is_some_and(|(own, other)| own != other)
+        if self.name != other.name {
+            return true;
+        }
+        match (&self.node, &other.node) {
+            (Some(node), Some(other_node)) => node != other_node,
+            _ => false,
+        }
     }
 }
 
@@ -208,18 +214,37 @@ pub(crate) enum KubeletCall {
 #[derive(Debug)]
 pub(crate) struct RegistrationMachine {
     status: AgentStatus,
-    plugin: Result<DriverDetails, DriverError>,
+    /// The result of the latest check of the driver.
+    driver: Result<DriverDetails, DriverError>,
     /// The driver's details that the latest registration socket offers to the kubelet.
     offered: Option<DriverDetails>,
-    has_socket: bool,
+    /// Whether a registration socket should exist now.
+    wants_socket: bool,
     /// The number of the latest registration socket. Each new socket gets the next number.
     socket_number: u64,
-    timer: Option<(TimerKind, Instant)>,
-    pause: Duration,
+    /// The running timer. At most one timer runs at a time.
+    timer: Option<Timer>,
+    /// The delay before the next attempt if the kubelet refuses the driver.
+    refusal_backoff: Duration,
     /// How long the kubelet may take to call a new socket before the status reports a problem.
     expect_kubelet_within: Duration,
     /// The directory that the kubelet must watch to find the socket. It is used only in messages.
     watched_directory: String,
+}
+
+/// The registration socket that should exist according to the state machine.
+pub(crate) struct WantedSocket<'a> {
+    /// The number of the socket. A new number means that the existing socket must be replaced.
+    pub(crate) number: u64,
+    /// The name of the driver that the socket offers to the kubelet.
+    pub(crate) driver_name: &'a PluginName,
+}
+
+/// A running timer of the registration's state machine.
+#[derive(Clone, Copy, Debug)]
+struct Timer {
+    kind: TimerKind,
+    deadline: Instant,
 }
 
 /// The event that a timer of the registration waits for.
@@ -245,12 +270,12 @@ impl RegistrationMachine {
                 since: SystemTime::now(),
                 driver: None,
             },
-            plugin: Err(DriverError::Down(reason)),
+            driver: Err(DriverError::Down(reason)),
             offered: None,
-            has_socket: false,
+            wants_socket: false,
             socket_number: 0,
             timer: None,
-            pause: MIN_REFUSAL_BACKOFF,
+            refusal_backoff: MIN_REFUSAL_BACKOFF,
             expect_kubelet_within,
             watched_directory,
         }
@@ -260,71 +285,83 @@ impl RegistrationMachine {
         &self.status
     }
 
-    /// The socket that should exist: its number, and what it tells the kubelet. A new number
-    /// means a new socket.
-    pub(crate) fn wanted_socket(&self) -> Option<(u64, &DriverDetails)> {
-        self.offered.as_ref().filter(|_| self.has_socket).map(|it| (self.socket_number, it))
+    /// Returns the registration socket that should exist now, or `None` if no socket should exist.
+    pub(crate) fn wanted_socket(&self) -> Option<WantedSocket<'_>> {
+        if !self.wants_socket {
+            return None;
+        }
+        let offered = self.offered.as_ref()?;
+        Some(WantedSocket { number: self.socket_number, driver_name: &offered.name })
     }
 
     /// Returns the time at which the state machine needs a [`RegistrationEvent::Timeout`], or
     /// `None` if no timer is running.
     pub(crate) fn timer_deadline(&self) -> Option<Instant> {
-        self.timer.map(|(_, at)| at)
+        self.timer.map(|timer| timer.deadline)
     }
 
     /// Updates the status, the wanted socket and the timer for an event that has happened at `now`.
     pub(crate) fn handle(&mut self, event: RegistrationEvent, now: Instant) {
         match event {
-            RegistrationEvent::Driver(plugin) => self.handle_driver(plugin, now),
-            RegistrationEvent::Kubelet(number, call)
-                if self.has_socket && number == self.socket_number =>
-            {
-                self.handle_kubelet(call, now);
+            RegistrationEvent::Driver(driver) => self.handle_driver(driver, now),
+            RegistrationEvent::Kubelet(socket_number, call) => {
+                // A call on a removed socket is ignored, because the kubelet deregisters the driver
+                // when it notices the removal.
+                if self.wants_socket && socket_number == self.socket_number {
+                    self.handle_kubelet(call, now);
+                }
             }
-            // It is about a socket that was removed, so the kubelet forgets the plugin.
-            RegistrationEvent::Kubelet(..) => {}
-            RegistrationEvent::SocketCreated if self.status.state == RegistrationState::Blocked => {
-                self.expect_kubelet(now);
+            RegistrationEvent::SocketCreated => {
+                if self.status.state == RegistrationState::Blocked {
+                    self.wait_for_kubelet(now);
+                }
             }
-            RegistrationEvent::SocketCreated => {}
-            RegistrationEvent::SocketDeleted => self.start_over(now),
+            RegistrationEvent::SocketDeleted => self.restart_registration(now),
             RegistrationEvent::SocketBlocked(reason) => {
-                self.has_socket = false;
-                self.enter(RegistrationState::Blocked, &reason, true);
+                self.wants_socket = false;
+                self.set_status(RegistrationState::Blocked, &reason, true);
                 self.set_timer(TimerKind::Retry, BLOCKED_RETRY_INTERVAL, now);
             }
             RegistrationEvent::Timeout => {
-                if let Some((timer, _)) = self.timer.take_if(|(_, at)| *at <= now) {
-                    self.handle_timer(timer, now);
+                if let Some(timer) = self.timer.take_if(|timer| timer.deadline <= now) {
+                    self.handle_timer(timer.kind, now);
                 }
             }
         }
     }
 
-    fn handle_driver(&mut self, plugin: Result<DriverDetails, DriverError>, now: Instant) {
-        let changed = match (&plugin, &mut self.offered) {
-            (Ok(new), Some(offered)) if !new.contradicts(offered) => {
-                offered.node = offered.node.take().or(new.node.clone());
+    /// Handles the result of a check of the driver.
+    fn handle_driver(&mut self, driver: Result<DriverDetails, DriverError>, now: Instant) {
+        let needs_new_registration = match (&driver, &mut self.offered) {
+            (Ok(details), Some(offered)) if !details.contradicts(offered) => {
+                // Keep node information that arrives late, so that a later change is detected.
+                if offered.node.is_none() {
+                    offered.node = details.node.clone();
+                }
                 false
             }
-            _ => plugin.is_ok(),
+            (Ok(_), _) => true,
+            (Err(_), _) => false,
         };
-        self.plugin = plugin;
-        match (self.status.state, &self.plugin) {
-            _ if changed => {
-                self.pause = MIN_REFUSAL_BACKOFF;
-                self.start_over(now);
-            }
+        self.driver = driver;
+        if needs_new_registration {
+            self.refusal_backoff = MIN_REFUSAL_BACKOFF;
+            self.restart_registration(now);
+            return;
+        }
+        match (self.status.state, &self.driver) {
             // A registered driver keeps its socket while the driver restarts. Without the socket,
             // the kubelet would deregister the driver and could not unmount its volumes.
             (RegistrationState::Registered, Ok(_)) => {
-                self.enter(RegistrationState::Registered, "", false);
+                self.set_status(RegistrationState::Registered, "", false);
             }
             (RegistrationState::Registered, Err(error)) => {
                 let reason = error.to_string();
-                self.enter(RegistrationState::Registered, &reason, true);
+                self.set_status(RegistrationState::Registered, &reason, true);
             }
-            (RegistrationState::WaitingForPlugin, _) | (_, Err(_)) => self.start_over(now),
+            (RegistrationState::WaitingForPlugin, _) | (_, Err(_)) => {
+                self.restart_registration(now);
+            }
             (_, Ok(_)) => {}
         }
     }
@@ -337,13 +374,13 @@ impl RegistrationMachine {
                 // kubelet would fail and double its backoff, up to two minutes. So the socket is
                 // removed until the driver is back.
                 RegistrationState::Registered
-                    if matches!(self.plugin, Err(DriverError::Down(_))) =>
+                    if matches!(self.driver, Err(DriverError::Down(_))) =>
                 {
-                    self.start_over(now);
+                    self.restart_registration(now);
                 }
                 RegistrationState::WaitingForKubelet => {
                     let reason = "kubelet called; waiting for its decision";
-                    self.enter(RegistrationState::WaitingForKubelet, reason, false);
+                    self.set_status(RegistrationState::WaitingForKubelet, reason, false);
                     self.set_timer(TimerKind::Decision, DECISION_TIMEOUT, now);
                 }
                 RegistrationState::Refused => {
@@ -352,16 +389,16 @@ impl RegistrationMachine {
                 _ => {}
             },
             KubeletCall::Accepted => {
-                self.pause = MIN_REFUSAL_BACKOFF;
+                self.refusal_backoff = MIN_REFUSAL_BACKOFF;
                 self.timer = None;
-                self.enter(RegistrationState::Registered, "", false);
+                self.set_status(RegistrationState::Registered, "", false);
             }
             KubeletCall::Refused(reason) => {
-                // Kubelets before 1.36 never try the same socket again.
-                self.has_socket = false;
-                self.enter(RegistrationState::Refused, &reason, true);
-                self.set_timer(TimerKind::Retry, self.pause, now);
-                self.pause = (self.pause * 2).min(MAX_REFUSAL_BACKOFF);
+                // The socket must be replaced, because kubelets before 1.36 never retry a socket.
+                self.wants_socket = false;
+                self.set_status(RegistrationState::Refused, &reason, true);
+                self.set_timer(TimerKind::Retry, self.refusal_backoff, now);
+                self.refusal_backoff = (self.refusal_backoff * 2).min(MAX_REFUSAL_BACKOFF);
             }
         }
     }
@@ -377,28 +414,29 @@ impl RegistrationMachine {
                     humantime::format_duration(self.expect_kubelet_within),
                     self.watched_directory,
                 );
-                self.enter(RegistrationState::WaitingForKubelet, &reason, true);
+                self.set_status(RegistrationState::WaitingForKubelet, &reason, true);
             }
-            TimerKind::Decision => self.start_over(now),
+            TimerKind::Decision => self.restart_registration(now),
             // The state stays `Blocked` until the socket exists, or `Refused` until the kubelet has
             // decided again.
             TimerKind::Retry => self.request_new_socket(),
         }
     }
 
-    /// Offers the driver on a new socket, or waits for it.
-    fn start_over(&mut self, now: Instant) {
-        match &self.plugin {
+    /// Starts the registration again. A usable driver is offered to the kubelet on a new socket.
+    /// For an unusable driver, the socket is removed until the driver is usable.
+    fn restart_registration(&mut self, now: Instant) {
+        match &self.driver {
             Ok(_) => {
                 self.request_new_socket();
-                self.expect_kubelet(now);
+                self.wait_for_kubelet(now);
             }
             Err(error) => {
-                let (reason, problem) =
-                    (error.to_string(), matches!(error, DriverError::Invalid(_)));
-                self.has_socket = false;
+                let reason = error.to_string();
+                let problem = matches!(error, DriverError::Invalid(_));
+                self.wants_socket = false;
                 self.timer = None;
-                self.enter(RegistrationState::WaitingForPlugin, &reason, problem);
+                self.set_status(RegistrationState::WaitingForPlugin, &reason, problem);
             }
         }
     }
@@ -406,32 +444,36 @@ impl RegistrationMachine {
     /// Requests a new registration socket that offers the driver to the kubelet. Does nothing if
     /// the driver is unusable.
     fn request_new_socket(&mut self) {
-        if let Ok(plugin) = &self.plugin {
-            self.status.driver = Some(plugin.name.to_string());
-            self.offered = Some(plugin.clone());
-            self.has_socket = true;
+        if let Ok(driver) = &self.driver {
+            self.status.driver = Some(driver.name.to_string());
+            self.offered = Some(driver.clone());
+            self.wants_socket = true;
             self.socket_number += 1;
         }
     }
 
-    fn expect_kubelet(&mut self, now: Instant) {
+    /// Enters the state `WaitingForKubelet`, and starts the timer for the kubelet's first call.
+    fn wait_for_kubelet(&mut self, now: Instant) {
         let reason = "no kubelet has called yet; after failed registrations, its backoff lasts up \
                       to 2m 2s";
-        self.enter(RegistrationState::WaitingForKubelet, reason, false);
+        self.set_status(RegistrationState::WaitingForKubelet, reason, false);
         self.set_timer(TimerKind::FirstCall, self.expect_kubelet_within, now);
     }
 
-    fn set_timer(&mut self, timer: TimerKind, after: Duration, now: Instant) {
-        self.timer = now.checked_add(after).map(|at| (timer, at));
+    /// Replaces the running timer. A delay that is too long to represent means that no timer runs.
+    fn set_timer(&mut self, kind: TimerKind, delay: Duration, now: Instant) {
+        self.timer = now.checked_add(delay).map(|deadline| Timer { kind, deadline });
     }
 
-    fn enter(&mut self, state: RegistrationState, reason: &str, problem: bool) {
+    /// Sets the registration status. The time `since` is updated only if the state changes.
+    fn set_status(&mut self, state: RegistrationState, reason: &str, problem: bool) {
         if state != self.status.state {
             self.status.since = SystemTime::now();
         }
-        // Reasons come from the plugin or the kubelet, and can be long.
-        self.status =
-            AgentStatus { state, reason: one_line(reason), problem, ..self.status.clone() };
+        self.status.state = state;
+        // A reason from the driver or the kubelet can be long, or have several lines.
+        self.status.reason = one_line(reason);
+        self.status.problem = problem;
     }
 }
 
@@ -451,9 +493,11 @@ mod tests {
             let expect_kubelet_within = Duration::from_secs(30);
             let directory = "/var/lib/kubelet/plugins_registry".to_owned();
             let registration = RegistrationMachine::new(expect_kubelet_within, directory);
-            let mut run = Self { registration, now: Instant::now() };
-            events.into_iter().for_each(|event| run.handle(event));
-            run
+            let mut simulation = Self { registration, now: Instant::now() };
+            for event in events {
+                simulation.handle(event);
+            }
+            simulation
         }
 
         fn handle(&mut self, event: RegistrationEvent) {
@@ -463,9 +507,9 @@ mod tests {
         /// Advances the clock until the running timer expires, and returns the time that has
         /// passed.
         fn advance_to_timer(&mut self) -> Duration {
-            let at = self.registration.timer_deadline().unwrap();
-            let waited = at - self.now;
-            self.now = at;
+            let deadline = self.registration.timer_deadline().unwrap();
+            let waited = deadline - self.now;
+            self.now = deadline;
             self.handle(RegistrationEvent::Timeout);
             waited
         }
@@ -476,7 +520,7 @@ mod tests {
 
         /// Returns the registration state and the number of the wanted socket.
         fn state(&self) -> (RegistrationState, Option<u64>) {
-            let socket = self.registration.wanted_socket().map(|(number, _)| number);
+            let socket = self.registration.wanted_socket().map(|socket| socket.number);
             (self.registration.status().state, socket)
         }
     }
@@ -530,9 +574,9 @@ mod tests {
             state_after([driver_up(), get_info(1)]),
             (RegistrationState::WaitingForKubelet, Some(1))
         );
-        for gone in [driver_down(), driver_not_ready()] {
+        for unusable in [driver_down(), driver_not_ready()] {
             assert_eq!(
-                state_after([driver_up(), gone]),
+                state_after([driver_up(), unusable]),
                 (RegistrationState::WaitingForPlugin, None)
             );
         }
@@ -548,11 +592,14 @@ mod tests {
 
     #[test]
     fn a_registered_driver_keeps_its_socket_while_it_restarts() {
-        let mut run = Simulation::new([driver_up(), accepted(1), driver_down()]);
-        assert_eq!(run.state(), (RegistrationState::Registered, Some(1)));
-        assert_eq!(run.reason(), "connection refused");
-        run.handle(driver_up());
-        assert_eq!((run.state(), run.reason()), ((RegistrationState::Registered, Some(1)), ""));
+        let mut simulation = Simulation::new([driver_up(), accepted(1), driver_down()]);
+        assert_eq!(simulation.state(), (RegistrationState::Registered, Some(1)));
+        assert_eq!(simulation.reason(), "connection refused");
+        simulation.handle(driver_up());
+        assert_eq!(
+            (simulation.state(), simulation.reason()),
+            ((RegistrationState::Registered, Some(1)), "")
+        );
     }
 
     #[test]
@@ -565,11 +612,17 @@ mod tests {
     #[test]
     fn a_late_node_get_info_response_does_not_cause_a_new_registration() {
         let details = DriverDetails { name: "disk.acme.io".parse().unwrap(), node: None };
-        let slow = || RegistrationEvent::Driver(Ok(details.clone()));
-        let mut run = Simulation::new([slow(), accepted(1), driver_up(), driver_down(), slow()]);
-        assert_eq!(run.state(), (RegistrationState::Registered, Some(1)));
-        run.handle(driver_up_on_node("node-2"));
-        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
+        let up_without_node_info = || RegistrationEvent::Driver(Ok(details.clone()));
+        let mut simulation = Simulation::new([
+            up_without_node_info(),
+            accepted(1),
+            driver_up(),
+            driver_down(),
+            up_without_node_info(),
+        ]);
+        assert_eq!(simulation.state(), (RegistrationState::Registered, Some(1)));
+        simulation.handle(driver_up_on_node("node-2"));
+        assert_eq!(simulation.state(), (RegistrationState::WaitingForKubelet, Some(2)));
     }
 
     #[test]
@@ -586,10 +639,11 @@ mod tests {
             state_after([driver_up(), accepted(1), get_info(1)]),
             (RegistrationState::Registered, Some(1))
         );
-        let mut run = Simulation::new([driver_up(), accepted(1), driver_down(), get_info(1)]);
-        assert_eq!(run.state(), (RegistrationState::WaitingForPlugin, None));
-        run.handle(driver_up());
-        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
+        let mut simulation =
+            Simulation::new([driver_up(), accepted(1), driver_down(), get_info(1)]);
+        assert_eq!(simulation.state(), (RegistrationState::WaitingForPlugin, None));
+        simulation.handle(driver_up());
+        assert_eq!(simulation.state(), (RegistrationState::WaitingForKubelet, Some(2)));
         // A driver that responds keeps its socket, because it can unmount volumes even if it is not
         // ready.
         assert_eq!(
@@ -609,47 +663,47 @@ mod tests {
 
     #[test]
     fn a_refused_driver_is_offered_on_new_sockets_with_exponential_backoff() {
-        let mut run = Simulation::new([driver_up()]);
-        for (socket, pause) in [(1, 500), (2, 1000), (3, 2000)] {
-            run.handle(refused(socket));
-            assert_eq!(run.state(), (RegistrationState::Refused, None));
-            assert_eq!(run.advance_to_timer(), Duration::from_millis(pause));
-            assert_eq!(run.state(), (RegistrationState::Refused, Some(socket + 1)));
-            assert_eq!(run.reason(), "node ID too long");
+        let mut simulation = Simulation::new([driver_up()]);
+        for (socket, backoff_millis) in [(1, 500), (2, 1000), (3, 2000)] {
+            simulation.handle(refused(socket));
+            assert_eq!(simulation.state(), (RegistrationState::Refused, None));
+            assert_eq!(simulation.advance_to_timer(), Duration::from_millis(backoff_millis));
+            assert_eq!(simulation.state(), (RegistrationState::Refused, Some(socket + 1)));
+            assert_eq!(simulation.reason(), "node ID too long");
         }
-        run.handle(accepted(4));
-        assert_eq!(run.state(), (RegistrationState::Registered, Some(4)));
+        simulation.handle(accepted(4));
+        assert_eq!(simulation.state(), (RegistrationState::Registered, Some(4)));
     }
 
     #[test]
     fn creating_a_blocked_registration_socket_is_retried_every_second() {
-        let mut run = Simulation::new([driver_up(), blocked()]);
+        let mut simulation = Simulation::new([driver_up(), blocked()]);
         for socket in 2..5 {
-            assert_eq!(run.state(), (RegistrationState::Blocked, None));
-            assert_eq!(run.advance_to_timer(), Duration::from_secs(1));
-            assert_eq!(run.state(), (RegistrationState::Blocked, Some(socket)));
-            run.handle(blocked());
+            assert_eq!(simulation.state(), (RegistrationState::Blocked, None));
+            assert_eq!(simulation.advance_to_timer(), Duration::from_secs(1));
+            assert_eq!(simulation.state(), (RegistrationState::Blocked, Some(socket)));
+            simulation.handle(blocked());
         }
-        run.advance_to_timer();
-        run.handle(RegistrationEvent::SocketCreated);
-        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(5)));
+        simulation.advance_to_timer();
+        simulation.handle(RegistrationEvent::SocketCreated);
+        assert_eq!(simulation.state(), (RegistrationState::WaitingForKubelet, Some(5)));
     }
 
     #[test]
     fn the_status_reports_a_problem_if_no_kubelet_calls_within_the_timeout() {
-        let mut run = Simulation::new([driver_up()]);
-        assert_eq!(run.advance_to_timer(), Duration::from_secs(30));
-        assert!(run.registration.status().problem);
+        let mut simulation = Simulation::new([driver_up()]);
+        assert_eq!(simulation.advance_to_timer(), Duration::from_secs(30));
+        assert!(simulation.registration.status().problem);
         assert_eq!(
-            run.reason(),
+            simulation.reason(),
             "no kubelet connected within 30s; check that its --root-dir makes it watch \
              /var/lib/kubelet/plugins_registry. After failed registrations, the kubelet may also \
              ignore this socket path for up to 2m 2s"
         );
-        run.handle(get_info(1));
-        assert!(!run.registration.status().problem);
-        // Its decision was lost.
-        run.advance_to_timer();
-        assert_eq!(run.state(), (RegistrationState::WaitingForKubelet, Some(2)));
+        simulation.handle(get_info(1));
+        assert!(!simulation.registration.status().problem);
+        // The kubelet's decision never arrives, so the socket is replaced.
+        simulation.advance_to_timer();
+        assert_eq!(simulation.state(), (RegistrationState::WaitingForKubelet, Some(2)));
     }
 }

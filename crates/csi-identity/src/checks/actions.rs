@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::CheckResult;
 use super::blocking_call::{BlockingCallLock, run_blocking_call};
 use super::network::{HttpCheck, connect};
 use crate::{CallError, Client, Mounts};
@@ -69,51 +70,64 @@ impl CheckAction {
         }
     }
 
-    /// Fails with the reason. The caller limits the time.
-    pub(super) async fn run(&self, turns: &BlockingCallLock) -> Result<(), String> {
-        let turn = || Arc::clone(turns).lock_owned();
+    /// Performs the action once. The action has no timeout, so the caller must apply a timeout.
+    pub(super) async fn run(&self, lock: &BlockingCallLock) -> CheckResult {
+        let acquire_lock = || Arc::clone(lock).lock_owned();
         match self {
-            Self::Tcp(address) => connect(address, 0, turns).await.map(drop),
-            Self::Http(http) => http.get(turns).await,
-            Self::Exec(command) => run_command(command, turn().await).await,
-            Self::Path(path) => {
-                let looked_up = path.clone();
-                let found = run_blocking_call(turn().await, move || fs::metadata(looked_up)).await;
-                found.map(drop).map_err(|error| format!("{}: {error}", path.display()))
-            }
+            // The default port is unused, because a TCP check always has a port.
+            Self::Tcp(address) => connect(address, 0, lock).await.map(drop),
+            Self::Http(http) => http.get(lock).await,
+            Self::Exec(command) => run_command(command, acquire_lock().await).await,
+            Self::Path(path) => check_path_exists(path, acquire_lock().await).await,
             Self::Mount { path, fs_type } => {
-                let looked_up = path.clone();
-                let mounted = run_blocking_call(turn().await, move || {
-                    let path = looked_up.canonicalize()?;
-                    Ok(Mounts::read()?.at(&path).map(|mount| mount.fs_type.clone()))
-                });
-                let mounted = mounted.await;
-                let path = path.display();
-                match mounted.map_err(|error| format!("{path}: {error}"))? {
-                    None => Err(format!("nothing is mounted at {path}")),
-                    Some(found) if fs_type.as_ref().is_some_and(|expected| *expected != found) => {
-                        Err(format!("{found} is mounted at {path}"))
-                    }
-                    Some(_) => Ok(()),
-                }
+                check_mount(path, fs_type.as_deref(), acquire_lock().await).await
             }
             Self::Grpc { endpoint, health_service } => {
                 check_grpc_server(endpoint, health_service.as_deref()).await
             }
-            Self::Function(CheckFunction(check)) => {
-                let check = Arc::clone(check);
-                let result = run_blocking_call(turn().await, move || Ok(check())).await;
+            Self::Function(CheckFunction(function)) => {
+                let function = Arc::clone(function);
+                let result = run_blocking_call(acquire_lock().await, move || Ok(function())).await;
                 result.map_err(|error| error.to_string())?
             }
         }
     }
 }
 
-/// Asks `csi.v1.Identity`, or `grpc.health.v1` where that is missing or a service is given.
-async fn check_grpc_server(
-    endpoint: &Endpoint,
-    health_service: Option<&str>,
-) -> Result<(), String> {
+async fn check_path_exists(path: &Path, guard: OwnedMutexGuard<()>) -> CheckResult {
+    let owned_path = path.to_owned();
+    match run_blocking_call(guard, move || fs::metadata(owned_path)).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
+
+/// Checks that a filesystem is mounted at `path`. The filesystem must have `expected_fs_type`, if
+/// that type is given.
+async fn check_mount(
+    path: &Path,
+    expected_fs_type: Option<&str>,
+    guard: OwnedMutexGuard<()>,
+) -> CheckResult {
+    let owned_path = path.to_owned();
+    let read_fs_type = move || {
+        let mount_point = owned_path.canonicalize()?;
+        Ok(Mounts::read()?.at(&mount_point).map(|mount| mount.fs_type.clone()))
+    };
+    let result = run_blocking_call(guard, read_fs_type).await;
+    let path = path.display();
+    let Some(fs_type) = result.map_err(|error| format!("{path}: {error}"))? else {
+        return Err(format!("nothing is mounted at {path}"));
+    };
+    if expected_fs_type.is_some_and(|expected| expected != fs_type) {
+        return Err(format!("{fs_type} is mounted at {path}"));
+    }
+    Ok(())
+}
+
+/// Checks that a gRPC server is ready by calling CSI's Probe. Uses `grpc.health.v1` instead if
+/// `health_service` is given, or if the server does not implement Probe.
+async fn check_grpc_server(endpoint: &Endpoint, health_service: Option<&str>) -> CheckResult {
     let channel = Channel::new(endpoint.clone(), &ConnectOptions::default());
     if health_service.is_none() {
         // The client needs no timeout, because the caller applies the timeout of the check.
@@ -126,15 +140,17 @@ async fn check_grpc_server(
     }
     let request = HealthCheckRequest { service: health_service.unwrap_or_default().to_owned() };
     match HealthClient::new(channel).check(request).await.map_err(CallError::from) {
-        Ok(answer) if answer.get_ref().status() == ServingStatus::Serving => Ok(()),
+        Ok(response) if response.get_ref().status() == ServingStatus::Serving => Ok(()),
         Ok(_) => Err(format!("{endpoint} is not serving")),
         Err(error) => Err(format!("{endpoint}: {error}")),
     }
 }
 
-async fn run_command(command: &[OsString], turn: OwnedMutexGuard<()>) -> Result<(), String> {
+/// Runs a command in a new process group, and fails unless the command exits with 0. Dropping the
+/// future kills the process group.
+async fn run_command(command: &[OsString], guard: OwnedMutexGuard<()>) -> CheckResult {
     let (program, arguments) = command.split_first().ok_or("the command is empty")?;
-    let failed = |error: io::Error| format!("{}: {error}", program.display());
+    let to_reason = |error: io::Error| format!("{}: {error}", program.display());
     let child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -142,33 +158,43 @@ async fn run_command(command: &[OsString], turn: OwnedMutexGuard<()>) -> Result<
         .stderr(Stdio::piped())
         .process_group(0)
         .spawn()
-        .map_err(failed)?;
-    let group = ProcessGroup { id: Pid::from_child(&child), ended: Arc::default() };
-    let ended = Arc::clone(&group.ended);
-    let id = group.id;
-    let (status, message) = run_blocking_call(turn, move || wait_for_command(child, id, &ended))
-        .await
-        .map_err(failed)?;
-    match message.trim().lines().last() {
-        _ if status.success() => Ok(()),
-        Some(message) => Err(format!("{}: {status}: {message}", program.display())),
+        .map_err(to_reason)?;
+    let group = ProcessGroup { id: Pid::from_child(&child), has_exited: Arc::default() };
+    let has_exited = Arc::clone(&group.has_exited);
+    let group_id = group.id;
+    let wait = move || wait_for_command(child, group_id, &has_exited);
+    let CommandOutput { status, stderr } =
+        run_blocking_call(guard, wait).await.map_err(to_reason)?;
+    if status.success() {
+        return Ok(());
+    }
+    match stderr.trim().lines().last() {
+        Some(last_line) => Err(format!("{}: {status}: {last_line}", program.display())),
         None => Err(format!("{}: {status}", program.display())),
     }
+}
+
+/// The exit status and the standard error of a finished command.
+struct CommandOutput {
+    status: ExitStatus,
+    stderr: String,
 }
 
 /// The process group of a running command and its child processes. Dropping this value kills the
 /// group.
 struct ProcessGroup {
     id: Pid,
-    /// The ID may belong to others from then on.
-    ended: Arc<Mutex<bool>>,
+    /// Whether the command has exited. After the exit, the kernel may give the group's ID to
+    /// another process, so `drop` must not kill that ID.
+    has_exited: Arc<Mutex<bool>>,
 }
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // Held during the kill, so that the ID stays ours.
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        if !*ended {
+        // The lock is held during the kill, so that the waiting thread cannot reap the command and
+        // free its ID in the meantime.
+        let has_exited = self.has_exited.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*has_exited {
             let _ = kill_process_group(self.id, Signal::KILL);
         }
     }
@@ -178,25 +204,26 @@ impl Drop for ProcessGroup {
 /// command's exit status and standard error.
 fn wait_for_command(
     mut child: Child,
-    group: Pid,
-    ended: &Mutex<bool>,
-) -> io::Result<(ExitStatus, String)> {
-    let wait_for = |id: fn(Pid) -> WaitId<'static>, options| {
-        retry_on_intr(|| waitid(id(group), WaitIdOptions::EXITED | options))
-    };
-    // The process stays a zombie for now, so that its ID is not given to another.
-    let _ = wait_for(WaitId::Pid, WaitIdOptions::NOWAIT);
-    *ended.lock().unwrap_or_else(PoisonError::into_inner) = true;
-    let _ = kill_process_group(group, Signal::KILL);
+    group_id: Pid,
+    has_exited: &Mutex<bool>,
+) -> io::Result<CommandOutput> {
+    // NOWAIT leaves the process as a zombie, so that the kernel cannot reuse its ID before the
+    // kill.
+    let without_reaping = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    let _ = retry_on_intr(|| waitid(WaitId::Pid(group_id), without_reaping));
+    *has_exited.lock().unwrap_or_else(PoisonError::into_inner) = true;
+    let _ = kill_process_group(group_id, Signal::KILL);
     let status = child.wait()?;
-    // As process 1 of a container, we inherit what the command left behind.
-    while wait_for(|id| WaitId::Pgid(Some(id)), WaitIdOptions::empty()).is_ok() {}
+    // If this process is PID 1 of a container, it inherits the command's orphans and must reap
+    // them.
+    while retry_on_intr(|| waitid(WaitId::Pgid(Some(group_id)), WaitIdOptions::EXITED)).is_ok() {}
 
-    let mut message = Vec::new();
-    if let Some(mut stderr) = child.stderr.take() {
-        // A process that left the group may keep the pipe open, so do not wait for its end.
-        ioctl_fionbio(&stderr, true)?;
-        let _ = stderr.read_to_end(&mut message);
+    let mut stderr = Vec::new();
+    if let Some(mut pipe) = child.stderr.take() {
+        // The read must not block, because a process that has left the group may keep the pipe
+        // open.
+        ioctl_fionbio(&pipe, true)?;
+        let _ = pipe.read_to_end(&mut stderr);
     }
-    Ok((status, String::from_utf8_lossy(&message).into_owned()))
+    Ok(CommandOutput { status, stderr: String::from_utf8_lossy(&stderr).into_owned() })
 }

@@ -16,16 +16,16 @@ pub(super) type BlockingCallLock = Arc<tokio::sync::Mutex<()>>;
 ///
 /// The thread is not from tokio's blocking pool, because tokio waits for that pool at shutdown.
 pub(super) async fn run_blocking_call<T: Send + 'static>(
-    turn: OwnedMutexGuard<()>,
+    guard: OwnedMutexGuard<()>,
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (sender, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("check".into()).spawn(move || {
         // Sending fails if the caller has already timed out.
         let _ = sender.send(call());
-        drop(turn);
+        drop(guard);
     })?;
-    result.await.unwrap_or_else(|_| Err(io::Error::other("the check panicked")))
+    receiver.await.unwrap_or_else(|_| Err(io::Error::other("the check panicked")))
 }
 
 #[cfg(test)]
@@ -39,13 +39,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_hanging_call_keeps_the_lock_after_its_caller_times_out() {
-        let turns = BlockingCallLock::default();
-        let (release, hangs) = mpsc::channel::<()>();
-        let turn = Arc::clone(&turns).lock_owned().await;
-        let call = run_blocking_call(turn, move || Ok(hangs.recv().is_ok()));
+        let lock = BlockingCallLock::default();
+        let (release, wait_for_release) = mpsc::channel::<()>();
+        let guard = Arc::clone(&lock).lock_owned().await;
+        let call = run_blocking_call(guard, move || Ok(wait_for_release.recv().is_ok()));
         timeout(Duration::from_millis(1), call).await.unwrap_err();
-        assert!(turns.try_lock().is_err());
+        assert!(lock.try_lock().is_err());
         drop(release);
-        drop(timeout(Duration::from_secs(10), turns.lock()).await.unwrap());
+        drop(timeout(Duration::from_secs(10), lock.lock()).await.unwrap());
     }
 }

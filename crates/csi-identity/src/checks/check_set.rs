@@ -12,11 +12,16 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use super::{Check, CheckResult};
-use crate::identity::readiness::NOT_CHECKED;
+use crate::identity::readiness::PartState;
 use crate::text::one_line;
 use crate::{Fault, Metrics, Readiness, ReadinessHandle};
 
-type NamedCheck = (String, Check);
+/// A check, and the unique name under which its results are published.
+#[derive(Clone, Debug, PartialEq)]
+struct NamedCheck {
+    name: String,
+    check: Check,
+}
 
 /// A handle to the background checks of a [`Plugin`](crate::Plugin) or an [`Agent`](crate::Agent).
 /// Clones share the same checks.
@@ -53,43 +58,44 @@ impl Checks {
     /// result. So the replacement itself changes the readiness of a running driver only if it just
     /// removes a failing check.
     pub fn replace(&self, checks: impl IntoIterator<Item = (String, Check)>) {
-        let mut named = Vec::<NamedCheck>::new();
+        let mut new_checks = Vec::new();
         for (name, check) in checks {
-            let is_free = |name: &String| named.iter().all(|(other, _)| other != name);
-            let numbered = (2..=named.len() + 1).map(|number| format!("{name} ({number})"));
-            let free = [name.clone()].into_iter().chain(numbered).find(is_free);
-            named.push((free.unwrap_or(name), check));
+            let name = unique_name(&name, &new_checks);
+            new_checks.push(NamedCheck { name, check });
         }
         if self.wanted.is_closed() {
-            // They do not run yet.
-            self.mark_unchecked(&[], &named);
-            self.forget_removed_checks(&self.wanted.borrow(), &named);
+            // `run` has not started yet, so the readiness must be updated here.
+            self.mark_unchecked(&[], &new_checks);
+            self.forget_removed_checks(&self.wanted.borrow(), &new_checks);
         }
-        self.wanted.send_replace(named);
+        self.wanted.send_replace(new_checks);
     }
 
     /// Adds one check, and keeps the existing checks.
     pub(crate) fn add(&self, name: &str, check: Check) {
-        let before = self.wanted.borrow().clone();
-        self.replace(before.into_iter().chain([(name.to_owned(), check)]));
+        let existing_checks = self.wanted.borrow().clone();
+        let existing_checks = existing_checks.into_iter().map(|named| (named.name, named.check));
+        self.replace(existing_checks.chain([(name.to_owned(), check)]));
     }
 
     /// Runs the checks until the future is dropped, and applies each replacement of the checks.
     pub(crate) async fn run(self) -> Infallible {
         let mut changes = self.wanted.subscribe();
         let mut current = Vec::<NamedCheck>::new();
-        let mut running = Vec::<(NamedCheck, AbortHandle)>::new();
-        let mut futures = FuturesUnordered::new();
+        let mut abort_handles = Vec::<(NamedCheck, AbortHandle)>::new();
+        let mut running_checks = FuturesUnordered::new();
         changes.mark_changed();
         loop {
             tokio::select! {
-                Some(_) = futures.next() => continue,
+                // This branch drives the checks. A check finishes only when it has been aborted.
+                Some(_) = running_checks.next() => continue,
                 // `changed` cannot fail, because `self` holds the sender.
                 _ = changes.changed() => {}
             }
             let wanted = changes.borrow_and_update().clone();
-            for (_, stop) in running.extract_if(.., |(old, _)| !wanted.contains(old)) {
-                stop.abort();
+            let obsolete = abort_handles.extract_if(.., |(check, _)| !wanted.contains(check));
+            for (_, abort_handle) in obsolete {
+                abort_handle.abort();
             }
             // A driver that is not ready must wait for the new checks, because a failing check may
             // only have been renamed.
@@ -97,58 +103,85 @@ impl Checks {
                 self.mark_unchecked(&current, &wanted);
             }
             self.forget_removed_checks(&current, &wanted);
-            for new in wanted.iter().filter(|new| !current.contains(new)) {
-                let (future, stop) = abortable(self.run_and_publish(new.clone()));
-                futures.push(future);
-                running.push((new.clone(), stop));
+            for new_check in wanted.iter().filter(|check| !current.contains(check)) {
+                let (future, abort_handle) = abortable(self.run_and_publish(new_check.clone()));
+                running_checks.push(future);
+                abort_handles.push((new_check.clone(), abort_handle));
             }
             current = wanted;
         }
     }
 
-    /// Publishes the verdicts of one check.
-    async fn run_and_publish(&self, (name, check): NamedCheck) -> Infallible {
-        let mut has_failed = None;
-        let publish = |verdict: CheckResult| {
-            let failure = verdict.err().map(|reason| one_line(&reason));
-            // A check that keeps failing may give another reason every few seconds.
-            if has_failed.replace(failure.is_some()) != Some(failure.is_some()) {
-                match &failure {
-                    Some(reason) => tracing::warn!(check = name, reason, "check failed"),
-                    None => tracing::info!(check = name, "check passed"),
+    /// Runs one check until the future is dropped, and logs and publishes its results.
+    async fn run_and_publish(&self, NamedCheck { name, check }: NamedCheck) -> Infallible {
+        let mut was_passing = None;
+        let on_result = |result: CheckResult| {
+            let result = result.map_err(|reason| one_line(&reason));
+            // The reasons are not compared, because a failing check may report a new reason every
+            // few seconds.
+            if was_passing != Some(result.is_ok()) {
+                match &result {
+                    Err(reason) => tracing::warn!(check = name, reason, "check failed"),
+                    Ok(()) => tracing::info!(check = name, "check passed"),
                 }
             }
-            self.metrics.set_check_passing(&name, Some(failure.is_none()));
-            let (readiness, fault) = match failure {
-                None => (Readiness::Ready, None),
-                Some(reason) if check.is_optional => {
-                    (Readiness::Ready, Some(Fault::Degraded(reason)))
-                }
-                Some(reason) => {
-                    (check.readiness_after_failure(reason, self.readiness.has_started()), None)
-                }
-            };
-            self.readiness.set_fault(&name, fault);
-            self.readiness.replace_part(&name, Some(readiness));
+            was_passing = Some(result.is_ok());
+            self.publish(&name, &check, result);
         };
-        check.run(publish).await
+        check.run(on_result).await
     }
 
-    /// Keeps the driver unready until the checks with new names have results.
-    fn mark_unchecked(&self, old: &[NamedCheck], new: &[NamedCheck]) {
-        for (name, check) in new {
-            if !check.is_optional && old.iter().all(|(old, _)| old != name) {
-                self.readiness.replace_part(name, Some(Readiness::Starting(NOT_CHECKED.into())));
+    /// Updates the metric, the fault and the readiness of a check with the check's latest result.
+    fn publish(&self, name: &str, check: &Check, result: CheckResult) {
+        self.metrics.set_check_passing(name, Some(result.is_ok()));
+        let mut readiness = Readiness::Ready;
+        let mut fault = None;
+        if let Err(reason) = result {
+            if check.is_optional {
+                fault = Some(Fault::Degraded(reason));
+            } else {
+                readiness = check.readiness_after_failure(reason, self.readiness.has_started());
+            }
+        }
+        self.readiness.set_fault(name, fault);
+        self.readiness.replace_part(name, Some(PartState::Reported(readiness)));
+    }
+
+    /// Marks each required check whose name is new as unchecked, so that the driver is not ready
+    /// until these checks have results.
+    fn mark_unchecked(&self, old_checks: &[NamedCheck], new_checks: &[NamedCheck]) {
+        for NamedCheck { name, check } in new_checks {
+            if !check.is_optional && !contains_name(old_checks, name) {
+                self.readiness.replace_part(name, Some(PartState::Unchecked));
             }
         }
     }
 
-    /// Removes the results of the checks whose names are no longer used.
-    fn forget_removed_checks(&self, old: &[NamedCheck], new: &[NamedCheck]) {
-        for (name, _) in old.iter().filter(|(old, _)| new.iter().all(|(new, _)| new != old)) {
-            self.readiness.replace_part(name, None);
-            self.readiness.set_fault(name, None);
-            self.metrics.set_check_passing(name, None);
+    /// Removes the readiness, the fault and the metric of each old check whose name is not among
+    /// the new checks.
+    fn forget_removed_checks(&self, old_checks: &[NamedCheck], new_checks: &[NamedCheck]) {
+        for NamedCheck { name, .. } in old_checks {
+            if !contains_name(new_checks, name) {
+                self.readiness.replace_part(name, None);
+                self.readiness.set_fault(name, None);
+                self.metrics.set_check_passing(name, None);
+            }
         }
     }
+}
+
+/// Returns `name` if none of `checks` has that name, and otherwise the first unused name among
+/// `NAME (2)`, `NAME (3)` and so on.
+fn unique_name(name: &str, checks: &[NamedCheck]) -> String {
+    let mut candidate = name.to_owned();
+    let mut number = 2;
+    while contains_name(checks, &candidate) {
+        candidate = format!("{name} ({number})");
+        number += 1;
+    }
+    candidate
+}
+
+fn contains_name(checks: &[NamedCheck], name: &str) -> bool {
+    checks.iter().any(|check| check.name == name)
 }

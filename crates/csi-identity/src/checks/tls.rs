@@ -48,22 +48,22 @@ impl TlsSettings {
     /// Reads the trusted certificates and builds a TLS connector. Each run of a check builds a new
     /// connector, so that a renewed CA file takes effect.
     pub(super) fn build_connector(&self) -> io::Result<TlsConnector> {
-        let trusted = match &self.ca_file {
-            _ if self.skips_verification => None,
-            Some(file) => Some(read_certificates(file)?),
-            None => Some(system_certificates()?),
+        let trusted = if self.skips_verification {
+            None
+        } else if let Some(file) = &self.ca_file {
+            Some(read_certificates(file)?)
+        } else {
+            Some(system_certificates()?)
         };
         #[allow(deprecated, reason = "no post-quantum key exchange, but small, and easy to build")]
         let provider = ring::default_provider();
         let algorithms = provider.signature_verification_algorithms;
-        // One old authority in a bundle must not rule out TLS 1.3.
-        let is_short = |certificate| {
-            PublicKey::from_certificate(certificate).is_some_and(|key| key.is_short_rsa())
-        };
-        let has_short_key = trusted.as_ref().is_some_and(|all| all.iter().all(is_short));
+        // All keys must be short, so that one old authority in a bundle does not rule out TLS 1.3.
+        let trusts_only_short_keys =
+            trusted.as_ref().is_some_and(|certificates| certificates.iter().all(has_short_rsa_key));
         // ring verifies short keys only with a padding that TLS 1.3 forbids.
-        let versions = if has_short_key { &[&TLS12][..] } else { DEFAULT_VERSIONS };
-        let verifier = CertificateVerifier { trusted, algorithms, has_short_key };
+        let versions = if trusts_only_short_keys { &[&TLS12][..] } else { DEFAULT_VERSIONS };
+        let verifier = CertificateVerifier { trusted, algorithms, trusts_only_short_keys };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(versions)
             .map_err(io::Error::other)?
@@ -90,16 +90,24 @@ impl TlsSettings {
     }
 }
 
+fn has_short_rsa_key(certificate: &CertificateDer<'_>) -> bool {
+    PublicKey::from_certificate(certificate).is_some_and(|key| key.is_short_rsa())
+}
+
 /// Reads all certificates from a PEM file. Fails if the file contains no certificate.
 pub(super) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let failed = |reason: String| io::Error::other(format!("CA file {}: {reason}", file.display()));
-    let text = read_limited(file, MAX_CA_FILE_MIB).map_err(|error| failed(error.to_string()))?;
-    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text);
-    let certificates = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>();
-    match certificates.map_err(|error| failed(error.to_string()))? {
-        none if none.is_empty() => Err(failed("expected a certificate in PEM format".into())),
-        certificates => Ok(certificates),
+    const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+    let to_error =
+        |reason: String| io::Error::other(format!("CA file {}: {reason}", file.display()));
+    let text = read_limited(file, MAX_CA_FILE_MIB).map_err(|error| to_error(error.to_string()))?;
+    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
+    let certificates = CertificateDer::pem_slice_iter(text)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| to_error(error.to_string()))?;
+    if certificates.is_empty() {
+        return Err(to_error("expected a certificate in PEM format".into()));
     }
+    Ok(certificates)
 }
 
 /// Returns the certificate authorities of the operating system. Fails if the system has none.
@@ -148,7 +156,8 @@ struct CertificateVerifier {
     /// The trusted certificates, or `None` if any server is accepted.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
-    has_short_key: bool,
+    /// Whether all trusted certificates have RSA keys of less than 2048 bits.
+    trusts_only_short_keys: bool,
 }
 
 impl CertificateVerifier {
@@ -162,18 +171,17 @@ impl CertificateVerifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-        usual: Result<HandshakeSignatureValid, Error>,
+        rustls_result: Result<HandshakeSignatureValid, Error>,
     ) -> Result<HandshakeSignatureValid, Error> {
         let Some(trusted) = &self.trusted else { return Ok(HandshakeSignatureValid::assertion()) };
-        usual.or_else(|error| match PublicKey::from_certificate(certificate) {
-            Some(key)
-                if trusted.contains(certificate)
-                    && key.has_signed(message, signature, &self.algorithms) =>
-            {
-                Ok(HandshakeSignatureValid::assertion())
-            }
-            _ => Err(error),
-        })
+        if rustls_result.is_err()
+            && let Some(key) = PublicKey::from_certificate(certificate)
+            && trusted.contains(certificate)
+            && key.has_signed(message, signature, &self.algorithms)
+        {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        rustls_result
     }
 }
 
@@ -190,8 +198,14 @@ impl ServerCertVerifier for CertificateVerifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let result = ParsedCertificate::try_from(certificate).and_then(|parsed| {
-            let all = self.algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, all)?;
+            let algorithms = self.algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
             verify_server_name(&parsed, name)
         });
         match result {
@@ -210,8 +224,9 @@ impl ServerCertVerifier for CertificateVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let usual = verify_tls12_signature(message, certificate, signature, &self.algorithms);
-        self.verify_signature(message, certificate, signature, usual)
+        let rustls_result =
+            verify_tls12_signature(message, certificate, signature, &self.algorithms);
+        self.verify_signature(message, certificate, signature, rustls_result)
     }
 
     fn verify_tls13_signature(
@@ -220,12 +235,13 @@ impl ServerCertVerifier for CertificateVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let usual = verify_tls13_signature(message, certificate, signature, &self.algorithms);
-        self.verify_signature(message, certificate, signature, usual)
+        let rustls_result =
+            verify_tls13_signature(message, certificate, signature, &self.algorithms);
+        self.verify_signature(message, certificate, signature, rustls_result)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        if self.has_short_key {
+        if self.trusts_only_short_keys {
             return vec![SignatureScheme::RSA_PKCS1_SHA256];
         }
         self.algorithms.supported_schemes()

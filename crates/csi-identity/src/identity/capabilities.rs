@@ -34,21 +34,31 @@ pub(crate) struct Capabilities {
 impl Capabilities {
     /// Returns the response to GetPluginCapabilities.
     pub(crate) fn to_response(&self) -> GetPluginCapabilitiesResponse {
-        let services = self.services.iter().map(|service| match service {
-            Service::Controller => service::Type::ControllerService,
-            Service::GroupController => service::Type::GroupControllerService,
-            Service::SnapshotMetadata => service::Type::SnapshotMetadataService,
-        });
-        let constraints =
-            self.accessibility_constraints.then_some(service::Type::VolumeAccessibilityConstraints);
-        let services = services
-            .chain(constraints)
-            .map(|service| Type::Service(plugin_capability::Service { r#type: service.into() }));
-        let expansion = self.expansion.map(|expansion| {
-            Type::VolumeExpansion(plugin_capability::VolumeExpansion { r#type: expansion.into() })
-        });
-        let capabilities = services.chain(expansion);
-        let capabilities = capabilities.map(|it| PluginCapability { r#type: Some(it) }).collect();
+        let mut capabilities = Vec::new();
+        for service in &self.services {
+            let service_type = match service {
+                Service::Controller => service::Type::ControllerService,
+                Service::GroupController => service::Type::GroupControllerService,
+                Service::SnapshotMetadata => service::Type::SnapshotMetadataService,
+            };
+            capabilities.push(service_capability(service_type));
+        }
+        if self.accessibility_constraints {
+            capabilities.push(service_capability(service::Type::VolumeAccessibilityConstraints));
+        }
+        if let Some(expansion) = self.expansion {
+            capabilities.push(expansion_capability(expansion));
+        }
         GetPluginCapabilitiesResponse { capabilities }
     }
+}
+
+fn service_capability(service_type: service::Type) -> PluginCapability {
+    let service = plugin_capability::Service { r#type: service_type.into() };
+    PluginCapability { r#type: Some(Type::Service(service)) }
+}
+
+fn expansion_capability(expansion: VolumeExpansion) -> PluginCapability {
+    let expansion = plugin_capability::VolumeExpansion { r#type: expansion.into() };
+    PluginCapability { r#type: Some(Type::VolumeExpansion(expansion)) }
 }

@@ -46,8 +46,8 @@ impl PluginInfo {
     pub fn add_to_manifest(&mut self, key: &str, value: &str) -> Result<(), InvalidValue> {
         let manifest = &mut self.0.manifest;
         manifest.insert(key.to_owned(), value.to_owned());
-        let len: usize = manifest.iter().map(|(key, value)| key.len() + value.len()).sum();
-        if len > Self::MAX_MANIFEST_LEN {
+        let total_len: usize = manifest.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if total_len > Self::MAX_MANIFEST_LEN {
             return Err(InvalidValue::new("manifest entry", key, "at most 4096 bytes in all"));
         }
         Ok(())
@@ -63,7 +63,7 @@ impl PluginInfo {
                 "driver name {name:?} has no domain, so another driver may use the same name"
             ));
         }
-        if name.contains(|c: char| c.is_ascii_uppercase()) {
+        if name.contains(|character: char| character.is_ascii_uppercase()) {
             warnings.push(format!(
                 "driver name {name:?} has upper-case letters, so Kubernetes refuses a CSIDriver \
                  object for it"
@@ -83,7 +83,8 @@ impl PluginInfo {
 #[doc(hidden)]
 pub fn is_semver(version: &str) -> bool {
     let version = version.strip_prefix('v').unwrap_or(version);
-    let numbers: Vec<_> = version.split(['-', '+']).next().unwrap_or("").split('.').collect();
+    let without_suffix = version.split(['-', '+']).next().unwrap_or("");
+    let numbers: Vec<&str> = without_suffix.split('.').collect();
     numbers.len() == 3 && numbers.iter().all(|number| number.parse::<u64>().is_ok())
 }
 
@@ -115,15 +116,15 @@ impl FromStr for PluginName {
         if name.is_empty() || name.len() > Self::MAX_LEN {
             return invalid("1 to 63 characters");
         }
-        let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
-        if !name.chars().all(|c| is_alphanumeric(c) || c == '-' || c == '.') {
+        let is_alphanumeric = |character: char| character.is_ascii_alphanumeric();
+        let is_allowed = |character| is_alphanumeric(character) || matches!(character, '-' | '.');
+        if !name.chars().all(is_allowed) {
             return invalid("only letters, digits, '-' and '.'");
         }
-        // Kubernetes is stricter than the specification: it checks each part between two dots.
-        if !name
-            .split('.')
-            .all(|part| part.starts_with(is_alphanumeric) && part.ends_with(is_alphanumeric))
-        {
+        // Kubernetes is stricter than the CSI specification: it checks each part between two dots.
+        let has_alphanumeric_ends =
+            |part: &str| part.starts_with(is_alphanumeric) && part.ends_with(is_alphanumeric);
+        if !name.split('.').all(has_alphanumeric_ends) {
             return invalid("each part between dots to start and end with a letter or digit");
         }
         Ok(Self(name.to_owned()))

@@ -75,7 +75,7 @@ impl Readiness {
     pub(crate) fn combine(self, other: Self) -> Self {
         use Readiness::{NotReady, Ready, Starting};
         match (self, other) {
-            (Ready, only) | (only, Ready) => only,
+            (Ready, worse) | (worse, Ready) => worse,
             (Starting(first), Starting(second)) => {
                 Starting(one_line(&format!("{first}; {second}")))
             }
@@ -107,10 +107,39 @@ impl Fault {
     }
 }
 
-/// The reason of a check without a result.
-pub(crate) const NOT_CHECKED: &str = "not checked yet";
-/// The reason of a driver that stops.
-pub(crate) const SHUTTING_DOWN: &str = "shutting down";
+/// The state of one part of a driver.
+#[derive(Debug, PartialEq)]
+pub(crate) enum PartState {
+    /// The part is a check that has no result yet. The driver waits for the result.
+    Unchecked,
+    /// The driver is shutting down, which makes Probe return an error.
+    ShuttingDown,
+    /// A check or the driver's code has reported this readiness for the part.
+    Reported(Readiness),
+}
+
+impl PartState {
+    /// Returns the readiness that Probe reports for a part in this state.
+    fn to_readiness(&self) -> Readiness {
+        match self {
+            Self::Unchecked => Readiness::waiting("not checked yet"),
+            Self::ShuttingDown => Readiness::broken("shutting down"),
+            Self::Reported(readiness) => readiness.clone(),
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        *self == Self::Reported(Readiness::Ready)
+    }
+}
+
+/// The readiness of the whole driver, and whether a restart may improve that readiness.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Assessment {
+    pub(crate) readiness: Readiness,
+    /// Whether restarting the driver may help, so that `/livez` should fail.
+    pub(crate) restart_helps: bool,
+}
 
 /// Collects the readiness of all parts of a driver: the parts that your code sets, and each
 /// background check. Clones share the same state.
@@ -131,24 +160,59 @@ pub struct ReadinessHandle(watch::Sender<ReadinessState>);
 /// The state that all clones of a [`ReadinessHandle`] share.
 #[derive(Debug)]
 struct ReadinessState {
-    parts: BTreeMap<String, Readiness>,
+    /// The state of each part of the driver, by the name of the part.
+    parts: BTreeMap<String, PartState>,
     /// The current faults, by the name of the affected part.
     faults: BTreeMap<String, Fault>,
-    /// Whether all parts were ready at the same time once. That ends the start.
-    started: bool,
-    created: Instant,
+    /// Whether the driver's startup is over. It ends when all parts are ready at the same time.
+    has_started: bool,
+    /// The time at which the driver's startup began.
+    created_at: Instant,
     /// How long the startup may take before the driver is reported as broken.
     startup_timeout: Option<Duration>,
     /// Whether Probe returns an error instead of `ready: false` during the startup.
     fail_while_starting: bool,
 }
 
+impl ReadinessState {
+    /// Returns the assessment of a driver that has waiting parts, but no broken parts.
+    fn assess_waiting(&self, reason: String) -> Assessment {
+        if self.has_started {
+            return Assessment { readiness: Readiness::waiting(reason), restart_helps: false };
+        }
+        if let Some(timeout) = self.startup_timeout
+            && self.created_at.elapsed() >= timeout
+        {
+            let timeout = humantime::format_duration(timeout);
+            let readiness = Readiness::broken(format!("still starting after {timeout}: {reason}"));
+            return Assessment { readiness, restart_helps: true };
+        }
+        if self.fail_while_starting {
+            return Assessment { readiness: Readiness::broken(reason), restart_helps: false };
+        }
+        Assessment { readiness: Readiness::waiting(reason), restart_helps: false }
+    }
+}
+
 impl ReadinessHandle {
     /// Sets the readiness of one part of the driver. You choose the name of the part.
     pub fn set(&self, part: &str, readiness: Readiness) {
-        let old = self.replace_part(part, Some(readiness.clone()));
-        // A part that stays broken may give another reason every few seconds.
-        if old.as_ref().map(discriminant) != Some(discriminant(&readiness)) {
+        self.set_and_log(part, PartState::Reported(readiness));
+    }
+
+    /// Marks the driver as shutting down, so that Probe returns an error.
+    pub(crate) fn set_shutting_down(&self) {
+        self.set_and_log("plugin", PartState::ShuttingDown);
+    }
+
+    /// Sets the state of a part, and logs a change between ready, waiting and broken.
+    fn set_and_log(&self, part: &str, part_state: PartState) {
+        let readiness = part_state.to_readiness();
+        let previous_state = self.replace_part(part, Some(part_state));
+        let previous = previous_state.as_ref().map(PartState::to_readiness);
+        // The reasons are not compared, because a broken part may report a new reason every few
+        // seconds.
+        if previous.as_ref().map(discriminant) != Some(discriminant(&readiness)) {
             tracing::info!(part, ?readiness, "readiness changed");
         }
     }
@@ -158,36 +222,44 @@ impl ReadinessHandle {
     pub(crate) fn replace_part(
         &self,
         part: &str,
-        readiness: Option<Readiness>,
-    ) -> Option<Readiness> {
-        let mut old = None;
+        part_state: Option<PartState>,
+    ) -> Option<PartState> {
+        let mut previous = None;
         self.0.send_modify(|state| {
-            old = match readiness {
-                Some(readiness) => state.parts.insert(part.to_owned(), readiness),
+            previous = match part_state {
+                Some(part_state) => state.parts.insert(part.to_owned(), part_state),
                 None => state.parts.remove(part),
             };
-            state.started |= state.parts.values().all(|part| *part == Readiness::Ready);
+            if state.parts.values().all(PartState::is_ready) {
+                state.has_started = true;
+            }
         });
-        old
+        previous
     }
 
     /// Sets or clears the fault of a part that the driver can work without. The driver stays ready.
     /// Probe, NodeGetStorageHealth and `csi-identity status` report the fault.
     pub fn set_fault(&self, part: &str, fault: Option<Fault>) {
         self.0.send_if_modified(|state| {
-            let old = match fault.clone() {
+            let previous = match fault.clone() {
                 Some(fault) => state.faults.insert(part.to_owned(), fault),
                 None => state.faults.remove(part),
             };
-            old != fault
+            previous != fault
         });
     }
 
     /// Returns all current faults as one line, or `None` if no part has a fault.
     pub(crate) fn fault_summary(&self) -> Option<String> {
         let state = self.0.borrow();
-        let faults = state.faults.iter().map(|(part, fault)| format!("{part}: {}", fault.reason()));
-        (!state.faults.is_empty()).then(|| one_line(&Vec::from_iter(faults).join("; ")))
+        if state.faults.is_empty() {
+            return None;
+        }
+        let mut descriptions = Vec::new();
+        for (part, fault) in &state.faults {
+            descriptions.push(format!("{part}: {}", fault.reason()));
+        }
+        Some(one_line(&descriptions.join("; ")))
     }
 
     /// Returns the name and fault of each unhealthy part, for NodeGetStorageHealth.
@@ -196,72 +268,66 @@ impl ReadinessHandle {
     /// the shutdown of the driver are omitted, because they say nothing about the storage.
     pub(crate) fn faulty_parts(&self) -> Vec<(String, Fault)> {
         let state = self.0.borrow();
-        let unready = state.parts.iter().filter_map(|(part, readiness)| match readiness {
-            Readiness::Starting(reason) | Readiness::NotReady(reason)
-                if ![NOT_CHECKED, SHUTTING_DOWN].contains(&reason.as_str()) =>
+        let mut faulty_parts = Vec::new();
+        for (part, part_state) in &state.parts {
+            if let PartState::Reported(readiness) = part_state
+                && let Some(reason) = readiness.reason()
             {
-                Some((part.clone(), Fault::Unreachable(reason.clone())))
+                faulty_parts.push((part.clone(), Fault::Unreachable(reason.to_owned())));
             }
-            _ => None,
-        });
-        unready.chain(state.faults.clone()).collect()
+        }
+        faulty_parts.extend(state.faults.clone());
+        faulty_parts
     }
 
     /// Returns the worst readiness of all parts, with the name and reason of each part in that
     /// state. A driver without parts is ready.
     pub fn get(&self) -> Readiness {
-        self.assess().0
+        self.assess().readiness
     }
 
-    /// The readiness, and whether restarting the driver may help.
-    pub(crate) fn assess(&self) -> (Readiness, bool) {
+    /// Returns the readiness of the whole driver, and whether restarting the driver may help.
+    pub(crate) fn assess(&self) -> Assessment {
         let state = self.0.borrow();
-        let (mut starting, mut broken) = (Vec::new(), Vec::new());
-        for (part, readiness) in &state.parts {
-            match readiness {
+        let mut waiting_reasons = Vec::new();
+        let mut broken_reasons = Vec::new();
+        for (part, part_state) in &state.parts {
+            match part_state.to_readiness() {
                 Readiness::Ready => {}
-                Readiness::Starting(reason) => starting.push(format!("{part}: {reason}")),
-                Readiness::NotReady(reason) => broken.push(format!("{part}: {reason}")),
+                Readiness::Starting(reason) => waiting_reasons.push(format!("{part}: {reason}")),
+                Readiness::NotReady(reason) => broken_reasons.push(format!("{part}: {reason}")),
             }
         }
-        if !broken.is_empty() {
-            return (Readiness::NotReady(one_line(&broken.join("; "))), true);
+        if !broken_reasons.is_empty() {
+            let readiness = Readiness::broken(one_line(&broken_reasons.join("; ")));
+            return Assessment { readiness, restart_helps: true };
         }
-        if starting.is_empty() {
-            return (Readiness::Ready, false);
+        if waiting_reasons.is_empty() {
+            return Assessment { readiness: Readiness::Ready, restart_helps: false };
         }
-        let reason = one_line(&starting.join("; "));
-        match state.startup_timeout {
-            _ if state.started => (Readiness::Starting(reason), false),
-            Some(timeout) if state.created.elapsed() >= timeout => {
-                let timeout = humantime::format_duration(timeout);
-                (Readiness::NotReady(format!("still starting after {timeout}: {reason}")), true)
-            }
-            _ if state.fail_while_starting => (Readiness::NotReady(reason), false),
-            _ => (Readiness::Starting(reason), false),
-        }
+        state.assess_waiting(one_line(&waiting_reasons.join("; ")))
     }
 
-    /// Tells `grpc.health.v1` whenever the readiness changes.
-    pub(crate) async fn report_to_grpc_health(self, health: HealthReporter) {
+    /// Updates the serving status of the `grpc.health.v1` service whenever the readiness changes.
+    pub(crate) async fn report_to_grpc_health(self, reporter: HealthReporter) {
         let mut changes = self.0.subscribe();
         loop {
             let status = match self.get() {
                 Readiness::Ready => ServingStatus::Serving,
                 _ => ServingStatus::NotServing,
             };
-            health.set_service_status("", status).await;
+            reporter.set_service_status("", status).await;
             if changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Calls a function now, and after each change of a part or a fault.
-    pub(crate) async fn on_change(&self, mut function: impl FnMut()) -> Infallible {
+    /// Calls `callback` once immediately, and again whenever a part or a fault changes.
+    pub(crate) async fn on_change(&self, mut callback: impl FnMut()) -> Infallible {
         let mut changes = self.0.subscribe();
         loop {
-            function();
+            callback();
             // `changed` cannot fail, because `self` holds the sender.
             _ = changes.changed().await;
         }
@@ -269,14 +335,12 @@ impl ReadinessHandle {
 
     /// Returns whether any check is still waiting for its first result.
     pub(crate) fn has_unchecked_part(&self) -> bool {
-        let is_unchecked =
-            |part: &Readiness| matches!(part, Readiness::Starting(reason) if reason == NOT_CHECKED);
-        self.0.borrow().parts.values().any(is_unchecked)
+        self.0.borrow().parts.values().any(|part_state| *part_state == PartState::Unchecked)
     }
 
     /// Returns whether the driver has been ready at least once, which ends its startup.
     pub(crate) fn has_started(&self) -> bool {
-        self.0.borrow().started
+        self.0.borrow().has_started
     }
 
     /// Sets how long the startup may take before the driver is reported as broken.
@@ -295,8 +359,8 @@ impl Default for ReadinessHandle {
         Self(watch::Sender::new(ReadinessState {
             parts: BTreeMap::new(),
             faults: BTreeMap::new(),
-            started: false,
-            created: Instant::now(),
+            has_started: false,
+            created_at: Instant::now(),
             startup_timeout: None,
             fail_while_starting: false,
         }))
@@ -307,11 +371,11 @@ impl Default for ReadinessHandle {
 mod tests {
     use super::*;
 
-    fn starting(reason: &str) -> Readiness {
+    fn waiting(reason: &str) -> Readiness {
         Readiness::Starting(reason.into())
     }
 
-    fn not_ready(reason: &str) -> Readiness {
+    fn broken(reason: &str) -> Readiness {
         Readiness::NotReady(reason.into())
     }
 
@@ -319,27 +383,28 @@ mod tests {
     fn the_driver_has_the_readiness_and_the_reasons_of_its_worst_parts() {
         let readiness = ReadinessHandle::default();
         assert_eq!(readiness.get(), Readiness::Ready);
-        readiness.set("driver", starting("reading\nvolumes"));
-        assert_eq!(readiness.get(), starting("driver: reading volumes"));
-        readiness.set("array", not_ready("connection refused"));
-        assert_eq!(readiness.get(), not_ready("array: connection refused"));
-        readiness.set("pool", not_ready("read-only"));
-        assert_eq!(readiness.get(), not_ready("array: connection refused; pool: read-only"));
+        readiness.set("driver", waiting("reading\nvolumes"));
+        assert_eq!(readiness.get(), waiting("driver: reading volumes"));
+        readiness.set("array", broken("connection refused"));
+        assert_eq!(readiness.get(), broken("array: connection refused"));
+        readiness.set("pool", broken("read-only"));
+        assert_eq!(readiness.get(), broken("array: connection refused; pool: read-only"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_startup_timeout_makes_a_waiting_driver_broken_unless_it_was_ready_before() {
         let readiness = ReadinessHandle::default();
         readiness.set_startup_timeout(Duration::from_secs(120));
-        readiness.set("driver", starting("reading volumes"));
-        assert_eq!(readiness.get(), starting("driver: reading volumes"));
+        readiness.set("driver", waiting("reading volumes"));
+        assert_eq!(readiness.get(), waiting("driver: reading volumes"));
         readiness.set_fail_while_starting();
-        assert_eq!(readiness.assess(), (not_ready("driver: reading volumes"), false));
+        let failing = broken("driver: reading volumes");
+        assert_eq!(readiness.assess(), Assessment { readiness: failing, restart_helps: false });
         tokio::time::advance(Duration::from_secs(120)).await;
-        let too_late = not_ready("still starting after 2m: driver: reading volumes");
-        assert_eq!(readiness.assess(), (too_late, true));
+        let too_late = broken("still starting after 2m: driver: reading volumes");
+        assert_eq!(readiness.assess(), Assessment { readiness: too_late, restart_helps: true });
         readiness.set("driver", Readiness::Ready);
-        readiness.set("driver", starting("reading volumes"));
-        assert_eq!(readiness.get(), starting("driver: reading volumes"));
+        readiness.set("driver", waiting("reading volumes"));
+        assert_eq!(readiness.get(), waiting("driver: reading volumes"));
     }
 }

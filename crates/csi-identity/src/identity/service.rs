@@ -8,6 +8,7 @@ use csi_proto::csi::v1::{
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+use super::readiness::Assessment;
 use crate::{Readiness, ReadinessHandle};
 
 /// The gRPC metadata key that a failed Probe sets if restarting the driver may help. The agent then
@@ -44,9 +45,12 @@ impl Identity for IdentityService {
     }
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
-        let (readiness, restart_helps) = self.readiness.assess();
-        // Sidecars wait after `ready: false`, but exit after an error.
-        if let Some(reason) = readiness.reason().filter(|_| readiness.is_broken()) {
+        let Assessment { readiness, restart_helps } = self.readiness.assess();
+        // Only a broken driver returns an error, because the upstream sidecars exit after an error.
+        // After `ready: false`, they wait.
+        if readiness.is_broken()
+            && let Some(reason) = readiness.reason()
+        {
             let mut status = Status::failed_precondition(format!("NOT_READY: {reason}"));
             if restart_helps {
                 status.metadata_mut().insert(RESTART_HELPS_KEY, MetadataValue::from_static("true"));
@@ -56,9 +60,8 @@ impl Identity for IdentityService {
         let ready = readiness == Readiness::Ready;
         let mut response = Response::new(ProbeResponse { ready: Some(ready) });
         if let Some(faults) = self.readiness.fault_summary() {
-            response
-                .metadata_mut()
-                .insert_bin(FAULTS_KEY, MetadataValue::from_bytes(faults.as_bytes()));
+            let value = MetadataValue::from_bytes(faults.as_bytes());
+            response.metadata_mut().insert_bin(FAULTS_KEY, value);
         }
         Ok(response)
     }

@@ -7,34 +7,49 @@ use std::fs;
 /// user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// The number of the field `utime` in `/proc/PID/stat`: the CPU time in user mode.
+const USER_TIME_FIELD: usize = 14;
+
+/// The number of the field `stime` in `/proc/PID/stat`: the CPU time in kernel mode.
+const KERNEL_TIME_FIELD: usize = 15;
+
+/// The number of the field `starttime` in `/proc/PID/stat`: the time from boot to process start.
+const START_TIME_FIELD: usize = 22;
+
 /// Appends the `process_*` metrics to `text`. A metric that cannot be read from `/proc` is omitted.
 pub(super) fn append_process_metrics(text: &mut String) {
-    let [stat, status, limits, system] = ["self/stat", "self/status", "self/limits", "stat"]
-        .map(|file| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default());
+    let read_proc_file = |file| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default();
+    let stat = read_proc_file("self/stat");
+    let status = read_proc_file("self/status");
+    let limits = read_proc_file("self/limits");
+    let system_stat = read_proc_file("stat");
+
     let seconds = |field| Some(stat_field(&stat, field)? / TICKS_PER_SECOND);
     let bytes = |name| Some(number_after(&status, name)? * 1024.0);
-    let cpu = seconds(14).zip(seconds(15)).map(|(user, kernel)| user + kernel);
-    let start = number_after(&system, "btime").zip(seconds(22)).map(|(boot, later)| boot + later);
+    let sum = |first: Option<f64>, second: Option<f64>| Some(first? + second?);
+    let cpu_time = sum(seconds(USER_TIME_FIELD), seconds(KERNEL_TIME_FIELD));
+    let boot_time = number_after(&system_stat, "btime");
+    let start_time = sum(boot_time, seconds(START_TIME_FIELD));
     let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
-    for (name, kind, help, value) in [
-        ("cpu_seconds_total", "counter", "User and system CPU time", cpu),
+    let max_open_files = number_after(&limits, "Max open files");
+
+    for (name, metric_type, help, value) in [
+        ("cpu_seconds_total", "counter", "User and system CPU time", cpu_time),
         ("resident_memory_bytes", "gauge", "Resident memory", bytes("VmRSS:")),
         ("virtual_memory_bytes", "gauge", "Virtual memory", bytes("VmSize:")),
         ("open_fds", "gauge", "Open file descriptors", open_files),
-        (
-            "max_fds",
-            "gauge",
-            "Limit of open file descriptors",
-            number_after(&limits, "Max open files"),
-        ),
-        ("start_time_seconds", "gauge", "Start time since the Unix epoch", start),
+        ("max_fds", "gauge", "Limit of open file descriptors", max_open_files),
+        ("start_time_seconds", "gauge", "Start time since the Unix epoch", start_time),
     ] {
         // A driver may export these metrics itself, and a name must not appear twice.
         let name = format!("process_{name}");
         if let Some(value) = value
             && !text.contains(&format!("\n{name}"))
         {
-            _ = writeln!(text, "# HELP {name} {help}.\n# TYPE {name} {kind}\n{name} {value}");
+            _ = writeln!(
+                text,
+                "# HELP {name} {help}.\n# TYPE {name} {metric_type}\n{name} {value}"
+            );
         }
     }
 }

@@ -13,15 +13,15 @@ use grpc_socket::{Listener, ServeOptions};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tonic::service::Routes;
 
 use super::{Declared, Options, Plugin};
-use crate::identity::readiness::SHUTTING_DOWN;
 use crate::identity::service::IdentityService;
 use crate::signals::until_signal;
 use crate::storage::default_node::NodeWithDefaults;
 use crate::storage::node_info::{node_topology_key, topology_warnings};
 use crate::storage::readiness_gate::reject_while_not_ready;
-use crate::{Agent, AgentOptions, Error, InvalidValue, Readiness, check_label};
+use crate::{Agent, AgentOptions, Error, InvalidValue, check_label};
 
 impl Plugin {
     /// Serves the driver until SIGTERM or SIGINT, then lets running calls finish. This is the usual
@@ -63,16 +63,16 @@ impl Plugin {
         let agent =
             Agent::bind_with_monitor(options.endpoint, options.agent, self.monitor()).await?;
         let agent = agent.in_driver_process().wait_for_readiness(self.readiness_wait);
-        let (stop, stopped) = oneshot::channel::<()>();
-        let stopped = async { _ = stopped.await };
-        let mut serving = std::pin::pin!(self.serve_grpc(listener, options.serve, stopped));
+        let (stop_sender, stop_receiver) = oneshot::channel::<()>();
+        let agent_stopped = async { _ = stop_receiver.await };
+        let mut server = std::pin::pin!(self.serve_grpc(listener, options.serve, agent_stopped));
         let agent_result = tokio::select! {
-            result = &mut serving => return result,
+            result = &mut server => return result,
             // The agent stops first, so that the kubelet deregisters the driver before gRPC stops.
             result = agent.run_until(shutdown) => result,
         };
-        drop(stop);
-        serving.await.and(agent_result)
+        drop(stop_sender);
+        server.await.and(agent_result)
     }
 
     /// Serves gRPC on an already bound socket until `shutdown` completes.
@@ -97,26 +97,25 @@ impl Plugin {
     /// Performs the setup steps that need the node ID or all declarations: adds the node's topology
     /// segment for local volumes, and adds the services that were passed to [`Plugin::with`].
     fn finish_setup(mut self) -> Result<Self, InvalidValue> {
+        let mut local_topology = None;
         if self.has_local_volumes {
             self = self.add_node_to_topology()?;
+            local_topology = self.node_info.accessible_topology.clone();
         }
-        let topology = self.node_info.accessible_topology.clone();
+        let default_fs_type =
+            self.storage_services.iter().find_map(|service| service.default_fs_type());
         let declared = Declared {
             expansion: self.capabilities.expansion,
-            default_fs_type: self
-                .libraries
-                .iter()
-                .find_map(|it| it.default_fs_type())
-                .map(Into::into),
-            local_topology: topology.filter(|_| self.has_local_volumes),
+            default_fs_type: default_fs_type.map(str::to_owned),
+            local_topology,
             node_capabilities: self.node_capabilities.clone(),
             locks: self.locks.clone(),
             has_health_calls: self.has_health_calls,
         };
-        for service in take(&mut self.libraries) {
+        for service in take(&mut self.storage_services) {
             self = service.add_to(self, &declared);
         }
-        if let Some(service) = self.added_twice {
+        if let Some(service) = self.duplicate_service {
             return Err(InvalidValue::new("service", service, "one, got two"));
         }
         Ok(self)
@@ -125,23 +124,22 @@ impl Plugin {
     /// Adds a topology segment whose value is the node ID, unless a segment already identifies the
     /// node.
     fn add_node_to_topology(self) -> Result<Self, InvalidValue> {
-        let node = self.node_info.node_id.clone();
-        if node.is_empty() {
+        let node_id = self.node_info.node_id.clone();
+        if node_id.is_empty() {
             let expected = "the name of this node, because volumes are local; set --node-id";
             return Err(InvalidValue::new("node ID", "", expected));
         }
         let segments = self.node_info.accessible_topology.clone().unwrap_or_default().segments;
-        // CSI wants one prefix for all keys. That of Kubernetes takes no further ones.
-        let own = segments.keys().next().map(|key| match key.split_once('/') {
-            Some((prefix, _)) => format!("{prefix}/node"),
-            None => "node".to_owned(),
-        });
-        let own = own.filter(|key| check_label(key, "x").is_ok());
-        let key = own.unwrap_or_else(|| node_topology_key(&self.info.0.name));
-        if segments.contains_key(&key) || segments.values().any(|value| *value == node) {
+        // CSI recommends one prefix for all topology keys, so the driver's prefix is preferred.
+        let key = segments
+            .keys()
+            .next()
+            .and_then(|existing_key| node_key_with_prefix_of(existing_key))
+            .unwrap_or_else(|| node_topology_key(&self.info.0.name));
+        if segments.contains_key(&key) || segments.values().any(|value| *value == node_id) {
             return Ok(self);
         }
-        self.topology(&key, &node)
+        self.topology(&key, &node_id)
     }
 
     /// Gives the driver's socket to the monitor, which cannot call Probe until it knows the socket.
@@ -180,39 +178,66 @@ impl Plugin {
             tracing::warn!("{warning}");
         }
         tracing::info!(plugin = %self.info.0.name, endpoint = %listener.endpoint(), "serving");
-        let Self { readiness, .. } = self;
-        let mut services = self.services.add_service(IdentityServer::new(IdentityService {
+        let readiness = self.readiness;
+        let identity = IdentityService {
             info: self.info.0,
             capabilities: self.capabilities.to_response(),
             readiness: readiness.clone(),
-        }));
-        let health = self.has_health_calls.then(|| readiness.clone());
-        let node = NodeWithDefaults { driver: self.node, info: self.node_info, readiness: health };
-        if node.driver.is_some() {
-            let (mut router, node) = (services.into_axum_router(), NodeServer::new(node));
-            for path in NodeWithDefaults::PATHS {
-                router = router.route_service(path, node.clone());
-            }
-            services = router.into();
-        } else if !node.info.node_id.is_empty() {
-            services = services.add_service(NodeServer::new(node));
-        }
+        };
+        let mut services = self.services.add_service(IdentityServer::new(identity));
+        let node = NodeWithDefaults {
+            driver: self.node,
+            info: self.node_info,
+            readiness: self.has_health_calls.then(|| readiness.clone()),
+        };
+        services = add_node_defaults(services, node);
         if self.gate_on_readiness {
             let gate = middleware::from_fn_with_state(readiness.clone(), reject_while_not_ready);
             services = services.into_axum_router().layer(gate).into();
         }
-        // Dropped at the end, which stops them.
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async { match self.checks.run().await {} });
+        // The tasks stop when this function returns and drops the set.
+        let mut background_tasks = JoinSet::new();
+        background_tasks.spawn(async { match self.checks.run().await {} });
         if self.grpc_health {
-            let (reporter, health) = tonic_health::server::health_reporter();
-            services = services.add_service(health);
-            tasks.spawn(readiness.clone().report_to_grpc_health(reporter));
+            let (reporter, health_service) = tonic_health::server::health_reporter();
+            services = services.add_service(health_service);
+            background_tasks.spawn(readiness.clone().report_to_grpc_health(reporter));
         }
         let shutdown = async {
             shutdown.await;
-            readiness.set("plugin", Readiness::broken(SHUTTING_DOWN));
+            readiness.set_shutting_down();
         };
-        Ok(grpc_socket::serve(listener, services.prepare(), options, shutdown).await?)
+        grpc_socket::serve(listener, services.prepare(), options, shutdown).await?;
+        Ok(())
     }
+}
+
+/// Routes the Node calls that have default implementations to `node`. A driver that has neither a
+/// Node service nor a node ID gets no Node routes.
+fn add_node_defaults(services: Routes, node: NodeWithDefaults) -> Routes {
+    if node.driver.is_some() {
+        // The driver's Node service is already in the router. These exact paths take precedence.
+        let mut router = services.into_axum_router();
+        let server = NodeServer::new(node);
+        for path in NodeWithDefaults::PATHS {
+            router = router.route_service(path, server.clone());
+        }
+        router.into()
+    } else if !node.info.node_id.is_empty() {
+        services.add_service(NodeServer::new(node))
+    } else {
+        services
+    }
+}
+
+/// Returns the topology key `PREFIX/node`, with the same prefix as `existing_key`. Returns `None`
+/// if Kubernetes reserves the prefix, because a kubelet cannot add new labels with a reserved
+/// prefix.
+fn node_key_with_prefix_of(existing_key: &str) -> Option<String> {
+    let key = match existing_key.split_once('/') {
+        Some((prefix, _)) => format!("{prefix}/node"),
+        None => "node".to_owned(),
+    };
+    // Only the key matters here, so any valid value will do.
+    check_label(&key, "x").is_ok().then_some(key)
 }

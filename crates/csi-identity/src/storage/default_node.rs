@@ -14,6 +14,7 @@ use crate::{Fault, NodeCapability, ReadinessHandle};
 /// The maximum number of entries in a NodeGetStorageHealth response. The API server rejects a
 /// CSINode with more entries.
 const MAX_HEALTH_ENTRIES: usize = 16;
+
 /// The length to which the reason of a storage health entry is truncated. The API server rejects a
 /// CSINode whose reasons are too long.
 const MAX_REASON_LEN: usize = 200;
@@ -55,7 +56,7 @@ impl Node for NodeWithDefaults {
         if let Some(driver) = &self.driver {
             match driver.node_get_info(request).await {
                 Err(status) if status.code() == Code::Unimplemented => {}
-                answer => return answer,
+                result => return result,
             }
         }
         if self.info.node_id.is_empty() {
@@ -69,12 +70,12 @@ impl Node for NodeWithDefaults {
         request: Request<NodeGetCapabilitiesRequest>,
     ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
         let Some(driver) = &self.driver else { return Ok(Response::new(Default::default())) };
-        let mut answer = driver.node_get_capabilities(request).await?;
-        let capabilities = &mut answer.get_mut().capabilities;
+        let mut response = driver.node_get_capabilities(request).await?;
+        let capabilities = &mut response.get_mut().capabilities;
         if self.readiness.is_some() && !capabilities.contains(&STORAGE_HEALTH_CAPABILITY) {
             capabilities.push(STORAGE_HEALTH_CAPABILITY);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn node_get_storage_health(
@@ -82,13 +83,14 @@ impl Node for NodeWithDefaults {
         request: Request<NodeGetStorageHealthRequest>,
     ) -> Result<Response<NodeGetStorageHealthResponse>, Status> {
         let Some(driver) = &self.driver else { return Err(Status::unimplemented("")) };
-        match (driver.node_get_storage_health(request).await, &self.readiness) {
-            (Err(status), Some(readiness)) if status.code() == Code::Unimplemented => {
-                let backend_health = health_entries(readiness.faulty_parts());
-                Ok(Response::new(NodeGetStorageHealthResponse { backend_health }))
-            }
-            (answer, _) => answer,
+        let result = driver.node_get_storage_health(request).await;
+        let is_unimplemented =
+            result.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
+        if is_unimplemented && let Some(readiness) = &self.readiness {
+            let backend_health = health_entries(readiness.faulty_parts());
+            return Ok(Response::new(NodeGetStorageHealthResponse { backend_health }));
         }
+        result
     }
 }
 
@@ -102,11 +104,16 @@ fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
             Fault::Unreachable(_) => StorageHealthErrorType::StorageUnreachable,
         };
         let mut reason = reason_from_part_name(&part);
-        if entries.iter().any(|it| it.reason == reason) {
+        if entries.iter().any(|entry| entry.reason == reason) {
             reason = format!("{reason}_{}", entries.len());
         }
-        let (status, message) = (status.into(), one_line(&format!("{part}: {}", fault.reason())));
-        entries.push(StorageBackendHealth { status, reason, message, volume_capability: None });
+        let message = one_line(&format!("{part}: {}", fault.reason()));
+        entries.push(StorageBackendHealth {
+            status: status.into(),
+            reason,
+            message,
+            volume_capability: None,
+        });
     }
     entries
 }
@@ -114,9 +121,14 @@ fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
 /// Converts the name of a part into a CamelCase reason that Kubernetes accepts. For example,
 /// `pool fast` becomes `PoolFast`.
 fn reason_from_part_name(part: &str) -> String {
-    let words = part.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
-    let mut reason: String = words.map(|it| it[..1].to_ascii_uppercase() + &it[1..]).collect();
-    if !reason.starts_with(|it: char| it.is_ascii_alphabetic()) {
+    let mut reason = String::new();
+    for word in part.split(|character: char| !character.is_ascii_alphanumeric()) {
+        if let Some((first_character, rest)) = word.split_at_checked(1) {
+            reason.push_str(&first_character.to_ascii_uppercase());
+            reason.push_str(rest);
+        }
+    }
+    if !reason.starts_with(|character: char| character.is_ascii_alphabetic()) {
         reason.insert_str(0, "Check");
     }
     reason.truncate(MAX_REASON_LEN);
@@ -130,13 +142,18 @@ mod tests {
     #[test]
     fn health_entries_have_unique_camel_case_reasons_and_stay_within_the_api_limits() {
         let parts = ["pool fast-1", "pool fast 1", "10.0.0.1", "阵列"];
-        let parts = parts.map(|it| (it.to_owned(), Fault::Degraded("full".into())));
+        let parts = parts.map(|name| (name.to_owned(), Fault::Degraded("full".into())));
         let reasons =
-            Vec::from_iter(health_entries(parts.to_vec()).into_iter().map(|it| it.reason));
+            Vec::from_iter(health_entries(parts.to_vec()).into_iter().map(|entry| entry.reason));
         assert_eq!(reasons, ["PoolFast1", "PoolFast1_1", "Check10001", "Check"]);
 
-        let long = health_entries(vec![("x".repeat(2000), Fault::Degraded("full".into())); 20]);
-        assert_eq!(long.len(), 16);
-        assert!(long.iter().all(|it| it.reason.len() <= 256 && it.message.len() <= 1024));
+        let long_entries =
+            health_entries(vec![("x".repeat(2000), Fault::Degraded("full".into())); 20]);
+        assert_eq!(long_entries.len(), 16);
+        assert!(
+            long_entries
+                .iter()
+                .all(|entry| entry.reason.len() <= 256 && entry.message.len() <= 1024)
+        );
     }
 }

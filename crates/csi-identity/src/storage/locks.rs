@@ -39,32 +39,35 @@ impl Locks {
         Ok(Lock { _exclusive: Some(guard), _shared: None })
     }
 
-    /// Takes the exclusive lock, and waits for it if necessary.
+    /// Takes the exclusive lock on a volume or snapshot, and waits up to `max_wait` for the lock.
     ///
     /// # Errors
     ///
-    /// ABORTED if another call still has a lock after `wait`.
-    pub async fn lock(&self, id: &str, wait: Duration) -> Result<Lock, Status> {
-        if wait.is_zero() {
+    /// Returns ABORTED if another call still holds a lock on `id` after `max_wait`.
+    pub async fn lock(&self, id: &str, max_wait: Duration) -> Result<Lock, Status> {
+        if max_wait.is_zero() {
             return self.try_lock(id);
         }
-        let guard = timeout(wait, self.get_or_create(id).write_owned())
-            .await
-            .map_err(|_| in_use_error(id))?;
+        let acquire = self.get_or_create(id).write_owned();
+        let guard = timeout(max_wait, acquire).await.map_err(|_| in_use_error(id))?;
         Ok(Lock { _exclusive: Some(guard), _shared: None })
     }
 
-    /// Takes a lock that several calls can have at once, such as all that copy one volume.
+    /// Takes a shared lock on a volume or snapshot. Several calls can hold the shared lock at the
+    /// same time, for example all calls that clone one volume.
     ///
     /// # Errors
     ///
-    /// ABORTED if another call still has the exclusive lock after `wait`.
-    pub async fn share(&self, id: &str, wait: Duration) -> Result<Lock, Status> {
-        let guard = match wait {
-            Duration::ZERO => self.get_or_create(id).try_read_owned().ok(),
-            _ => timeout(wait, self.get_or_create(id).read_owned()).await.ok(),
+    /// Returns ABORTED if another call still holds the exclusive lock on `id` after `max_wait`.
+    pub async fn share(&self, id: &str, max_wait: Duration) -> Result<Lock, Status> {
+        let lock = self.get_or_create(id);
+        let guard = if max_wait.is_zero() {
+            lock.try_read_owned().ok()
+        } else {
+            timeout(max_wait, lock.read_owned()).await.ok()
         };
-        Ok(Lock { _exclusive: None, _shared: Some(guard.ok_or_else(|| in_use_error(id))?) })
+        let guard = guard.ok_or_else(|| in_use_error(id))?;
+        Ok(Lock { _exclusive: None, _shared: Some(guard) })
     }
 
     /// Returns the lock for `id`, and adds the lock to the table if it is missing.

@@ -68,17 +68,20 @@ impl<S, C> ManagedService<S, C> {
     /// the source that the call copies. Only the exclusive lock is awaited, for up to `max_wait`.
     async fn lock_volumes(
         &self,
-        changed: Option<&str>,
-        copied: Option<&str>,
-        wait: Duration,
+        changed_id: Option<&str>,
+        source_id: Option<&str>,
+        max_wait: Duration,
     ) -> Result<Vec<Lock>, Status> {
-        let (Some(locks), Some(changed)) = (&self.locks, changed) else { return Ok(Vec::new()) };
-        let mut held = vec![locks.lock(changed, wait).await?];
-        // A snapshot may have the name of its volume.
-        if let Some(copied) = copied.filter(|copied| *copied != changed) {
-            held.push(locks.share(copied, Duration::ZERO).await?);
+        let Some(locks) = &self.locks else { return Ok(Vec::new()) };
+        let Some(changed_id) = changed_id else { return Ok(Vec::new()) };
+        let mut held_locks = vec![locks.lock(changed_id, max_wait).await?];
+        // A snapshot may have the same name as its source volume, and locks are not reentrant.
+        if let Some(source_id) = source_id
+            && source_id != changed_id
+        {
+            held_locks.push(locks.share(source_id, Duration::ZERO).await?);
         }
-        Ok(held)
+        Ok(held_locks)
     }
 }
 
@@ -131,20 +134,27 @@ macro_rules! impl_managed_service {
                     return Err(Status::unimplemented(reason));
                 })?
                 tracing::debug!(call = name, request = ?request.get_ref(), "call started");
-                let fields: &[(&str, &dyn RequestField)] =
+
+                // Each of these values is empty, `None` or zero if its clause is absent.
+                let required_fields: &[(&str, &dyn RequestField)] =
                     &[$($((stringify!($required), &request.get_ref().$required)),+)?];
-                let changed = None::<&str> $(.or(request.get_ref().$changed.lock_key()))?;
-                let copied = None::<&str> $(.or(request.get_ref().$copied.lock_key()))?;
-                let volumes = Vec::from_iter(changed.into_iter().chain(copied)).join(" ");
-                let (start, wait) = (Instant::now(), Duration::ZERO $(.max($wait))?);
-                let lock = match check_required_fields(fields) {
-                    Ok(()) => self.lock_volumes(changed, copied, wait).await,
-                    Err(error) => Err(error),
+                let changed_id = None::<&str> $(.or(request.get_ref().$changed.lock_key()))?;
+                let source_id = None::<&str> $(.or(request.get_ref().$copied.lock_key()))?;
+                let max_wait = Duration::ZERO $(.max($wait))?;
+
+                let volumes = Vec::from_iter(changed_id.into_iter().chain(source_id)).join(" ");
+                let start = Instant::now();
+                let lock_result = match check_required_fields(required_fields) {
+                    Ok(()) => self.lock_volumes(changed_id, source_id, max_wait).await,
+                    Err(status) => Err(status),
                 };
-                let lock = lock.inspect_err(|status| log_call(name, "", start.elapsed(), Some(status)))?;
+                let held_locks = lock_result
+                    .inspect_err(|status| log_call(name, "", start.elapsed(), Some(status)))?;
+
                 let service = Arc::clone(&self.service);
-                let result = run_on_thread(name, volumes, lock, async move || service.$method(request).await).await;
-                $(if result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented) {
+                let method = async move || service.$method(request).await;
+                let result = run_on_thread(name, volumes, held_locks, method).await;
+                $(if result.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
                     return Ok(Response::new($default));
                 })?
                 result
@@ -290,29 +300,29 @@ impl_managed_service! {
 async fn run_on_thread<T: Send + 'static, F: Future<Output = Result<Response<T>, Status>>>(
     name: &'static str,
     volumes: String,
-    lock: Vec<Lock>,
+    held_locks: Vec<Lock>,
     method: impl FnOnce() -> F + Send + 'static,
 ) -> Result<Response<T>, Status> {
     let runtime = Handle::current();
-    let (sender, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let start = Instant::now();
-    // For most codes, Kubernetes assumes that nothing has happened, and cleans nothing up. So these
-    // errors have one for which it repeats the call.
-    let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
+    let spawn_result = thread::Builder::new().name(name.to_owned()).spawn(move || {
         let result = runtime.block_on(method());
         log_call(name, &volumes, start.elapsed(), result.as_ref().err());
-        // First, so that the caller's next call finds the volume free.
-        drop(lock);
+        // Unlock before responding, so that the caller's next call finds the volume unlocked.
+        drop(held_locks);
         // Sending fails if the caller has timed out or disconnected.
         let _ = sender.send(result);
     });
-    thread.map_err(|error| Status::unavailable(format!("cannot run {name}: {error}")))?;
-    match timeout(CALL_TIMEOUT, result).await {
+    // The errors below use UNAVAILABLE and DEADLINE_EXCEEDED, so that Kubernetes retries the call.
+    // For most other codes, Kubernetes assumes that nothing has happened and cleans nothing up.
+    spawn_result.map_err(|error| Status::unavailable(format!("cannot run {name}: {error}")))?;
+    match timeout(CALL_TIMEOUT, receiver).await {
         Ok(Ok(result)) => result,
-        Ok(Err(_)) => Err(Status::unavailable(format!("{name} panicked"))),
-        Err(_) => {
-            let limit = humantime::format_duration(CALL_TIMEOUT);
-            Err(Status::deadline_exceeded(format!("{name} is still running after {limit}")))
+        Ok(Err(_sender_dropped)) => Err(Status::unavailable(format!("{name} panicked"))),
+        Err(_elapsed) => {
+            let timeout = humantime::format_duration(CALL_TIMEOUT);
+            Err(Status::deadline_exceeded(format!("{name} is still running after {timeout}")))
         }
     }
 }
@@ -343,16 +353,16 @@ mod tests {
     async fn a_hanging_method_returns_deadline_exceeded_and_keeps_its_volume_locked() {
         let locks = Locks::default();
         let lock = async || locks.lock("volume-1", Duration::ZERO).await;
-        let (release, hangs) = mpsc::channel::<()>();
-        let (ended, end) = oneshot::channel::<()>();
+        let (release, wait_for_release) = mpsc::channel::<()>();
+        let (end_guard, method_ended) = oneshot::channel::<()>();
         // The test's clock is paused, so the timeout expires immediately.
         let result = run_on_thread(
             "NodeStageVolume",
             String::new(),
             vec![lock().await.unwrap()],
             async move || {
-                let _ended = ended;
-                let _ = hangs.recv();
+                let _end_guard = end_guard;
+                let _ = wait_for_release.recv();
                 Ok(Response::new(()))
             },
         );
@@ -364,7 +374,7 @@ mod tests {
         assert_eq!(lock().await.err().unwrap().code(), Code::Aborted);
 
         drop(release);
-        let _ = end.await;
+        let _ = method_ended.await;
         while lock().await.is_err() {
             thread::yield_now();
         }
@@ -373,13 +383,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn publish_calls_wait_for_the_volume_lock_and_return_aborted_after_the_timeout() {
         let locks = Locks::default();
-        let hold = async |seconds| {
-            let _lock =
-                locks.lock("volume-1", PUBLISH_LOCK_TIMEOUT).await.map_err(|it| it.code())?;
+        let hold_lock_for = async |seconds| {
+            let _lock = locks
+                .lock("volume-1", PUBLISH_LOCK_TIMEOUT)
+                .await
+                .map_err(|status| status.code())?;
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             Ok(())
         };
-        let answers = tokio::join!(biased; hold(5), hold(5), hold(60), hold(1));
-        assert_eq!(answers, (Ok(()), Ok(()), Ok(()), Err(Code::Aborted)));
+        let results = tokio::join!(biased; hold_lock_for(5), hold_lock_for(5), hold_lock_for(60), hold_lock_for(1));
+        assert_eq!(results, (Ok(()), Ok(()), Ok(()), Err(Code::Aborted)));
     }
 }

@@ -78,74 +78,93 @@ impl Mounts {
 
     /// Returns the mount that contains `path`. Mounts that are hidden by another mount are ignored.
     pub fn above(&self, path: &Path) -> Option<&Mount> {
-        let mut candidates: Vec<_> = self.iter().filter(|it| path.starts_with(&it.point)).collect();
-        let mut top: Option<&Mount> = None;
+        let mut candidates: Vec<&Mount> =
+            self.iter().filter(|mount| path.starts_with(&mount.point)).collect();
+        let mut current: Option<&Mount> = None;
         // Walk the path as the kernel does: always enter the mount with the shortest mount point.
         // Among mounts at the same mount point, the newest mount wins, so the search is reversed.
         loop {
-            let is_next = |mount: &Mount| match top {
-                Some(top) if mount.parent == top.id => true,
-                _ => {
-                    top.is_none_or(|top| mount.point.starts_with(&top.point))
-                        && !self.iter().any(|it| it.id == mount.parent && it.id != mount.id)
-                }
-            };
-            let next = candidates.iter().enumerate().rev().filter(|(_, mount)| is_next(mount));
-            match next.min_by_key(|(_, mount)| mount.point.as_os_str().len()) {
-                Some((index, _)) => top = Some(candidates.remove(index)),
-                None => return top,
+            let newest_first = candidates.iter().enumerate().rev();
+            let next = newest_first
+                .filter(|(_, mount)| self.is_reachable_from(current, mount))
+                .min_by_key(|(_, mount)| mount.point.as_os_str().len());
+            match next {
+                Some((index, _)) => current = Some(candidates.remove(index)),
+                None => return current,
             }
         }
+    }
+
+    /// Returns whether a path lookup that has reached the mount `current` can enter `mount` next.
+    /// `current` is `None` at the start of the lookup.
+    fn is_reachable_from(&self, current: Option<&Mount>, mount: &Mount) -> bool {
+        if let Some(current) = current {
+            if mount.parent == current.id {
+                return true;
+            }
+            if !mount.point.starts_with(&current.point) {
+                return false;
+            }
+        }
+        // A mount without a known parent, such as the root mount, is placed by its mount point.
+        let has_known_parent =
+            self.iter().any(|other| other.id == mount.parent && other.id != mount.id);
+        !has_known_parent
     }
 }
 
 impl Mount {
     /// Returns whether this mount has a per-mount option, such as `ro` or `noexec`.
     pub fn has_option(&self, option: &str) -> bool {
-        self.options.split(',').any(|it| it == option)
+        self.options.split(',').any(|entry| entry == option)
     }
 
     /// Returns whether the mounted filesystem has an option. A filesystem option applies to all
     /// mounts of that filesystem.
     pub fn has_fs_option(&self, option: &str) -> bool {
-        self.fs_options.split(',').any(|it| it == option)
+        self.fs_options.split(',').any(|entry| entry == option)
     }
 
     /// Returns whether the mounted filesystem has an option of the form `name=VALUE`, such as
     /// `context=...`.
     pub fn has_fs_value(&self, name: &str) -> bool {
-        self.fs_options.split(',').any(|it| it.split_once('=').is_some_and(|it| it.0 == name))
+        let mut assignments = self.fs_options.split(',').filter_map(|entry| entry.split_once('='));
+        assignments.any(|(key, _value)| key == name)
     }
 
     /// Parses one line of `mountinfo`, or returns `None` if the line is malformed. An example is
     /// `36 35 98:0 /sub /mnt rw,noatime shared:1 - ext3 /dev/root rw`.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.split(|byte| *byte == b' ');
-        let mut text = || str::from_utf8(fields.next()?).ok();
-        let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
-        let device = text()?.split_once(':')?;
-        let device = makedev(device.0.parse().ok()?, device.1.parse().ok()?);
+        let mut next_text = || str::from_utf8(fields.next()?).ok();
+        let id = next_text()?.parse().ok()?;
+        let parent = next_text()?.parse().ok()?;
+        let (major, minor) = next_text()?.split_once(':')?;
+        let device = makedev(major.parse().ok()?, minor.parse().ok()?);
         #[cfg(not(target_os = "linux"))]
         let device = u64::from(device.cast_unsigned());
-        let (root, point, options) = (fields.next()?, fields.next()?, fields.next()?);
-        // The number of these fields varies.
-        let more = fields.by_ref().take_while(|field| *field != b"-");
-        let is_shared = more.filter(|field| field.starts_with(b"shared:")).count() > 0;
-        let fs_type = str::from_utf8(fields.next()?).ok()?.to_owned();
-        let [root, point, source] = [root, point, fields.next().unwrap_or_default()].map(unescape);
-        let [options, fs_options] = [options, fields.next().unwrap_or_default()]
-            .map(|it| String::from_utf8_lossy(it).into());
+        let root = fields.next()?;
+        let point = fields.next()?;
+        let options = fields.next()?;
+        // The number of optional fields varies, and a hyphen follows the last optional field.
+        let mut is_shared = false;
+        for optional_field in fields.by_ref().take_while(|field| *field != b"-") {
+            is_shared |= optional_field.starts_with(b"shared:");
+        }
+        let fs_type = str::from_utf8(fields.next()?).ok()?;
+        let source = fields.next().unwrap_or_default();
+        let fs_options = fields.next().unwrap_or_default();
         Some(Self {
             id,
             parent,
             device,
-            root,
-            point,
-            fs_type,
+            root: unescape(root),
+            point: unescape(point),
+            fs_type: fs_type.to_owned(),
             is_shared,
-            source,
-            options,
-            fs_options,
+            source: unescape(source),
+            options: String::from_utf8_lossy(options).into_owned(),
+            fs_options: String::from_utf8_lossy(fs_options).into_owned(),
         })
     }
 }
@@ -155,13 +174,22 @@ impl Mount {
 fn unescape(text: &[u8]) -> PathBuf {
     let mut path = Vec::with_capacity(text.len());
     let mut rest = text;
-    while let Some((&first, others)) = rest.split_first() {
-        let code = rest.get(1..4).filter(|_| first == b'\\');
-        let code = code.and_then(|code| u8::from_str_radix(str::from_utf8(code).ok()?, 8).ok());
-        path.push(code.unwrap_or(first));
-        rest = if code.is_some() { &rest[4..] } else { others };
+    while let Some((&first_byte, after_first_byte)) = rest.split_first() {
+        if let Some(escaped_byte) = parse_octal_escape(rest) {
+            path.push(escaped_byte);
+            rest = &rest[4..];
+        } else {
+            path.push(first_byte);
+            rest = after_first_byte;
+        }
     }
     OsString::from_vec(path).into()
+}
+
+/// Returns the escaped byte if `text` starts with a backslash and three octal digits.
+fn parse_octal_escape(text: &[u8]) -> Option<u8> {
+    let digits = text.strip_prefix(b"\\")?.get(..3)?;
+    u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()
 }
 
 #[cfg(test)]
@@ -189,8 +217,10 @@ mod tests {
         assert_eq!(Mount::parse(line), Some(expected));
         let line = b"36 35 98:0 / / rw master:1 - ext3 /dev/root rw shared:1";
         assert!(!Mount::parse(line).unwrap().is_shared);
-        for odd in ["", "36 35", "36 35 98:0 /", "36 35 98:0 / / rw", "36 35 98 / / rw - ext3"] {
-            assert_eq!(Mount::parse(odd.as_bytes()), None, "{odd}");
+        for malformed in
+            ["", "36 35", "36 35 98:0 /", "36 35 98:0 / / rw", "36 35 98 / / rw - ext3"]
+        {
+            assert_eq!(Mount::parse(malformed.as_bytes()), None, "{malformed}");
         }
     }
 
@@ -236,7 +266,7 @@ odd line
             ("/stack", Some(8), 8),
             ("/stack/below", None, 8),
         ] {
-            assert_eq!(mounts.at(path.as_ref()).map(|it| it.id), at, "{path}");
+            assert_eq!(mounts.at(path.as_ref()).map(|mount| mount.id), at, "{path}");
             assert_eq!(mounts.above(path.as_ref()).unwrap().id, above, "{path}");
         }
     }

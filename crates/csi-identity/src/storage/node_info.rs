@@ -38,7 +38,7 @@ const KUBELET_LABELS: [&str; 11] = [
 pub fn check_label(key: &str, value: &str) -> Result<(), InvalidValue> {
     check_label_syntax(key, value)?;
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-    let is_in = |parent| domain.strip_suffix(parent).is_some_and(ends_a_label);
+    let is_in = |parent| is_same_or_subdomain(domain, parent);
     let is_reserved = is_in("kubernetes.io") || is_in("k8s.io");
     let is_for_kubelets = is_in("kubelet.kubernetes.io") || is_in("node.kubernetes.io");
     if is_reserved && !is_for_kubelets && !KUBELET_LABELS.contains(&key) {
@@ -92,19 +92,22 @@ pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     if node.node_id.is_empty() || node.node_id.len() > 256 {
         return Err(InvalidValue::new("node ID", &node.node_id, "1 to 256 bytes"));
     }
-    let mut topology = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
-    topology.try_for_each(|(key, value)| check_label_syntax(key, value))
+    for (key, value) in topology_segments(node) {
+        check_label_syntax(key, value)?;
+    }
+    Ok(())
 }
 
 /// Returns the topology segments that a kubelet may not add to its Node, as sorted `key=value`
 /// strings. The kubelet still registers the driver if the Node already has these labels.
 #[doc(hidden)]
 pub fn reserved_labels(node: &NodeGetInfoResponse) -> Vec<String> {
-    let segments = node.accessible_topology.iter().flat_map(|topology| &topology.segments);
-    let reserved = segments.filter(|(key, value)| {
-        check_label_syntax(key, value).is_ok() && check_label(key, value).is_err()
-    });
-    let mut labels = Vec::from_iter(reserved.map(|(key, value)| format!("{key}={value}")));
+    let mut labels = Vec::new();
+    for (key, value) in topology_segments(node) {
+        if check_label_syntax(key, value).is_ok() && check_label(key, value).is_err() {
+            labels.push(format!("{key}={value}"));
+        }
+    }
     labels.sort();
     labels
 }
@@ -121,8 +124,8 @@ pub(crate) fn node_topology_key(driver: &str) -> String {
 /// although Kubernetes accepts them.
 pub(crate) fn topology_warnings(node: &NodeGetInfoResponse) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (key, value) in node.accessible_topology.iter().flat_map(|it| &it.segments) {
-        if key.find('/').is_some_and(|len| len > 63) {
+    for (key, value) in topology_segments(node) {
+        if key.find('/').is_some_and(|prefix_len| prefix_len > 63) {
             warnings.push(format!("topology key {key:?} has a prefix of more than 63 characters"));
         }
         if value.is_empty() {
@@ -130,37 +133,48 @@ pub(crate) fn topology_warnings(node: &NodeGetInfoResponse) -> Vec<String> {
         }
     }
     warnings.sort();
-    warnings.extend(reserved_labels(node).iter().map(|label| {
-        format!("a kubelet may not add the label {label}; the Node has to have it already")
-    }));
+    for label in reserved_labels(node) {
+        warnings.push(format!(
+            "a kubelet may not add the label {label}; the Node has to have it already"
+        ));
+    }
     warnings
 }
 
-/// Whether what stands before a parent domain makes it a subdomain, or is nothing.
-fn ends_a_label(rest: &str) -> bool {
-    rest.is_empty() || rest.ends_with('.')
+/// Returns the key and value of each topology segment in a NodeGetInfo response.
+fn topology_segments(node: &NodeGetInfoResponse) -> impl Iterator<Item = (&String, &String)> {
+    node.accessible_topology.iter().flat_map(|topology| &topology.segments)
+}
+
+/// Returns whether `domain` equals `parent` or is a subdomain of `parent`.
+fn is_same_or_subdomain(domain: &str, parent: &str) -> bool {
+    let Some(prefix) = domain.strip_suffix(parent) else { return false };
+    prefix.is_empty() || prefix.ends_with('.')
 }
 
 /// Returns whether `text` is a lower-case DNS name, as Kubernetes requires before the slash of a
 /// label key.
 fn is_domain(text: &str) -> bool {
-    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    text.len() <= 253
-        && text.split('.').all(|part| {
-            part.starts_with(is_alphanumeric)
-                && part.ends_with(is_alphanumeric)
-                && part.chars().all(|c| is_alphanumeric(c) || c == '-')
-        })
+    let is_alphanumeric =
+        |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
+    let is_valid_part = |part: &str| {
+        part.starts_with(is_alphanumeric)
+            && part.ends_with(is_alphanumeric)
+            && part.chars().all(|character| is_alphanumeric(character) || character == '-')
+    };
+    text.len() <= 253 && text.split('.').all(is_valid_part)
 }
 
 /// Returns whether `text` is a valid value of a Kubernetes label. The value may be empty.
 fn is_label_value(text: &str) -> bool {
-    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
-    text.is_empty()
-        || text.len() <= 63
-            && text.starts_with(is_alphanumeric)
-            && text.ends_with(is_alphanumeric)
-            && text.chars().all(|c| is_alphanumeric(c) || "-_.".contains(c))
+    if text.is_empty() {
+        return true;
+    }
+    let is_alphanumeric = |character: char| character.is_ascii_alphanumeric();
+    text.len() <= 63
+        && text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.chars().all(|character| is_alphanumeric(character) || "-_.".contains(character))
 }
 
 #[cfg(test)]
@@ -172,7 +186,8 @@ mod tests {
     #[test]
     fn the_node_topology_key_is_lower_case_and_omits_topology_for_a_long_driver_name() {
         assert_eq!(node_topology_key("Disk.acme.io"), "topology.disk.acme.io/node");
-        let (fits, long) = ("a".repeat(54), "a".repeat(63));
+        let fits = "a".repeat(54);
+        let long = "a".repeat(63);
         assert_eq!(node_topology_key(&fits), format!("topology.{fits}/node"));
         assert_eq!(node_topology_key(&long), format!("{long}/node"));
     }

@@ -28,13 +28,13 @@ pub(crate) async fn reject_while_not_ready(
 /// read capabilities or health. If a health call failed, the kubelet would keep showing the last
 /// good health.
 fn needs_readiness(path: &str) -> bool {
-    let call = path.strip_prefix("/csi.v1.").and_then(|path| path.split_once('/'));
-    call.is_some_and(|(service, method)| {
-        service != "Identity"
-            && !method.contains("Unpublish")
-            && !method.contains("Unstage")
-            && !method.ends_with("GetCapabilities")
-            && !method.ends_with("Health")
-            && method != "NodeGetInfo"
-    })
+    let Some(csi_call) = path.strip_prefix("/csi.v1.") else { return false };
+    let Some((service, method)) = csi_call.split_once('/') else { return false };
+    let is_always_allowed = service == "Identity"
+        || method.contains("Unpublish")
+        || method.contains("Unstage")
+        || method.ends_with("GetCapabilities")
+        || method.ends_with("Health")
+        || method == "NodeGetInfo";
+    !is_always_allowed
 }

@@ -32,13 +32,19 @@ impl RequestField for VolumeCapability {
             return Some("has no access type");
         }
         let mode = self.access_mode.unwrap_or_default().mode();
-        (mode == volume_capability::access_mode::Mode::Unknown).then_some("has no access mode")
+        if mode == volume_capability::access_mode::Mode::Unknown {
+            return Some("has no access mode");
+        }
+        None
     }
 }
 
 impl RequestField for Option<VolumeCapability> {
     fn problem(&self) -> Option<&'static str> {
-        self.as_ref().map_or(Some("is missing"), RequestField::problem)
+        match self {
+            Some(capability) => capability.problem(),
+            None => Some("is missing"),
+        }
     }
 }
 
@@ -64,18 +70,21 @@ impl RequestField for Option<VolumeContentSource> {
     }
 
     fn lock_key(&self) -> Option<&str> {
-        Some(match self.as_ref()?.r#type.as_ref()? {
-            Source::Snapshot(source) => &source.snapshot_id,
-            Source::Volume(source) => &source.volume_id,
-        })
+        let content_source = self.as_ref()?;
+        match content_source.r#type.as_ref()? {
+            Source::Snapshot(source) => Some(&source.snapshot_id),
+            Source::Volume(source) => Some(&source.volume_id),
+        }
     }
 }
 
 /// Returns INVALID_ARGUMENT for the first required field that is missing or incomplete. Each entry
 /// of `fields` is the name and the value of a field.
 pub(super) fn check_required_fields(fields: &[(&str, &dyn RequestField)]) -> Result<(), Status> {
-    match fields.iter().find_map(|(name, field)| Some((name, field.problem()?))) {
-        Some((name, problem)) => Err(Status::invalid_argument(format!("{name} {problem}"))),
-        None => Ok(()),
+    for (name, field) in fields {
+        if let Some(problem) = field.problem() {
+            return Err(Status::invalid_argument(format!("{name} {problem}")));
+        }
     }
+    Ok(())
 }

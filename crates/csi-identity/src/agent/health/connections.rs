@@ -35,14 +35,18 @@ impl BusyFlag {
     pub(super) fn set_busy(&self, is_busy: bool) {
         self.0.store(is_busy, Ordering::Relaxed);
     }
+
+    fn is_busy(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// An open HTTP connection, with the data that decides whether to evict the connection.
 struct OpenConnection {
-    /// Its IP address, as a number that is quick to compare.
-    client: u128,
-    accepted: Instant,
-    activity: BusyFlag,
+    /// The client's IP address, as a number that is quick to compare.
+    client_ip: u128,
+    accepted_at: Instant,
+    busy_flag: BusyFlag,
     /// The task that serves the connection. Aborting the task closes the connection.
     task: AbortHandle,
 }
@@ -50,18 +54,24 @@ struct OpenConnection {
 /// Opens a TCP listener on `host:port`. An empty host or `0.0.0.0` accepts both IPv4 and IPv6, as
 /// it does in the upstream sidecars and other Go programs.
 pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
-    let listener = match address.strip_prefix(':').or(address.strip_prefix("0.0.0.0:")) {
+    let wildcard_port = address.strip_prefix(':').or(address.strip_prefix("0.0.0.0:"));
+    let listener = match wildcard_port {
+        Some(port) => bind_all_interfaces(port).await?,
         None => TcpListener::bind(without_brackets_around_ipv4(address)).await?,
-        Some(port) => match TcpListener::bind(format!("[::]:{port}")).await {
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                // There may be no IPv6 here.
-                TcpListener::bind(format!("0.0.0.0:{port}")).await?
-            }
-            result => result?,
-        },
     };
     rustix::net::listen(&listener, BACKLOG)?;
     Ok(listener)
+}
+
+/// Opens a TCP listener on all interfaces, for IPv4 and, if available, for IPv6.
+async fn bind_all_interfaces(port: &str) -> io::Result<TcpListener> {
+    match TcpListener::bind(format!("[::]:{port}")).await {
+        // The system may have no IPv6.
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            TcpListener::bind(format!("0.0.0.0:{port}")).await
+        }
+        result => result,
+    }
 }
 
 /// Accepts connections forever, and runs `serve` in a new task for each connection. The connections
@@ -73,30 +83,34 @@ pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     let mut tasks = JoinSet::new();
     let mut connections = Vec::<OpenConnection>::new();
     loop {
-        let accepted = listener.accept().await;
+        let accept_result = listener.accept().await;
         // Forget the connections that have closed.
         while tasks.try_join_next().is_some() {}
         connections.retain(|connection| !connection.task.is_finished());
+
         // An error may mean that the process has no file descriptor left.
-        let is_full = connections.len() >= MAX_CONNECTIONS || accepted.is_err();
-        let evicted = is_full.then(|| connection_to_evict(&connections)).flatten();
-        if let Some(index) = evicted {
+        let is_full = connections.len() >= MAX_CONNECTIONS || accept_result.is_err();
+        let mut has_evicted = false;
+        if is_full && let Some(index) = connection_to_evict(&connections) {
             connections.remove(index).task.abort();
+            has_evicted = true;
             // Yield, so that the evicted connection closes and the others read their requests.
             yield_now().await;
         }
-        match accepted {
-            Ok((stream, client)) => {
-                let activity = BusyFlag::default();
-                let task = tasks.spawn(serve(stream, activity.clone()));
-                let accepted = Instant::now();
-                let client = match client.ip() {
+
+        match accept_result {
+            Ok((stream, client_address)) => {
+                let busy_flag = BusyFlag::default();
+                let task = tasks.spawn(serve(stream, busy_flag.clone()));
+                let accepted_at = Instant::now();
+                let client_ip = match client_address.ip() {
                     IpAddr::V4(address) => address.to_bits().into(),
                     IpAddr::V6(address) => address.to_bits(),
                 };
-                connections.push(OpenConnection { client, accepted, activity, task });
+                connections.push(OpenConnection { client_ip, accepted_at, busy_flag, task });
             }
-            Err(_) if evicted.is_some() => {}
+            // The eviction has freed a file descriptor, so the next attempt needs no delay.
+            Err(_) if has_evicted => {}
             Err(error) => {
                 tracing::warn!(%error, "accept failed, retrying");
                 sleep(Duration::from_secs(1)).await;
@@ -111,18 +125,19 @@ pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
 /// The result is the oldest idle connection of the client with the most connections, or the oldest
 /// connection of that client if the client has no idle connection.
 fn connection_to_evict(connections: &[OpenConnection]) -> Option<usize> {
-    let mut counts = BTreeMap::<u128, usize>::new();
+    let mut connections_per_client = BTreeMap::<u128, usize>::new();
     for connection in connections {
-        *counts.entry(connection.client).or_default() += 1;
+        *connections_per_client.entry(connection.client_ip).or_default() += 1;
     }
-    let old = Instant::now().checked_sub(MIN_IDLE_AGE);
-    let rank = |index: &usize| {
-        let OpenConnection { client, accepted, activity, .. } = &connections[*index];
-        let is_idle = Some(*accepted) < old && !activity.0.load(Ordering::Relaxed);
-        (counts[client], is_idle)
+    let idle_cutoff = Instant::now().checked_sub(MIN_IDLE_AGE);
+    let eviction_priority = |index: &usize| {
+        let connection = &connections[*index];
+        let is_old_enough = idle_cutoff.is_some_and(|cutoff| connection.accepted_at < cutoff);
+        let is_idle = is_old_enough && !connection.busy_flag.is_busy();
+        (connections_per_client[&connection.client_ip], is_idle)
     };
-    // Of equal ones, this returns the last.
-    (0..connections.len()).rev().max_by_key(rank)
+    // `max_by_key` returns the last of equal elements, so the reversed order selects the oldest.
+    (0..connections.len()).rev().max_by_key(eviction_priority)
 }
 
 /// Turns `[10.0.0.1]:9808` into `10.0.0.1:9808`, and leaves other addresses unchanged. Helm charts
@@ -148,9 +163,9 @@ mod tests {
             let connection = |state: &str| {
                 let age = if state.ends_with('n') { Duration::ZERO } else { 2 * MIN_IDLE_AGE };
                 OpenConnection {
-                    client: state.as_bytes()[0].into(),
-                    accepted: Instant::now() - age,
-                    activity: BusyFlag(Arc::new(state.ends_with('b').into())),
+                    client_ip: state.as_bytes()[0].into(),
+                    accepted_at: Instant::now() - age,
+                    busy_flag: BusyFlag(Arc::new(state.ends_with('b').into())),
                     task: tokio::spawn(async {}).abort_handle(),
                 }
             };

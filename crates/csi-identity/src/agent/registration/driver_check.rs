@@ -64,17 +64,18 @@ impl CheckProgress {
         &mut self,
         name: &PluginName,
         method: &str,
-        patience: Duration,
+        max_wait: Duration,
         call: impl Future<Output = T>,
     ) -> T {
         let mut call = pin!(call);
         if !self.is_offered {
-            if let Ok(result) = timeout(patience.max(SLOW_CALL_THRESHOLD), &mut call).await {
+            if let Ok(result) = timeout(max_wait.max(SLOW_CALL_THRESHOLD), &mut call).await {
                 return result;
             }
             tracing::warn!("{method} is slow; registering the driver without its result");
             self.is_offered = true;
-            let _ = self.results.send(Ok(DriverDetails { name: name.clone(), node: None })).await;
+            let details = DriverDetails { name: name.clone(), node: None };
+            let _ = self.results.send(Ok(details)).await;
         }
         call.await
     }
@@ -83,7 +84,8 @@ impl CheckProgress {
 /// The check that decides whether a driver can be registered with the kubelet.
 #[derive(Clone, Debug)]
 pub(super) struct DriverCheck {
-    pub(super) plugin: Endpoint,
+    /// The driver's socket, at the path that this process uses.
+    pub(super) endpoint: Endpoint,
     /// How long to wait for the driver to become ready, counted from the driver's first response.
     /// After this time, the driver is registered even if it is not ready.
     pub(super) readiness_wait: Duration,
@@ -97,7 +99,7 @@ pub(super) struct DriverCheck {
 /// The findings of a successful check of the driver.
 #[derive(PartialEq)]
 struct DriverReport {
-    plugin: DriverDetails,
+    details: DriverDetails,
     /// The vendor version from GetPluginInfo.
     version: String,
     /// The problems that do not prevent the registration, but may affect other callers of the
@@ -107,8 +109,10 @@ struct DriverReport {
 
 impl DriverReport {
     fn log(&self) {
-        tracing::info!(driver = %self.plugin.name, version = self.version, "driver responded");
-        self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        tracing::info!(driver = %self.details.name, version = self.version, "driver responded");
+        for warning in &self.warnings {
+            tracing::warn!("{warning}");
+        }
     }
 }
 
@@ -116,47 +120,59 @@ impl DriverCheck {
     /// Checks the driver, and sends each result to `results`. Checks again whenever the driver's
     /// socket is replaced, the connection is lost, or the previous check has failed.
     pub(super) async fn check_repeatedly(self, results: ResultSender) -> Infallible {
-        let path = self.plugin.path();
+        let path = self.endpoint.path();
         let mut watch = PathWatch::new(path);
-        let mut pause = MIN_RETRY_DELAY;
-        let mut logged = None;
+        let mut retry_delay = MIN_RETRY_DELAY;
+        let mut logged_report = None;
         let mut progress =
             CheckProgress { results, first_response: None, is_starting: false, is_offered: false };
         loop {
-            let file = file_id(path);
-            let ask = async {
-                // A new connection, because the last one may lead to a process that hangs.
-                let channel = Channel::new(self.plugin.clone(), &ConnectOptions::default());
-                let started = Instant::now();
-                let result = self.check_once(&channel, &mut progress).await.map(|answers| {
-                    let plugin = answers.plugin.clone();
-                    if logged.as_ref() != Some(&answers) {
-                        answers.log();
-                        logged = Some(answers);
+            let socket_id = file_id(path);
+            let check_and_wait = async {
+                // Each attempt connects again, because the old connection may lead to a process
+                // that hangs.
+                let channel = Channel::new(self.endpoint.clone(), &ConnectOptions::default());
+                let started_at = Instant::now();
+                let result = self.check_once(&channel, &mut progress).await;
+                let result = result.map(|report| {
+                    let details = report.details.clone();
+                    if logged_report.as_ref() != Some(&report) {
+                        report.log();
+                        logged_report = Some(report);
                     }
-                    plugin
+                    details
                 });
                 let _ = progress.results.send(result.clone()).await;
-                pause = match result {
+                match result {
                     Ok(_) => {
                         channel.closed().await;
-                        // Some plugins close each connection after a call.
-                        sleep_until(started + Duration::from_secs(1)).await;
-                        return pause = MIN_RETRY_DELAY;
+                        // Some drivers close the connection after each call. This sleep limits the
+                        // checks of these drivers to one per second.
+                        sleep_until(started_at + Duration::from_secs(1)).await;
+                        retry_delay = MIN_RETRY_DELAY;
                     }
-                    // Another socket wakes this up.
-                    Err(DriverError::Down(_)) => pause.min(Duration::from_secs(10)),
-                    Err(_) if progress.is_starting => pause.min(Backoff::WHILE_STARTING),
-                    Err(_) => pause.clamp(Duration::from_millis(200), Backoff::AFTER_ERROR),
-                };
-                let rest = self.remaining_readiness_wait(&progress);
-                sleep(if rest.is_zero() { pause } else { pause.min(rest) }).await;
-                pause *= 2;
+                    Err(error) => {
+                        retry_delay = limit_retry_delay(retry_delay, &error, progress.is_starting);
+                        self.sleep_before_retry(retry_delay, &progress).await;
+                        retry_delay *= 2;
+                    }
+                }
             };
             tokio::select! {
-                () = ask => {}
-                () = wait_until_replaced(&mut watch, path, file) => pause = MIN_RETRY_DELAY,
+                () = check_and_wait => {}
+                () = wait_until_replaced(&mut watch, path, socket_id) => retry_delay = MIN_RETRY_DELAY,
             }
+        }
+    }
+
+    /// Sleeps for `retry_delay`, but wakes up early when the wait for readiness ends, so that a
+    /// driver that is not ready is registered on time.
+    async fn sleep_before_retry(&self, retry_delay: Duration, progress: &CheckProgress) {
+        let remaining_wait = self.remaining_readiness_wait(progress);
+        if remaining_wait.is_zero() {
+            sleep(retry_delay).await;
+        } else {
+            sleep(retry_delay.min(remaining_wait)).await;
         }
     }
 
@@ -187,57 +203,99 @@ impl DriverCheck {
             Ok(info) => info.warnings(),
             Err(error) => vec![error.to_string()],
         };
-
         warnings.extend(self.path_warnings(&name));
 
-        // The kubelet makes neither of the next two calls.
-        let rest = self.remaining_readiness_wait(progress);
-        match progress
-            .offer_if_slow(&name, "GetPluginCapabilities", rest, client.capabilities())
-            .await
-        {
+        // The kubelet calls neither GetPluginCapabilities nor Probe, but the sidecars call both.
+        self.check_capabilities(&client, &name, progress, &mut warnings).await?;
+        self.check_probe(&client, &name, progress, &mut warnings).await?;
+        let node = self.check_node_info(channel, &name, progress, &mut warnings).await?;
+
+        let details = DriverDetails { name, node };
+        Ok(DriverReport { details, version: info.vendor_version, warnings })
+    }
+
+    /// Calls GetPluginCapabilities. A failed call only adds a warning, unless the client cannot
+    /// connect to the driver.
+    async fn check_capabilities(
+        &self,
+        client: &Client,
+        name: &PluginName,
+        progress: &mut CheckProgress,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), DriverError> {
+        let max_wait = self.remaining_readiness_wait(progress);
+        let call = client.capabilities();
+        match progress.offer_if_slow(name, "GetPluginCapabilities", max_wait, call).await {
             Ok(_) => {}
             Err(error @ CallError::Connect(_)) => {
                 return Err(to_driver_error("GetPluginCapabilities", &error));
             }
             Err(error) => warnings.push(format!("GetPluginCapabilities failed: {error}")),
         }
+        Ok(())
+    }
 
-        let started = Instant::now();
-        let rest = self.remaining_readiness_wait(progress);
-        let ready = progress.offer_if_slow(&name, "Probe", rest, client.probe()).await;
-        let ready = ready.map(|ready| ready != Some(false));
-        self.prober.publish(started, ready.as_ref().copied());
-        match ready {
+    /// Calls Probe, and fails if the driver is not ready. After the wait for readiness has ended, a
+    /// driver that is not ready only causes a warning.
+    async fn check_probe(
+        &self,
+        client: &Client,
+        name: &PluginName,
+        progress: &mut CheckProgress,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), DriverError> {
+        let started_at = Instant::now();
+        let max_wait = self.remaining_readiness_wait(progress);
+        let result = progress.offer_if_slow(name, "Probe", max_wait, client.probe()).await;
+        // CSI defines a missing `ready` field as ready.
+        let result = result.map(|ready| ready.unwrap_or(true));
+        self.prober.publish(started_at, result.as_ref().copied());
+        let probe_error = match result {
+            Ok(true) => return Ok(()),
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 warnings
                     .push("Probe is not implemented, so the upstream sidecars would exit".into());
+                return Ok(());
             }
-            Ok(true) => {}
-            _ if self.remaining_readiness_wait(progress).is_zero() => warnings.push(
+            Ok(false) => None,
+            Err(error) => Some(error),
+        };
+        if self.remaining_readiness_wait(progress).is_zero() {
+            warnings.push(
                 "the driver is not ready; registering it anyway, so that pods can terminate".into(),
-            ),
-            Ok(false) => {
-                progress.is_starting = true;
-                return Err(DriverError::NotReady("driver is not ready yet".into()));
-            }
-            Err(error) => return Err(to_driver_error("Probe", &error)),
+            );
+            return Ok(());
         }
+        if let Some(error) = probe_error {
+            return Err(to_driver_error("Probe", &error));
+        }
+        progress.is_starting = true;
+        Err(DriverError::NotReady("driver is not ready yet".into()))
+    }
 
-        let patient = Client::with_channel(channel.clone(), self.timeout.max(NODE_INFO_TIMEOUT));
-        let node = get_valid_node_info(patient.count_in(metrics));
-        let node =
-            match progress.offer_if_slow(&name, "NodeGetInfo", SLOW_CALL_THRESHOLD, node).await {
-                // The kubelet is already making its own call, and decides.
-                Err(DriverError::Invalid(reason)) if progress.is_offered => {
-                    warnings.push(reason);
-                    None
-                }
-                result => Some(result?),
-            };
-        warnings.extend(node.iter().flat_map(topology_warnings));
-        let plugin = DriverDetails { name, node };
-        Ok(DriverReport { plugin, version: info.vendor_version, warnings })
+    /// Calls NodeGetInfo, and returns the validated response. Returns `None` if the response is
+    /// invalid but the driver has already been offered to the kubelet.
+    async fn check_node_info(
+        &self,
+        channel: &Channel,
+        name: &PluginName,
+        progress: &mut CheckProgress,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<NodeGetInfoResponse>, DriverError> {
+        let client = Client::with_channel(channel.clone(), self.timeout.max(NODE_INFO_TIMEOUT));
+        let call = get_valid_node_info(client.count_in(&self.prober.metrics));
+        match progress.offer_if_slow(name, "NodeGetInfo", SLOW_CALL_THRESHOLD, call).await {
+            Ok(node) => {
+                warnings.extend(topology_warnings(&node));
+                Ok(Some(node))
+            }
+            // The kubelet is already making its own NodeGetInfo call, so the kubelet decides.
+            Err(DriverError::Invalid(reason)) if progress.is_offered => {
+                warnings.push(reason);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns warnings about socket paths on the host that would cause trouble for the kubelet.
@@ -262,14 +320,28 @@ impl DriverCheck {
     }
 }
 
-/// The kubelet's `plugins_registry` on the host, as the path of a driver's socket tells it.
-pub(super) fn host_registry_directory(plugin: &Endpoint) -> Option<String> {
-    let (root, _) = plugin.path().to_str()?.rsplit_once("/plugins/")?;
-    Some(format!("{root}/plugins_registry"))
+/// Guesses the kubelet's `plugins_registry` directory on the host from the host path of a driver's
+/// socket. Returns `None` if the socket is not below a `plugins` directory.
+pub(super) fn host_registry_directory(host_path: &Endpoint) -> Option<String> {
+    let (kubelet_root, _) = host_path.path().to_str()?.rsplit_once("/plugins/")?;
+    Some(format!("{kubelet_root}/plugins_registry"))
 }
 
-pub(super) fn registration_socket_name(plugin: &PluginName) -> String {
-    format!("{plugin}-reg.sock")
+/// Returns the file name of a driver's registration socket.
+pub(super) fn registration_socket_name(driver_name: &PluginName) -> String {
+    format!("{driver_name}-reg.sock")
+}
+
+/// Returns `delay`, adjusted to the range of backoffs that suits the error of the failed check.
+fn limit_retry_delay(delay: Duration, error: &DriverError, is_starting: bool) -> Duration {
+    if matches!(error, DriverError::Down(_)) {
+        // A long delay does no harm, because a new socket starts the next attempt immediately.
+        delay.min(Duration::from_secs(10))
+    } else if is_starting {
+        delay.min(Backoff::WHILE_STARTING)
+    } else {
+        delay.clamp(Duration::from_millis(200), Backoff::AFTER_ERROR)
+    }
 }
 
 /// Calls NodeGetInfo, and checks that Kubernetes accepts the node ID and the topology in the
@@ -285,9 +357,10 @@ async fn get_valid_node_info(client: Client) -> Result<NodeGetInfoResponse, Driv
     Ok(node)
 }
 
-/// Waits until another file is at the path.
-async fn wait_until_replaced(watch: &mut PathWatch, path: &Path, file: Option<FileId>) {
-    while file_id(path) == file {
+/// Waits until the file at `path` differs from `old_file`, because the file was created, replaced
+/// or deleted.
+async fn wait_until_replaced(watch: &mut PathWatch, path: &Path, old_file: Option<FileId>) {
+    while file_id(path) == old_file {
         watch.changed().await;
     }
 }
@@ -314,7 +387,7 @@ mod tests {
             ("/var/lib/kubelet/plugins_registry/a/csi.sock", "is in plugins_registry"),
         ] {
             let check = DriverCheck {
-                plugin: "/csi/csi.sock".parse().unwrap(),
+                endpoint: "/csi/csi.sock".parse().unwrap(),
                 readiness_wait: Duration::ZERO,
                 timeout: Duration::from_secs(1),
                 host_path: host_path.parse().unwrap(),

@@ -26,7 +26,10 @@ use tonic::{Request, Response, Status};
 
 use super::driver_check::{DriverCheck, host_registry_directory, registration_socket_name};
 use super::state_file::StateFile;
-use super::{AgentStatus, KubeletCall, RegistrationEvent, RegistrationMachine, RegistrationState};
+use super::{
+    AgentStatus, KubeletCall, RegistrationEvent, RegistrationMachine, RegistrationState,
+    WantedSocket,
+};
 use crate::agent::options::DEFAULT_READINESS_WAIT;
 use crate::agent::prober::Prober;
 use crate::client::is_sent_by_csi_identity;
@@ -35,13 +38,14 @@ use crate::{AgentOptions, Error, PluginName};
 /// Registers a driver with the kubelet, and keeps the driver registered.
 #[derive(Debug)]
 pub(crate) struct Registrar {
-    check: DriverCheck,
+    driver_check: DriverCheck,
     options: AgentOptions,
     registration: RegistrationMachine,
     /// The published registration status.
     status: watch::Sender<AgentStatus>,
-    /// The same for a `Monitor`, which outlives the registrar.
-    monitored: watch::Sender<Option<AgentStatus>>,
+    /// A copy of the registration status for the `Monitor`, which outlives the registrar. The value
+    /// becomes `None` when the registrar is dropped.
+    monitor_status: watch::Sender<Option<AgentStatus>>,
     state_file: Option<StateFile>,
 }
 
@@ -60,25 +64,27 @@ type ServerFuture = Pin<Box<dyn Future<Output = Result<(), ServeError>> + Send>>
 
 impl Registrar {
     pub(crate) fn new(
-        plugin: Endpoint,
+        driver_endpoint: Endpoint,
         options: AgentOptions,
         prober: Arc<Prober>,
-        monitored: watch::Sender<Option<AgentStatus>>,
+        monitor_status: watch::Sender<Option<AgentStatus>>,
     ) -> Self {
-        let host_path = options.kubelet_registration_path.clone().unwrap_or_else(|| plugin.clone());
-        let directory = host_registry_directory(&host_path)
+        let host_path =
+            options.kubelet_registration_path.clone().unwrap_or_else(|| driver_endpoint.clone());
+        let watched_directory = host_registry_directory(&host_path)
             .unwrap_or_else(|| options.plugin_registration_path.display().to_string());
-        let registration = RegistrationMachine::new(options.expect_kubelet_within, directory);
-        monitored.send_replace(Some(registration.status().clone()));
+        let registration =
+            RegistrationMachine::new(options.expect_kubelet_within, watched_directory);
+        monitor_status.send_replace(Some(registration.status().clone()));
         Self {
-            check: DriverCheck {
-                plugin,
+            driver_check: DriverCheck {
+                endpoint: driver_endpoint,
                 readiness_wait: options.readiness_wait(DEFAULT_READINESS_WAIT),
                 timeout: options.timeout,
                 host_path,
                 prober,
             },
-            monitored,
+            monitor_status,
             status: watch::Sender::new(registration.status().clone()),
             state_file: options.state_file.clone().map(StateFile::new),
             registration,
@@ -86,8 +92,10 @@ impl Registrar {
         }
     }
 
-    pub(crate) fn wait_for_readiness(&mut self, limit: Duration) {
-        self.check.readiness_wait = self.options.readiness_wait(limit);
+    /// Sets how long the registration waits for the driver to become ready, unless
+    /// `--register-when` overrides the time.
+    pub(crate) fn wait_for_readiness(&mut self, timeout: Duration) {
+        self.driver_check.readiness_wait = self.options.readiness_wait(timeout);
     }
 
     pub(crate) fn status(&self) -> watch::Receiver<AgentStatus> {
@@ -100,53 +108,54 @@ impl Registrar {
         mut self,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), Error> {
-        let (plugin_sender, mut plugin_answers) = mpsc::channel(1);
-        let (call_sender, mut calls) = mpsc::channel::<PendingCall>(16);
-        let mut plugin = pin!(self.check.clone().check_repeatedly(plugin_sender));
+        let (driver_sender, mut driver_results) = mpsc::channel(1);
+        let (call_sender, mut kubelet_calls) = mpsc::channel::<PendingCall>(16);
+        let mut driver_checks = pin!(self.driver_check.clone().check_repeatedly(driver_sender));
         let mut shutdown = pin!(shutdown);
         let mut socket: Option<RegistrationSocket> = None;
-        // Their sockets are removed, but calls are still in flight.
-        let mut old_servers = JoinSet::new();
+        // These servers have lost their socket files, but still have calls in flight.
+        let mut draining_servers = JoinSet::new();
         self.publish_status();
         loop {
-            let wake_at = self.registration.timer_deadline();
-            let mut answer = None;
+            let deadline = self.registration.timer_deadline();
+            let mut pending_reply = None;
             let event = tokio::select! {
                 () = &mut shutdown => return Ok(()),
-                never = &mut plugin => match never {},
-                Some(plugin) = plugin_answers.recv() => RegistrationEvent::Driver(plugin),
-                Some(call) = calls.recv() => {
-                    answer = Some(call.answer);
-                    RegistrationEvent::Kubelet(call.socket, call.call)
+                never = &mut driver_checks => match never {},
+                Some(result) = driver_results.recv() => RegistrationEvent::Driver(result),
+                Some(pending_call) = kubelet_calls.recv() => {
+                    pending_reply = Some(pending_call.reply);
+                    RegistrationEvent::Kubelet(pending_call.socket_number, pending_call.call)
                 }
                 event = wait_for_socket_deletion(&mut socket) => event,
-                () = sleep_until_deadline(wake_at) => RegistrationEvent::Timeout,
-                Some(_) = old_servers.join_next() => continue,
+                () = sleep_until_deadline(deadline) => RegistrationEvent::Timeout,
+                Some(_) = draining_servers.join_next() => continue,
             };
             self.registration.handle(event, Instant::now());
 
-            let wanted = self.registration.wanted_socket().map(|(number, _)| number);
-            let mut result = Ok(());
-            if socket.as_ref().map(|socket| socket.number) == wanted {
-                if let Some(answer) = answer {
-                    let _ = answer.send(());
+            let wanted_number = self.registration.wanted_socket().map(|wanted| wanted.number);
+            let current_number = socket.as_ref().map(|socket| socket.number);
+            let mut creation_result = Ok(());
+            if current_number == wanted_number {
+                if let Some(reply) = pending_reply {
+                    let _ = reply.send(());
                 }
             } else {
-                if let Some(mut old) = socket.take() {
-                    drop(old.stop);
-                    // Removes the file at once.
-                    if timeout(Duration::ZERO, &mut old.server).await.is_err() {
-                        old_servers.spawn(old.server);
-                    }
+                if let Some(old_socket) = socket.take() {
+                    old_socket.remove(&mut draining_servers).await;
                 }
-                result = self.create_socket(&call_sender).map(|new| socket = new);
+                match self.create_socket(&call_sender) {
+                    Ok(new_socket) => socket = new_socket,
+                    Err(error) => creation_result = Err(error),
+                }
             }
+
             // The status is published before an error is returned, so that it shows the reason.
             if *self.registration.status() != *self.status.borrow() {
                 self.registration.status().log();
                 self.publish_status();
             }
-            result?;
+            creation_result?;
             let status = self.registration.status();
             if status.state == RegistrationState::Refused && self.options.exit_on_refusal {
                 return Err(Error::Refused(status.reason.clone()));
@@ -163,40 +172,37 @@ impl Registrar {
         &mut self,
         calls: &mpsc::Sender<PendingCall>,
     ) -> Result<Option<RegistrationSocket>, Error> {
-        let Some((number, plugin)) = self.registration.wanted_socket() else { return Ok(None) };
+        let Some(WantedSocket { number, driver_name }) = self.registration.wanted_socket() else {
+            return Ok(None);
+        };
         let directory = &self.options.plugin_registration_path;
-        let listener = match bind_registration_socket(directory, &plugin.name) {
+        let listener = match bind_registration_socket(directory, driver_name) {
             Ok(listener) => listener,
+            Err(_) if is_deleted_directory(directory) => {
+                let error = Error::RegistryRemoved(directory.clone());
+                let event = RegistrationEvent::SocketBlocked(error.to_string());
+                self.registration.handle(event, Instant::now());
+                return Err(error);
+            }
             Err(reason) => {
-                // Where a directory is mounted, its path leads to it even after it was deleted.
-                let is_removed = fs::metadata(directory).is_ok_and(|it| it.nlink() == 0);
-                let removed = Error::RegistryRemoved(directory.clone());
-                let reason = if is_removed { removed.to_string() } else { reason };
                 self.registration.handle(RegistrationEvent::SocketBlocked(reason), Instant::now());
-                return if is_removed { Err(removed) } else { Ok(None) };
+                return Ok(None);
             }
         };
         let service = KubeletService {
-            socket: number,
+            socket_number: number,
             info: PluginInfo {
                 r#type: "CSIPlugin".into(),
-                name: plugin.name.to_string(),
-                // The kubelet does not understand a scheme.
-                endpoint: self.check.host_path.path().display().to_string(),
+                name: driver_name.to_string(),
+                // The kubelet expects a plain path, without the scheme `unix://`.
+                endpoint: self.driver_check.host_path.path().display().to_string(),
                 supported_versions: vec!["1.0.0".into()],
             },
             calls: calls.clone(),
         };
-        let options = ServeOptions {
-            limits: Limits { max_connections: 32, ..Limits::default() },
-            grace: Duration::from_secs(2),
-            restore_socket: false,
-        };
-        let routes = Routes::new(RegistrationServer::new(service));
-        let (stop, stopped) = oneshot::channel::<()>();
-        let server = grpc_socket::serve(listener, routes, options, async { _ = stopped.await });
+        let socket = RegistrationSocket::serve(number, listener, service);
         self.registration.handle(RegistrationEvent::SocketCreated, Instant::now());
-        Ok(Some(RegistrationSocket { number, server: Box::pin(server), stop }))
+        Ok(Some(socket))
     }
 
     /// Writes the registration status to the state file, and sends the status to all receivers.
@@ -208,18 +214,56 @@ impl Registrar {
             tracing::warn!(%error, "cannot write the state file");
         }
         self.status.send_replace(status.clone());
-        self.monitored.send_replace(Some(status.clone()));
+        self.monitor_status.send_replace(Some(status.clone()));
     }
 }
 
 impl Drop for Registrar {
     fn drop(&mut self) {
-        self.monitored.send_replace(None);
+        self.monitor_status.send_replace(None);
     }
 }
 
-fn bind_registration_socket(directory: &Path, plugin: &PluginName) -> Result<Listener, String> {
-    let endpoint = Endpoint::from_path(directory.join(registration_socket_name(plugin)))
+impl RegistrationSocket {
+    /// Creates the gRPC server for a bound registration socket. The server runs only while the
+    /// field `server` is polled.
+    fn serve(number: u64, listener: Listener, service: KubeletService) -> Self {
+        let options = ServeOptions {
+            limits: Limits { max_connections: 32, ..Limits::default() },
+            grace: Duration::from_secs(2),
+            restore_socket: false,
+        };
+        let routes = Routes::new(RegistrationServer::new(service));
+        let (stop, stop_receiver) = oneshot::channel::<()>();
+        let shutdown = async { _ = stop_receiver.await };
+        let server = grpc_socket::serve(listener, routes, options, shutdown);
+        Self { number, server: Box::pin(server), stop }
+    }
+
+    /// Removes the socket file immediately. If calls are still in flight, the server finishes them
+    /// in `draining_servers`.
+    async fn remove(mut self, draining_servers: &mut JoinSet<Result<(), ServeError>>) {
+        drop(self.stop);
+        // Polling the server once makes it notice the shutdown and remove the file.
+        let has_finished = timeout(Duration::ZERO, &mut self.server).await.is_ok();
+        if !has_finished {
+            draining_servers.spawn(self.server);
+        }
+    }
+}
+
+/// Returns whether `directory` is a mount of a directory that was deleted. The path of a mount
+/// still leads to the deleted directory, which then has a link count of zero.
+fn is_deleted_directory(directory: &Path) -> bool {
+    fs::metadata(directory).is_ok_and(|metadata| metadata.nlink() == 0)
+}
+
+/// Binds the driver's registration socket in `directory`. The error is a human-readable reason.
+fn bind_registration_socket(
+    directory: &Path,
+    driver_name: &PluginName,
+) -> Result<Listener, String> {
+    let endpoint = Endpoint::from_path(directory.join(registration_socket_name(driver_name)))
         .map_err(|error| error.to_string())?;
     Listener::bind_watched(&endpoint, &BindOptions::default()).map_err(|error| match error {
         BindError::InUse { .. } => {
@@ -232,17 +276,18 @@ fn bind_registration_socket(directory: &Path, plugin: &PluginName) -> Result<Lis
 /// Runs the server of the registration socket until the socket file is deleted or the server fails,
 /// and then sets `socket` to `None`. Waits forever if there is no socket.
 async fn wait_for_socket_deletion(socket: &mut Option<RegistrationSocket>) -> RegistrationEvent {
-    let Some(running) = socket else { return pending().await };
-    if let Err(error) = (&mut running.server).await {
+    let Some(current_socket) = socket else { return pending().await };
+    if let Err(error) = (&mut current_socket.server).await {
         tracing::warn!(%error, "replacing the registration socket");
     }
     *socket = None;
     RegistrationEvent::SocketDeleted
 }
 
-async fn sleep_until_deadline(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at.into()).await,
+/// Sleeps until `deadline`, or forever if `deadline` is `None`.
+async fn sleep_until_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline.into()).await,
         None => pending().await,
     }
 }
@@ -250,15 +295,19 @@ async fn sleep_until_deadline(at: Option<Instant>) {
 /// A call of the kubelet that waits for the registrar to handle it.
 #[derive(Debug)]
 struct PendingCall {
-    socket: u64,
+    /// The number of the registration socket that has received the call.
+    socket_number: u64,
     call: KubeletCall,
-    answer: oneshot::Sender<()>,
+    /// The sender with which the registrar lets the call succeed. The registrar drops the sender
+    /// instead if the call has caused the removal of the socket.
+    reply: oneshot::Sender<()>,
 }
 
 /// The gRPC service that the kubelet calls on the registration socket.
 #[derive(Debug)]
 struct KubeletService {
-    socket: u64,
+    /// The number of the registration socket that serves this service.
+    socket_number: u64,
     /// The response to GetInfo.
     info: PluginInfo,
     /// The channel that passes the kubelet's calls to the registrar.
@@ -269,9 +318,10 @@ impl KubeletService {
     /// Passes a call of the kubelet to the registrar, and waits until the registrar has handled the
     /// call. Returns UNAVAILABLE if the registrar removes the socket because of the call.
     async fn forward_to_registrar(&self, call: KubeletCall) -> Result<(), Status> {
-        let (answer, answered) = oneshot::channel();
-        let _ = self.calls.send(PendingCall { socket: self.socket, call, answer }).await;
-        answered.await.map_err(|_| Status::unavailable("driver is down"))
+        let (reply, reply_receiver) = oneshot::channel();
+        let pending_call = PendingCall { socket_number: self.socket_number, call, reply };
+        let _ = self.calls.send(pending_call).await;
+        reply_receiver.await.map_err(|_| Status::unavailable("driver is down"))
     }
 }
 
@@ -292,10 +342,8 @@ impl Registration for KubeletService {
         request: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let RegistrationStatus { plugin_registered, error } = request.into_inner();
-        let call = match plugin_registered {
-            true => KubeletCall::Accepted,
-            false => KubeletCall::Refused(error),
-        };
+        let call =
+            if plugin_registered { KubeletCall::Accepted } else { KubeletCall::Refused(error) };
         // The error is ignored: a refusal always removes the socket, but this call should succeed.
         let _ = self.forward_to_registrar(call).await;
         Ok(Response::new(RegistrationStatusResponse {}))

@@ -41,24 +41,25 @@ impl AgentStatus {
 #[derive(Debug)]
 pub(super) struct StateFile {
     path: PathBuf,
-    /// Locked, so that readers can tell whether its writer still runs.
-    current: Option<File>,
+    /// The file that was written last. The file stays open and locked, so that readers can tell
+    /// that the agent is still running.
+    locked_file: Option<File>,
 }
 
 impl StateFile {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, current: None }
+        Self { path, locked_file: None }
     }
 
     /// Replaces the state file atomically, so that readers never see a partly written file.
     pub(super) fn write(&mut self, status: &AgentStatus) -> io::Result<()> {
-        let mut draft = self.path.clone().into_os_string();
-        draft.push(".new");
-        let file = File::create(&draft)?;
+        let mut temporary_path = self.path.clone().into_os_string();
+        temporary_path.push(".new");
+        let file = File::create(&temporary_path)?;
         serde_json::to_writer_pretty(&file, status)?;
         file.try_lock()?;
-        fs::rename(&draft, &self.path)?;
-        self.current = Some(file);
+        fs::rename(&temporary_path, &self.path)?;
+        self.locked_file = Some(file);
         Ok(())
     }
 }
@@ -69,12 +70,17 @@ pub(super) mod rfc3339 {
 
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub(crate) fn serialize<S: Serializer>(time: &SystemTime, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(&humantime::format_rfc3339_millis(*time))
+    pub(crate) fn serialize<S: Serializer>(
+        time: &SystemTime,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&humantime::format_rfc3339_millis(*time))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SystemTime, D::Error> {
-        humantime::parse_rfc3339(&String::deserialize(from)?).map_err(D::Error::custom)
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<SystemTime, D::Error> {
+        humantime::parse_rfc3339(&String::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
@@ -88,8 +94,8 @@ mod tests {
 
     #[test]
     fn the_state_file_can_be_read_while_the_agent_replaces_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("state.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state.json");
         let status = AgentStatus {
             state: RegistrationState::Registered,
             reason: String::new(),

@@ -20,9 +20,11 @@ impl PublicKey {
         // rustls parses X.509 version 1 only for trust anchors, so a root store does the parsing.
         let mut store = RootCertStore::empty();
         store.add(certificate.clone()).ok()?;
-        let (algorithm, rest) = split_der(&store.roots.first()?.subject_public_key_info)?;
-        // A bit string starts with its number of unused bits.
-        let bytes = split_der(rest)?.0.strip_prefix(&[0])?;
+        let key_info = &store.roots.first()?.subject_public_key_info;
+        let (algorithm, rest) = split_der(key_info)?;
+        let (bit_string, _) = split_der(rest)?;
+        // A DER bit string starts with its number of unused bits, which is zero for a key.
+        let bytes = bit_string.strip_prefix(&[0])?;
         Some(Self { algorithm: algorithm.to_vec(), bytes: bytes.to_vec() })
     }
 
@@ -45,8 +47,12 @@ impl PublicKey {
                 .verify(message, signature)
                 .is_ok();
         }
-        let of_scheme = supported.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        of_scheme.flat_map(|(_, algorithms)| *algorithms).any(|algorithm| {
+        let mut algorithms_of_scheme = supported
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == signed.scheme)
+            .flat_map(|(_, algorithms)| *algorithms);
+        algorithms_of_scheme.any(|algorithm| {
             self.algorithm == *algorithm.public_key_alg_id()
                 && algorithm.verify_signature(&self.bytes, message, signature).is_ok()
         })
@@ -76,15 +82,15 @@ mod tests {
     proptest! {
         #[test]
         fn split_der_splits_a_complete_value_and_rejects_a_truncated_value(length in 0..600_u16, rest: Vec<u8>) {
-            let head = match length.to_be_bytes() {
+            let header = match length.to_be_bytes() {
                 [0, low @ ..0x80] => vec![3, low],
                 [0, low] => vec![3, 0x81, low],
                 [high, low] => vec![3, 0x82, high, low],
             };
             let content = vec![7; length.into()];
-            let bytes = [&head[..], &content, &rest].concat();
+            let bytes = [&header[..], &content, &rest].concat();
             prop_assert_eq!(split_der(&bytes), Some((&content[..], &rest[..])));
-            prop_assert_eq!(split_der(&bytes[..head.len() + content.len() - 1]), None);
+            prop_assert_eq!(split_der(&bytes[..header.len() + content.len() - 1]), None);
         }
     }
 }
