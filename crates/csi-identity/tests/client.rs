@@ -28,15 +28,15 @@ impl Node for HangingNodeService {
 
 #[tokio::test]
 async fn malformed_status_details_cause_an_error_instead_of_a_panic() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
-    let answer = [
+    let response_headers = [
         ("content-type", "application/grpc"),
         ("grpc-status", "9"),
         ("grpc-status-details-bin", "not base64"),
     ];
-    let plugin = Router::new().fallback(async move || answer);
+    let plugin = Router::new().fallback(async move || response_headers);
     tokio::spawn(grpc_socket::serve(listener, plugin.into(), Default::default(), pending()));
     let error = Client::new(endpoint, TEST_TIMEOUT).probe().await.unwrap_err();
     assert_eq!(error.to_string(), "no answer: the driver's error cannot be read");
@@ -54,8 +54,8 @@ async fn call_errors_distinguish_a_grpc_status_a_missing_socket_a_timeout_and_a_
     let error = Client::new(endpoint, Duration::from_secs(1)).probe().await.unwrap_err();
     assert!(matches!(error, CallError::Connect(_)), "{error:?}");
 
-    let (called, mut calls) = mpsc::channel(2);
-    let hanging = RunningPlugin::start(new_plugin().node(HangingNodeService(called)));
+    let (call_sender, mut calls) = mpsc::channel(2);
+    let hanging = RunningPlugin::start(new_plugin().node(HangingNodeService(call_sender)));
     let client = Client::new(hanging.endpoint.clone(), Duration::from_millis(50));
     let error = client.node_info().await.unwrap_err();
     assert_eq!(error.to_string(), "no answer within 50ms");
@@ -64,7 +64,7 @@ async fn call_errors_distinguish_a_grpc_status_a_missing_socket_a_timeout_and_a_
     let client = hanging.client.clone();
     let call = tokio::spawn(async move { client.node_info().await });
     calls.recv().await.unwrap();
-    hanging.serving.abort();
+    hanging.server_task.abort();
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(error, CallError::Lost(_)), "{error:?}");
 }

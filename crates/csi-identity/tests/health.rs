@@ -18,9 +18,17 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::registration::TestNode;
 
-/// Returns status code, headers and body.
-pub(crate) async fn http_get(address: SocketAddr, path: &str) -> (u16, String, String) {
-    let ask = async {
+/// An HTTP response, split into its parts.
+pub(crate) struct HttpResponse {
+    pub(crate) code: u16,
+    /// The status line and the headers.
+    pub(crate) head: String,
+    pub(crate) body: String,
+}
+
+/// Sends an HTTP GET request for `path` to the server at `address`, and returns the response.
+pub(crate) async fn http_get(address: SocketAddr, path: &str) -> HttpResponse {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -28,10 +36,10 @@ pub(crate) async fn http_get(address: SocketAddr, path: &str) -> (u16, String, S
         stream.read_to_string(&mut response).await.unwrap();
         response
     };
-    let response = timeout(Duration::from_secs(10), ask).await.unwrap();
+    let response = timeout(Duration::from_secs(10), exchange).await.unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let code = head.split(' ').nth(1).unwrap().parse().unwrap();
-    (code, head.to_owned(), body.to_owned())
+    HttpResponse { code, head: head.to_owned(), body: body.to_owned() }
 }
 
 /// Starts an agent that serves HTTP but does not register the driver. Returns the agent's HTTP
@@ -53,32 +61,34 @@ async fn start_agent(node: &TestNode, probe_timeout: Duration) -> (SocketAddr, J
 async fn health_endpoints_report_whether_the_driver_is_ready_waiting_broken_or_down() {
     let node = TestNode::new();
     let (address, _agent) = start_agent(&node, Duration::from_secs(5)).await;
-    let codes = async || {
-        let (healthz, _, reason) = http_get(address, "/healthz").await;
-        (
-            [healthz, http_get(address, "/livez").await.0, http_get(address, "/readyz").await.0],
-            reason,
-        )
+    let codes_and_reason = async || {
+        let healthz = http_get(address, "/healthz").await;
+        let livez = http_get(address, "/livez").await;
+        let readyz = http_get(address, "/readyz").await;
+        ([healthz.code, livez.code, readyz.code], healthz.body)
     };
-    let (dead, reason) = codes().await;
-    assert_eq!(dead, [500, 503, 503]);
+    let (codes_without_driver, reason) = codes_and_reason().await;
+    assert_eq!(codes_without_driver, [500, 503, 503]);
     assert!(reason.contains(node.driver_socket().path().to_str().unwrap()), "{reason}");
 
     let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap();
     let readiness = plugin.readiness();
     let running = node.serve_plugin(plugin);
-    assert_eq!(codes().await, ([200, 200, 200], "ok".into()));
-    assert!(http_get(address, "/healthz").await.1.contains("csi-driver: disk.acme.io"));
+    assert_eq!(codes_and_reason().await, ([200, 200, 200], "ok".into()));
+    assert!(http_get(address, "/healthz").await.head.contains("csi-driver: disk.acme.io"));
     readiness.set("array", Readiness::waiting("reading volumes"));
-    assert_eq!(codes().await, ([500, 200, 503], "driver responded but is not ready".into()));
+    assert_eq!(
+        codes_and_reason().await,
+        ([500, 200, 503], "driver responded but is not ready".into())
+    );
     readiness.set("array", Readiness::broken("connection refused"));
     let broken = "FAILED_PRECONDITION: NOT_READY: array: connection refused";
-    assert_eq!(codes().await, ([500, 503, 503], broken.into()));
+    assert_eq!(codes_and_reason().await, ([500, 503, 503], broken.into()));
     running.abort();
-    assert_eq!(codes().await.0, [500, 503, 503]);
+    assert_eq!(codes_and_reason().await.0, [500, 503, 503]);
 
-    assert_eq!(http_get(address, "/registrationz").await.0, 404);
-    assert_eq!(http_get(address, "/nope").await.0, 404);
+    assert_eq!(http_get(address, "/registrationz").await.code, 404);
+    assert_eq!(http_get(address, "/nope").await.code, 404);
 }
 
 /// A third-party driver whose Probe always returns this gRPC code, as if its storage array were
@@ -100,10 +110,10 @@ async fn a_probe_error_of_a_third_party_driver_fails_healthz_and_readyz_but_not_
         let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let driver = Routes::new(IdentityServer::new(FailingDriver(code)));
         tokio::spawn(grpc_socket::serve(listener, driver, Default::default(), pending()));
-        let codes =
-            ["/healthz", "/livez", "/readyz"].map(async |path| http_get(address, path).await.0);
-        let [healthz, livez, readyz] = codes;
-        assert_eq!([healthz.await, livez.await, readyz.await], [500, 200, 503], "{code:?}");
+        let healthz = http_get(address, "/healthz").await;
+        let livez = http_get(address, "/livez").await;
+        let readyz = http_get(address, "/readyz").await;
+        assert_eq!([healthz.code, livez.code, readyz.code], [500, 200, 503], "{code:?}");
     }
 }
 
@@ -118,9 +128,9 @@ async fn concurrent_health_requests_share_one_probe_call() {
         requests.spawn(http_get(address, "/healthz"));
     }
     while let Some(response) = requests.join_next().await {
-        assert_eq!(response.unwrap().0, 500);
+        assert_eq!(response.unwrap().code, 500);
     }
-    let (code, _, metrics) = http_get(address, "/metrics").await;
+    let HttpResponse { code, body: metrics, .. } = http_get(address, "/metrics").await;
     assert_eq!(code, 200);
     for line in [
         "csi_probe_duration_seconds_count 1",
@@ -128,7 +138,7 @@ async fn concurrent_health_requests_share_one_probe_call() {
         "csi_sidecar_operations_seconds_count{driver_name=\"unknown-driver\",\
          method_name=\"/csi.v1.Identity/Probe\",grpc_status_code=\"DeadlineExceeded\"} 1",
     ] {
-        assert!(metrics.lines().any(|it| it == line), "{metrics}");
+        assert!(metrics.lines().any(|metric_line| metric_line == line), "{metrics}");
     }
 }
 
@@ -149,7 +159,7 @@ async fn the_metrics_endpoint_shows_each_call_to_the_driver_and_custom_metrics()
     let mut controller = ControllerClient::new(metrics.count(channel));
     controller.create_volume(tonic::Request::new(Default::default())).await.unwrap_err();
 
-    let (_, _, text) = http_get(address, "/metrics").await;
+    let text = http_get(address, "/metrics").await.body;
     for (method, code) in [
         ("Identity/GetPluginInfo", "OK"),
         ("Identity/GetPluginCapabilities", "OK"),
@@ -161,7 +171,7 @@ async fn the_metrics_endpoint_shows_each_call_to_the_driver_and_custom_metrics()
             "csi_sidecar_operations_seconds_count{{driver_name=\"disk.acme.io\",\
              method_name=\"/csi.v1.{method}\",grpc_status_code=\"{code}\"}} 1"
         );
-        assert!(text.lines().any(|it| it == line), "{line}\n{text}");
+        assert!(text.lines().any(|metric_line| metric_line == line), "{line}\n{text}");
     }
     assert!(text.contains("\ndisk_pools 2\ndisk_copies 3\n"), "{text}");
 }

@@ -46,28 +46,34 @@ fn check_of_new_server(certificate: &str) -> Check {
 
 #[tokio::test]
 async fn an_https_check_passes_only_for_a_trusted_certificate_or_without_verification() {
-    let trusting =
+    let check_with_ca_file =
         |certificate, trusted| check_of_new_server(certificate).ca_file(certificate_path(trusted));
-    let named = |check: Check| check.server_name("array.example.org");
+    let with_server_name = |check: Check| check.server_name("array.example.org");
     for (check, failure) in [
-        (named(trusting("server.crt", "ca.crt")), None),
-        (named(trusting("server.crt", "server.crt")), None),
-        (trusting("self-signed.crt", "self-signed.crt"), None),
+        (with_server_name(check_with_ca_file("server.crt", "ca.crt")), None),
+        (with_server_name(check_with_ca_file("server.crt", "server.crt")), None),
+        (check_with_ca_file("self-signed.crt", "self-signed.crt"), None),
         (check_of_new_server("expired.crt").insecure_skip_verify(), None),
         (check_of_new_server("version-1.crt").insecure_skip_verify(), None),
-        (trusting("server.crt", "ca.crt"), Some("set server_name")),
-        (named(trusting("self-signed.crt", "self-signed.crt")), None),
-        (trusting("server.crt", "server.crt"), None),
+        (check_with_ca_file("server.crt", "ca.crt"), Some("set server_name")),
+        (with_server_name(check_with_ca_file("self-signed.crt", "self-signed.crt")), None),
+        (check_with_ca_file("server.crt", "server.crt"), None),
         // The server does not have the key of this certificate.
-        (trusting("ca.crt", "ca.crt"), Some("BadSignature")),
-        (named(trusting("server.crt", "self-signed.crt")), Some("into ca_file")),
-        (trusting("self-signed.crt", "ca.crt"), Some("into ca_file")),
+        (check_with_ca_file("ca.crt", "ca.crt"), Some("BadSignature")),
+        (
+            with_server_name(check_with_ca_file("server.crt", "self-signed.crt")),
+            Some("into ca_file"),
+        ),
+        (check_with_ca_file("self-signed.crt", "ca.crt"), Some("into ca_file")),
         (check_of_new_server("self-signed.crt"), Some("ca_file")),
-        (trusting("version-1.crt", "version-1.crt"), None),
-        (trusting("version-1.crt", "ca.crt"), Some("into ca_file")),
-        (trusting("expired.crt", "expired.crt"), Some("expired")),
-        (trusting("server.crt", "server.key"), Some("expected a certificate in PEM format")),
-        (trusting("server.crt", "missing.crt"), Some("missing.crt: No such file")),
+        (check_with_ca_file("version-1.crt", "version-1.crt"), None),
+        (check_with_ca_file("version-1.crt", "ca.crt"), Some("into ca_file")),
+        (check_with_ca_file("expired.crt", "expired.crt"), Some("expired")),
+        (
+            check_with_ca_file("server.crt", "server.key"),
+            Some("expected a certificate in PEM format"),
+        ),
+        (check_with_ca_file("server.crt", "missing.crt"), Some("missing.crt: No such file")),
     ] {
         match (first_check_result(check.clone()).await, failure) {
             (Readiness::Ready, None) => {}

@@ -31,25 +31,26 @@ struct RunningPlugin {
     endpoint: Endpoint,
     /// The sender that starts the driver's shutdown.
     stop: oneshot::Sender<()>,
-    serving: JoinHandle<Result<(), Error>>,
-    _folder: TempDir,
+    /// The task that serves the driver.
+    server_task: JoinHandle<Result<(), Error>>,
+    _directory: TempDir,
 }
 
 impl RunningPlugin {
     fn start(plugin: Plugin) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
         let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
-        let (stop, stopped) = oneshot::channel();
-        let serving = tokio::spawn(plugin.serve(listener, async { _ = stopped.await }));
+        let (stop, stop_receiver) = oneshot::channel();
+        let server_task = tokio::spawn(plugin.serve(listener, async { _ = stop_receiver.await }));
         let client = Client::new(endpoint.clone(), TEST_TIMEOUT);
-        Self { client, endpoint, stop, serving, _folder: folder }
+        Self { client, endpoint, stop, server_task, _directory: directory }
     }
 
     /// Shuts the driver down, and asserts that the driver has removed its socket.
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        timeout(TEST_TIMEOUT, self.serving).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.server_task).await.unwrap().unwrap().unwrap();
         assert!(!self.endpoint.path().exists());
     }
 }
@@ -59,15 +60,20 @@ fn new_plugin() -> Plugin {
     Plugin::new("disk.acme.io", "1.2.3").unwrap()
 }
 
-/// Asks again until there is an answer.
-async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let answer = async {
+/// Calls `poll` until it returns a value, and returns that value. Panics after [`TEST_TIMEOUT`].
+async fn eventually<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let polling = async {
         loop {
-            if let Some(answer) = ask().await {
-                return answer;
+            if let Some(value) = poll().await {
+                return value;
             }
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TEST_TIMEOUT, answer).await.expect("no answer in time")
+    timeout(TEST_TIMEOUT, polling).await.expect("no answer in time")
+}
+
+/// Calls `condition` until it returns true. Panics after [`TEST_TIMEOUT`].
+async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
+    eventually(async || condition().await.then_some(())).await;
 }

@@ -26,13 +26,14 @@ async fn keep_probing(monitor: Monitor) {
     monitor.keep_probing(PROBE_INTERVAL).await;
 }
 
-async fn wait_for_value<T>(mut values: watch::Receiver<T>, test: impl FnMut(&T) -> bool) {
-    let found = matches!(timeout(TEST_TIMEOUT, values.wait_for(test)).await, Ok(Ok(_)));
+/// Waits until the value in a watch channel satisfies `condition`. Fails the test after a timeout.
+async fn wait_for_value<T>(mut values: watch::Receiver<T>, condition: impl FnMut(&T) -> bool) {
+    let found = matches!(timeout(TEST_TIMEOUT, values.wait_for(condition)).await, Ok(Ok(_)));
     assert!(found);
 }
 
 async fn wait_for_readiness(monitor: &Monitor, readiness: Readiness) {
-    wait_for_value(monitor.readiness(), |it| it.as_ref() == Some(&readiness)).await;
+    wait_for_value(monitor.readiness(), |current| current.as_ref() == Some(&readiness)).await;
 }
 
 /// A driver that counts its Probe calls, and responds to them only after the test has called
@@ -41,12 +42,14 @@ async fn wait_for_readiness(monitor: &Monitor, readiness: Readiness) {
 struct PausedDriver {
     /// The number of Probe calls that the driver has received.
     probes: watch::Sender<u32>,
-    hold: Arc<Semaphore>,
+    /// The semaphore on which Probe calls wait. It has no permits, and closing it releases the
+    /// calls.
+    gate: Arc<Semaphore>,
 }
 
 impl PausedDriver {
     fn start(node: &TestNode) -> Self {
-        let plugin = Self { probes: watch::Sender::new(0), hold: Arc::new(Semaphore::new(0)) };
+        let plugin = Self { probes: watch::Sender::new(0), gate: Arc::new(Semaphore::new(0)) };
         let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let routes = Routes::new(IdentityServer::new(plugin.clone()));
         tokio::spawn(grpc_socket::serve(listener, routes, Default::default(), pending()));
@@ -55,7 +58,7 @@ impl PausedDriver {
 
     /// Lets all waiting and future Probe calls return.
     fn release(&self) {
-        self.hold.close();
+        self.gate.close();
     }
 
     async fn wait_for_probes(&self, count: u32) {
@@ -67,15 +70,17 @@ impl PausedDriver {
 impl Identity for PausedDriver {
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         self.probes.send_modify(|probes| *probes += 1);
-        let _ = self.hold.acquire().await;
+        let _ = self.gate.acquire().await;
         Ok(Response::new(ProbeResponse::default()))
     }
 }
 
 #[tokio::test]
 async fn the_monitor_reports_readiness_changes_of_a_driver_without_http_or_registration() {
-    let (node, plugin) = (TestNode::new(), new_plugin());
-    let (monitor, readiness) = (plugin.monitor(), plugin.readiness());
+    let node = TestNode::new();
+    let plugin = new_plugin();
+    let monitor = plugin.monitor();
+    let readiness = plugin.readiness();
     tokio::spawn(keep_probing(monitor.clone()));
     tokio::task::yield_now().await;
     assert_eq!(*monitor.readiness().borrow(), None);
@@ -95,7 +100,10 @@ async fn the_monitor_reports_a_missing_driver_as_broken_until_the_driver_starts(
     let node = TestNode::new();
     let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
     tokio::spawn(keep_probing(monitor.clone()));
-    wait_for_value(monitor.readiness(), |it| it.as_ref().is_some_and(Readiness::is_broken)).await;
+    wait_for_value(monitor.readiness(), |current| {
+        current.as_ref().is_some_and(Readiness::is_broken)
+    })
+    .await;
     node.serve_plugin(new_plugin());
     wait_for_readiness(&monitor, Readiness::Ready).await;
 }
@@ -122,11 +130,11 @@ async fn probing_continues_after_the_runtime_of_another_monitor_clone_is_dropped
     let node = TestNode::new();
     let plugin = PausedDriver::start(&node);
     let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
-    let other = Runtime::new().unwrap();
-    other.spawn(keep_probing(monitor.clone()));
+    let other_runtime = Runtime::new().unwrap();
+    other_runtime.spawn(keep_probing(monitor.clone()));
     plugin.wait_for_probes(1).await;
     tokio::spawn(keep_probing(monitor.clone()));
-    tokio::task::spawn_blocking(|| drop(other)).await.unwrap();
+    tokio::task::spawn_blocking(|| drop(other_runtime)).await.unwrap();
     plugin.release();
     wait_for_readiness(&monitor, Readiness::Ready).await;
 }
@@ -137,25 +145,27 @@ async fn healthz_passes_while_the_runtime_of_a_monitor_clone_is_stalled() {
     let plugin = PausedDriver::start(&node);
     let options = AgentOptions { http_endpoint: Some("127.0.0.1:0".into()), ..Default::default() };
     let agent = Agent::bind(node.driver_socket(), options).await.unwrap();
-    let (monitor, address) = (agent.monitor(), agent.http_address().unwrap());
+    let monitor = agent.monitor();
+    let address = agent.http_address().unwrap();
     tokio::spawn(agent.run_until(pending()));
 
-    let held = plugin.clone();
-    let stalled = tokio::task::spawn_blocking(move || {
+    let paused_driver = plugin.clone();
+    let stalled_runtime = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.spawn(keep_probing(monitor));
-        runtime.block_on(held.wait_for_probes(1));
+        runtime.block_on(paused_driver.wait_for_probes(1));
         runtime
     });
-    let stalled = stalled.await.unwrap();
+    let stalled_runtime = stalled_runtime.await.unwrap();
     plugin.release();
-    assert_eq!(http_get(address, "/healthz").await.0, 200);
-    stalled.shutdown_background();
+    assert_eq!(http_get(address, "/healthz").await.code, 200);
+    stalled_runtime.shutdown_background();
 }
 
 #[tokio::test]
 async fn the_monitor_reports_the_registration_state_and_readiness_until_the_driver_stops() {
-    let (node, plugin) = (TestNode::new(), new_plugin().node_id("node-1").unwrap());
+    let node = TestNode::new();
+    let plugin = new_plugin().node_id("node-1").unwrap();
     let monitor = plugin.monitor();
     let options = Options {
         endpoint: node.driver_socket(),

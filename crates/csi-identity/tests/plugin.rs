@@ -14,7 +14,7 @@ use grpc_socket::Channel;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::{Code, Request, Response, Status};
 
-use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin};
+use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin, wait_until};
 
 /// A driver whose storage services return UNIMPLEMENTED for every call.
 struct EmptyDriver;
@@ -69,13 +69,16 @@ async fn get_plugin_capabilities_reports_the_added_services_and_declared_feature
             &["CONTROLLER_SERVICE", "VOLUME_ACCESSIBILITY_CONSTRAINTS"],
         ),
     ] {
-        let answer = RunningPlugin::start(plugin).client.capabilities().await.unwrap();
-        let names = answer.capabilities.iter().map(|it| match it.r#type.unwrap() {
-            Type::Service(it) => service::Type::try_from(it.r#type).unwrap().as_str_name(),
-            Type::VolumeExpansion(it) => {
-                volume_expansion::Type::try_from(it.r#type).unwrap().as_str_name()
-            }
-        });
+        let response = RunningPlugin::start(plugin).client.capabilities().await.unwrap();
+        let names =
+            response.capabilities.iter().map(|capability| match capability.r#type.unwrap() {
+                Type::Service(service) => {
+                    service::Type::try_from(service.r#type).unwrap().as_str_name()
+                }
+                Type::VolumeExpansion(expansion) => {
+                    volume_expansion::Type::try_from(expansion.r#type).unwrap().as_str_name()
+                }
+            });
         assert_eq!(names.collect::<Vec<_>>(), expected);
     }
 }
@@ -119,7 +122,7 @@ async fn node_get_info_uses_the_drivers_implementation_or_else_the_declared_node
             (Err(csi_identity::CallError::Status(status)), Err(code)) => {
                 assert_eq!(status.code(), code);
             }
-            (answer, _) => panic!("{answer:?}"),
+            (response, _) => panic!("{response:?}"),
         }
     }
 }
@@ -153,8 +156,8 @@ async fn a_non_csi_service_on_the_drivers_socket_responds_while_the_driver_is_no
 
 #[tokio::test]
 async fn an_invalid_node_id_is_rejected_before_the_socket_is_created() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     for (plugin, node_id, expected) in [
         (new_plugin(), "", "invalid node ID \"\": expected 1 to 256 bytes"),
         (new_plugin().local_volumes(), "node 1", "invalid topology value \"node 1\""),
@@ -188,16 +191,16 @@ async fn the_readiness_gate_rejects_create_and_publish_but_allows_unpublish_unst
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
     let mut controller = ControllerClient::new(channel.clone());
     let mut node = NodeClient::new(channel);
-    for (readiness_now, gated) in [
+    for (readiness_now, gated_code) in [
         (Readiness::Ready, Code::Unimplemented),
         (Readiness::waiting("reading volumes"), Code::Unavailable),
         (Readiness::broken("no volumes"), Code::Unavailable),
     ] {
         readiness.set("driver", readiness_now);
-        // The driver answers UNIMPLEMENTED to what gets through.
-        for (answer, expected) in [
-            (controller.create_volume(CreateVolumeRequest::default()).await.err(), gated),
-            (node.node_publish_volume(NodePublishVolumeRequest::default()).await.err(), gated),
+        // UNIMPLEMENTED means that the call has passed the gate and has reached the driver.
+        for (response, expected) in [
+            (controller.create_volume(CreateVolumeRequest::default()).await.err(), gated_code),
+            (node.node_publish_volume(NodePublishVolumeRequest::default()).await.err(), gated_code),
             (
                 node.node_unpublish_volume(NodeUnpublishVolumeRequest::default()).await.err(),
                 Code::Unimplemented,
@@ -222,7 +225,7 @@ async fn the_readiness_gate_rejects_create_and_publish_but_allows_unpublish_unst
                 Code::Unimplemented,
             ),
         ] {
-            assert_eq!(answer.unwrap().code(), expected);
+            assert_eq!(response.unwrap().code(), expected);
         }
         node.node_get_storage_health(NodeGetStorageHealthRequest::default()).await.unwrap();
     }
@@ -236,8 +239,8 @@ impl ExampleProcess {
     /// Starts the already built example with this name. `configure` adds its arguments or
     /// environment.
     fn start(name: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
-        let tests = std::env::current_exe().unwrap();
-        let program = tests.parent().unwrap().with_file_name("examples").join(name);
+        let test_binary = std::env::current_exe().unwrap();
+        let program = test_binary.parent().unwrap().with_file_name("examples").join(name);
         let child = configure(&mut Command::new(&program)).spawn();
         Self(child.unwrap_or_else(|error| panic!("{error}; build {} first", program.display())))
     }
@@ -259,15 +262,15 @@ impl Drop for ExampleProcess {
 /// Runs `examples/driver.rs`, which is on the front page of the documentation.
 #[tokio::test]
 async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let driver = ExampleProcess::start("driver", |command| {
         command
             .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string()])
             .args(["--register", "--register-when", "serving", "--plugin-registration-path"])
-            .arg(folder.path())
+            .arg(directory.path())
             .arg("--data-dir")
-            .arg(folder.path().join("data"))
+            .arg(directory.path().join("data"))
     });
 
     let client = Client::new(endpoint.clone(), TEST_TIMEOUT);
@@ -276,8 +279,8 @@ async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm()
     assert_eq!(client.node_info().await.unwrap().node_id, "node-1");
     // The driver is not ready, because no server listens at the address of the example's array.
     assert_eq!(client.probe().await.unwrap(), Some(false));
-    let registration = folder.path().join("disk.acme.io-reg.sock");
-    eventually(async || registration.exists().then_some(())).await;
+    let registration = directory.path().join("disk.acme.io-reg.sock");
+    wait_until(async || registration.exists()).await;
 
     let status = driver.terminate().await;
     assert!(status.success(), "{status}");
@@ -286,15 +289,16 @@ async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm()
 
 #[tokio::test]
 async fn the_identity_example_returns_the_responses_that_the_readme_shows() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = ExampleProcess::start("identity", |command| {
         command.env("CSI_ENDPOINT", endpoint.to_string())
     });
 
     let client = Client::new(endpoint, TEST_TIMEOUT);
-    eventually(async || client.probe().await.ok().filter(|ready| *ready == Some(true))).await;
-    let (info, answer) = (client.plugin_info().await, client.capabilities().await);
+    wait_until(async || matches!(client.probe().await, Ok(Some(true)))).await;
+    let info = client.plugin_info().await;
+    let response = client.capabilities().await;
     assert!(plugin.terminate().await.success());
 
     let info = info.unwrap();
@@ -303,5 +307,5 @@ async fn the_identity_example_returns_the_responses_that_the_readme_shows() {
         r#type: plugin_capability::service::Type::ControllerService.into(),
     };
     let controller = PluginCapability { r#type: Some(plugin_capability::Type::Service(service)) };
-    assert_eq!(answer.unwrap().capabilities, [controller]);
+    assert_eq!(response.unwrap().capabilities, [controller]);
 }

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use csi_identity::proto::pluginregistration::v1::registration_client::RegistrationClient;
 use csi_identity::proto::pluginregistration::v1::{InfoRequest, PluginInfo, RegistrationStatus};
@@ -16,13 +15,13 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::TEST_TIMEOUT;
 
 /// A simulated Kubernetes node: a temporary kubelet directory, with methods that start a driver or
 /// an agent and that make the kubelet's calls.
 #[derive(Debug)]
 pub(crate) struct TestNode {
-    folder: TempDir,
+    directory: TempDir,
 }
 
 /// An agent that runs in a background task.
@@ -34,14 +33,14 @@ struct RunningAgent {
 
 impl TestNode {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("plugins_registry")).unwrap();
-        fs::create_dir(folder.path().join("plugins")).unwrap();
-        Self { folder }
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("plugins_registry")).unwrap();
+        fs::create_dir(directory.path().join("plugins")).unwrap();
+        Self { directory }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     pub(crate) fn driver_socket(&self) -> Endpoint {
@@ -83,7 +82,7 @@ impl TestNode {
     pub(crate) async fn get_info(&self) -> (PluginInfo, RegistrationClient<Channel>) {
         let socket = Endpoint::from_path(self.registration_socket()).unwrap();
         let options = ConnectOptions { authority: Authority::EncodedPath, ..Default::default() };
-        let ask = async {
+        let call_until_success = async {
             let mut watch = PathWatch::new(socket.path());
             loop {
                 let mut kubelet = RegistrationClient::new(Channel::new(socket.clone(), &options));
@@ -93,7 +92,7 @@ impl TestNode {
                 }
             }
         };
-        timeout(TEST_TIMEOUT, ask).await.unwrap()
+        timeout(TEST_TIMEOUT, call_until_success).await.unwrap()
     }
 
     /// Completes a registration as the kubelet does. An empty `refusal` accepts the driver, and any
@@ -160,7 +159,7 @@ async fn a_deleted_registration_socket_is_recreated_and_the_driver_is_registered
 
 #[tokio::test]
 async fn deleting_plugins_registry_stops_an_agent_or_a_self_registering_driver_with_an_error() {
-    for in_plugin in [false, true] {
+    for is_in_driver_process in [false, true] {
         let node = TestNode::new();
         // This path imitates a mount: it still leads to the directory after the directory is
         // deleted.
@@ -168,7 +167,7 @@ async fn deleting_plugins_registry_stops_an_agent_or_a_self_registering_driver_w
         let path = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
         let agent = AgentOptions { plugin_registration_path: path.clone(), ..node.agent_options() };
         let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().node_id("node-1").unwrap();
-        let task = if in_plugin {
+        let task = if is_in_driver_process {
             let options = Options { endpoint: node.driver_socket(), agent, ..Options::default() };
             tokio::spawn(plugin.run_until(options, std::future::pending()))
         } else {

@@ -12,24 +12,35 @@ use tokio::time::sleep;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use crate::eventually;
 use crate::health::http_get;
 use crate::registration::TestNode;
+use crate::{eventually, wait_until};
 
-const HANGS: Option<Duration> = Some(Duration::from_secs(600));
-const FAILS: Option<Duration> = None;
+/// The behaviour of the one faulty method of a [`SlowDriver`].
+#[derive(Clone, Copy)]
+enum Behaviour {
+    /// The method succeeds after this delay.
+    SucceedsAfter(Duration),
+    /// The method immediately returns INTERNAL.
+    Fails,
+}
+
+/// The behaviour of a method that takes longer than any test waits.
+const HANGS: Behaviour = Behaviour::SucceedsAfter(Duration::from_secs(600));
 
 /// A driver in which one method is slow or fails, while its other methods succeed immediately.
 #[derive(Clone)]
 struct SlowDriver {
-    method: &'static str,
-    delay: Option<Duration>,
-    calls: Arc<Mutex<Vec<Instant>>>,
+    /// The name of the method that is slow or fails, such as `Probe`.
+    faulty_method: &'static str,
+    behaviour: Behaviour,
+    /// The start time of each call of the faulty method.
+    call_times: Arc<Mutex<Vec<Instant>>>,
 }
 
 impl SlowDriver {
-    fn start(node: &TestNode, method: &'static str, delay: Option<Duration>) -> Self {
-        let driver = Self { method, delay, calls: Arc::default() };
+    fn start(node: &TestNode, faulty_method: &'static str, behaviour: Behaviour) -> Self {
+        let driver = Self { faulty_method, behaviour, call_times: Arc::default() };
         let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let routes = Routes::new(IdentityServer::new(driver.clone()))
             .add_service(NodeServer::new(driver.clone()));
@@ -40,9 +51,12 @@ impl SlowDriver {
     /// Returns `response` for a call of `method`. A call of the faulty method is recorded, and is
     /// delayed or fails.
     async fn respond<T>(&self, method: &str, response: T) -> Result<Response<T>, Status> {
-        if method == self.method {
-            self.calls.lock().unwrap().push(Instant::now());
-            sleep(self.delay.ok_or(Status::internal("login failed"))?).await;
+        if method == self.faulty_method {
+            self.call_times.lock().unwrap().push(Instant::now());
+            match self.behaviour {
+                Behaviour::SucceedsAfter(delay) => sleep(delay).await,
+                Behaviour::Fails => return Err(Status::internal("login failed")),
+            }
         }
         Ok(Response::new(response))
     }
@@ -50,8 +64,9 @@ impl SlowDriver {
     /// Waits for `count` calls of the faulty method, and returns the time from the first call to
     /// the last call.
     async fn time_for_calls(&self, count: usize) -> Duration {
-        let last = eventually(async || self.calls.lock().unwrap().get(count - 1).copied()).await;
-        last - self.calls.lock().unwrap()[0]
+        let last =
+            eventually(async || self.call_times.lock().unwrap().get(count - 1).copied()).await;
+        last - self.call_times.lock().unwrap()[0]
     }
 }
 
@@ -102,18 +117,18 @@ async fn bind_agent(node: &TestNode, register: bool) -> Agent {
 
 #[tokio::test]
 async fn a_driver_whose_calls_fail_or_hang_is_offered_to_the_kubelet_after_the_readiness_wait() {
-    for (method, delay) in [("Probe", FAILS), ("Probe", HANGS), ("NodeGetInfo", HANGS)] {
+    for (method, behaviour) in
+        [("Probe", Behaviour::Fails), ("Probe", HANGS), ("NodeGetInfo", HANGS)]
+    {
         let node = TestNode::new();
-        SlowDriver::start(&node, method, delay);
-        let (start, limit) = (Instant::now(), Duration::from_millis(500));
-        let agent = bind_agent(&node, true).await.wait_for_readiness(limit);
+        SlowDriver::start(&node, method, behaviour);
+        let start = Instant::now();
+        let readiness_wait = Duration::from_millis(500);
+        let agent = bind_agent(&node, true).await.wait_for_readiness(readiness_wait);
         let status = agent.status().unwrap();
         tokio::spawn(agent.run_until(pending()));
-        eventually(async || {
-            (status.borrow().state == RegistrationState::WaitingForKubelet).then_some(())
-        })
-        .await;
-        assert!(start.elapsed() >= limit, "{method}");
+        wait_until(async || status.borrow().state == RegistrationState::WaitingForKubelet).await;
+        assert!(start.elapsed() >= readiness_wait, "{method}");
     }
 }
 
@@ -121,7 +136,7 @@ async fn a_driver_whose_calls_fail_or_hang_is_offered_to_the_kubelet_after_the_r
 async fn registration_retries_a_failing_probe_or_node_get_info_with_a_growing_backoff() {
     for method in ["Probe", "NodeGetInfo"] {
         let node = TestNode::new();
-        let driver = SlowDriver::start(&node, method, FAILS);
+        let driver = SlowDriver::start(&node, method, Behaviour::Fails);
         tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
         assert!(driver.time_for_calls(5).await >= Duration::from_secs(3), "{method}");
     }
@@ -130,7 +145,7 @@ async fn registration_retries_a_failing_probe_or_node_get_info_with_a_growing_ba
 #[tokio::test]
 async fn periodic_probe_calls_back_off_while_probe_returns_errors() {
     let node = TestNode::new();
-    let driver = SlowDriver::start(&node, "Probe", FAILS);
+    let driver = SlowDriver::start(&node, "Probe", Behaviour::Fails);
     let monitor = bind_agent(&node, false).await.monitor();
     tokio::spawn(async move { monitor.keep_probing(Duration::from_millis(100)).await });
     assert!(driver.time_for_calls(5).await >= Duration::from_secs(1));
@@ -139,11 +154,12 @@ async fn periodic_probe_calls_back_off_while_probe_returns_errors() {
 #[tokio::test]
 async fn an_allowed_slow_probe_makes_the_monitor_ready_although_healthz_times_out() {
     let node = TestNode::new();
-    SlowDriver::start(&node, "Probe", Some(Duration::from_secs(2)));
+    SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::from_secs(2)));
     let agent = bind_agent(&node, false).await;
-    let (address, monitor) = (agent.http_address().unwrap(), agent.monitor());
+    let address = agent.http_address().unwrap();
+    let monitor = agent.monitor();
     monitor.allow_slow_probes(Duration::from_secs(60));
     tokio::spawn(agent.run_until(pending()));
-    assert_eq!(http_get(address, "/healthz").await.2, "no answer within 500ms");
+    assert_eq!(http_get(address, "/healthz").await.body, "no answer within 500ms");
     assert_eq!(eventually(async || monitor.readiness().borrow().clone()).await, Readiness::Ready);
 }

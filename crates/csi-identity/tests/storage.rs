@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
-use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin};
+use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin, wait_until};
 
 /// A Controller service whose CreateVolume, DeleteVolume and ListVolumes always succeed.
 struct SucceedingController;
@@ -54,6 +54,14 @@ fn create_request(name: &str, capabilities: Vec<VolumeCapability>) -> CreateVolu
     }
 }
 
+/// Returns the gRPC code of a call's result, which is `Ok` for a successful call.
+fn result_code<T>(result: Result<T, Status>) -> Code {
+    match result {
+        Ok(_) => Code::Ok,
+        Err(status) => status.code(),
+    }
+}
+
 /// Returns a valid capability for a block volume that one node can write.
 fn block_capability() -> VolumeCapability {
     VolumeCapability {
@@ -69,18 +77,18 @@ async fn requests_with_missing_fields_or_an_undeclared_capability_are_rejected()
         RunningPlugin::start(new_plugin().controller_with(capabilities, SucceedingController));
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
     let mut client = ControllerClient::new(channel);
-    let answer = client.controller_get_capabilities(ControllerGetCapabilitiesRequest {}).await;
-    let answer = answer.unwrap().into_inner().capabilities;
-    assert_eq!(answer.len(), 1);
+    let response = client.controller_get_capabilities(ControllerGetCapabilitiesRequest {}).await;
+    let reported_capabilities = response.unwrap().into_inner().capabilities;
+    assert_eq!(reported_capabilities.len(), 1);
 
-    let whole = block_capability();
-    let no_mode = VolumeCapability { access_mode: None, ..whole.clone() };
-    let no_type = VolumeCapability { access_type: None, ..whole.clone() };
+    let complete = block_capability();
+    let no_mode = VolumeCapability { access_mode: None, ..complete.clone() };
+    let no_type = VolumeCapability { access_type: None, ..complete.clone() };
     for (request, expected) in [
-        (create_request("", vec![whole.clone()]), "name is missing"),
+        (create_request("", vec![complete.clone()]), "name is missing"),
         (create_request("pvc-1", vec![]), "volume_capabilities is missing"),
         (
-            create_request("pvc-1", vec![whole.clone(), no_mode]),
+            create_request("pvc-1", vec![complete.clone(), no_mode]),
             "volume_capabilities has no access mode",
         ),
         (create_request("pvc-1", vec![no_type]), "volume_capabilities has no access type"),
@@ -88,7 +96,7 @@ async fn requests_with_missing_fields_or_an_undeclared_capability_are_rejected()
         let error = client.create_volume(request).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::InvalidArgument, expected));
     }
-    client.create_volume(create_request("pvc-1", vec![whole])).await.unwrap();
+    client.create_volume(create_request("pvc-1", vec![complete])).await.unwrap();
 
     // The driver implements ListVolumes, but has not declared the capability.
     let error = client.list_volumes(ListVolumesRequest::default()).await.unwrap_err();
@@ -141,8 +149,8 @@ async fn validate_volume_capabilities_returns_unconfirmed_if_the_driver_does_not
         volume_capabilities: vec![capability],
         ..Default::default()
     };
-    let answer = client.validate_volume_capabilities(request).await.unwrap().into_inner();
-    assert!(answer.confirmed.is_none() && !answer.message.is_empty(), "{answer:?}");
+    let response = client.validate_volume_capabilities(request).await.unwrap().into_inner();
+    assert!(response.confirmed.is_none() && !response.message.is_empty(), "{response:?}");
     plugin.stop().await;
 }
 
@@ -179,25 +187,26 @@ impl Controller for BlockingController {
 #[tokio::test]
 async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_source() {
     use volume_content_source::{SnapshotSource, Type, VolumeSource};
-    let (end_copies, copies) = channel();
-    let (end_mount, mount) = channel();
+    let (release_clones, clone_blocker) = channel();
+    let (release_mount, mount_blocker) = channel();
     let capabilities =
         [ControllerCapability::CreateDeleteVolume, ControllerCapability::CreateDeleteSnapshot];
     let plugin = new_plugin()
-        .controller_with(capabilities, BlockingController(copies.into()))
-        .node_with([NodeCapability::StageUnstageVolume], BlockingNode(mount.into()));
+        .controller_with(capabilities, BlockingController(clone_blocker.into()))
+        .node_with([NodeCapability::StageUnstageVolume], BlockingNode(mount_blocker.into()));
     let plugin = RunningPlugin::start(plugin);
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
-    let (controller, node) = (ControllerClient::new(channel.clone()), NodeClient::new(channel));
+    let controller = ControllerClient::new(channel.clone());
+    let node = NodeClient::new(channel);
     let delete = async |volume_id: &str| {
         let request = DeleteVolumeRequest { volume_id: volume_id.into(), ..Default::default() };
-        let answer = controller.clone().delete_volume(request).await;
-        answer.map_or_else(|error| error.code(), |_| Code::Ok)
+        let response = controller.clone().delete_volume(request).await;
+        result_code(response)
     };
-    let is_locked = async |volume_id: &str| {
-        eventually(async || (delete(volume_id).await == Code::Aborted).then_some(())).await;
+    let wait_until_locked = async |volume_id: &str| {
+        wait_until(async || delete(volume_id).await == Code::Aborted).await;
     };
-    let copy = |name: &str, source: Type| CreateVolumeRequest {
+    let clone_request = |name: &str, source: Type| CreateVolumeRequest {
         volume_content_source: Some(VolumeContentSource { r#type: Some(source) }),
         ..create_request(name, vec![block_capability()])
     };
@@ -208,30 +217,30 @@ async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_
     for (name, source) in
         [("copy-1", volume()), ("copy-2", volume()), ("copy-3", snapshot()), ("copy-4", snapshot())]
     {
-        let (mut controller, request) = (controller.clone(), copy(name, source));
+        let mut controller = controller.clone();
+        let request = clone_request(name, source);
         // The call is retried, because `wait_until_locked` may hold the lock for a moment.
         running.spawn(
             async move { while controller.create_volume(request.clone()).await.is_err() {} },
         );
     }
-    let (mut snapshots, request) = (
-        controller.clone(),
-        CreateSnapshotRequest {
-            // A snapshot may have the name of its volume.
-            name: "other".into(),
-            source_volume_id: "other".into(),
-            ..Default::default()
-        },
-    );
-    running
-        .spawn(async move { while snapshots.create_snapshot(request.clone()).await.is_err() {} });
-    for new in ["copy-1", "copy-2", "copy-3", "copy-4", "other"] {
-        is_locked(new).await;
+    let mut snapshot_client = controller.clone();
+    let request = CreateSnapshotRequest {
+        // A snapshot may have the same name as its source volume.
+        name: "other".into(),
+        source_volume_id: "other".into(),
+        ..Default::default()
+    };
+    running.spawn(async move {
+        while snapshot_client.create_snapshot(request.clone()).await.is_err() {}
+    });
+    for name in ["copy-1", "copy-2", "copy-3", "copy-4", "other"] {
+        wait_until_locked(name).await;
     }
     assert_eq!(delete("source").await, Code::Aborted);
     // Volumes and snapshots share their locks.
     assert_eq!(delete("snapshot").await, Code::Aborted);
-    drop(end_copies);
+    drop(release_clones);
     timeout(TEST_TIMEOUT, running.join_all()).await.unwrap();
     assert_eq!(delete("source").await, Code::Ok);
 
@@ -244,13 +253,13 @@ async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_
     let mut staging = JoinSet::new();
     let mut node = node.clone();
     staging.spawn(async move { while node.node_stage_volume(stage.clone()).await.is_err() {} });
-    is_locked("source").await;
+    wait_until_locked("source").await;
     let create = async || {
-        let answer = controller.clone().create_volume(copy("copy-1", volume())).await;
-        answer.map_or_else(|error| error.code(), |_| Code::Ok)
+        let response = controller.clone().create_volume(clone_request("copy-1", volume())).await;
+        result_code(response)
     };
     assert_eq!(create().await, Code::Aborted);
-    drop(end_mount);
+    drop(release_mount);
     timeout(TEST_TIMEOUT, staging.join_all()).await.unwrap();
     assert_eq!(create().await, Code::Ok);
     plugin.stop().await;
@@ -279,16 +288,16 @@ impl Node for BlockingNode {
 
 #[tokio::test]
 async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volume() {
-    let (release, hangs) = channel();
+    let (release, mount_blocker) = channel();
     let capabilities = [NodeCapability::StageUnstageVolume, NodeCapability::GetVolumeStats];
     // The Controller service and the Node service share their volume locks.
     let plugin = new_plugin()
         .controller_with([ControllerCapability::CreateDeleteVolume], SucceedingController)
-        .node_with(capabilities, BlockingNode(hangs.into()));
+        .node_with(capabilities, BlockingNode(mount_blocker.into()));
     let plugin = RunningPlugin::start(plugin);
     let channel = Channel::new(plugin.endpoint.clone(), &Default::default());
-    let (mut controller, mut node) =
-        (ControllerClient::new(channel.clone()), NodeClient::new(channel));
+    let mut controller = ControllerClient::new(channel.clone());
+    let mut node = NodeClient::new(channel);
     let stage = NodeStageVolumeRequest {
         volume_id: "volume-1".into(),
         staging_target_path: "/staging".into(),
@@ -304,9 +313,9 @@ async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volu
 
     let mut delete = async |volume_id: &str| {
         let request = DeleteVolumeRequest { volume_id: volume_id.into(), ..Default::default() };
-        controller.delete_volume(request).await.map_or_else(|error| error.code(), |_| Code::Ok)
+        result_code(controller.delete_volume(request).await)
     };
-    eventually(async || (delete("volume-1").await == Code::Aborted).then_some(())).await;
+    wait_until(async || delete("volume-1").await == Code::Aborted).await;
     assert_eq!(delete("volume-2").await, Code::Ok);
     let stats = NodeGetVolumeStatsRequest {
         volume_id: "volume-1".into(),
@@ -340,13 +349,18 @@ async fn node_get_storage_health_reports_failed_checks_and_faults() {
     let capabilities = client.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap();
     assert_eq!(capabilities.get_ref().capabilities.len(), 1);
     let entries = eventually(async || {
-        let answer = client.node_get_storage_health(NodeGetStorageHealthRequest::default()).await;
-        Some(answer.unwrap().into_inner().backend_health).filter(|it| it.len() == 2)
+        let response = client.node_get_storage_health(NodeGetStorageHealthRequest::default()).await;
+        let entries = response.unwrap().into_inner().backend_health;
+        if entries.len() == 2 { Some(entries) } else { None }
     })
     .await;
-    let found = Vec::from_iter(entries.iter().map(|it| (it.status(), &*it.reason)));
-    assert_eq!(found, [(StorageUnreachable, "Array"), (StorageDegraded, "PoolFast")]);
-    let faults = running.client.probe_with_faults().await.unwrap().1;
+    let statuses_and_reasons =
+        Vec::from_iter(entries.iter().map(|entry| (entry.status(), &*entry.reason)));
+    assert_eq!(
+        statuses_and_reasons,
+        [(StorageUnreachable, "Array"), (StorageDegraded, "PoolFast")]
+    );
+    let (_ready, faults) = running.client.probe_with_faults().await.unwrap();
     assert_eq!(faults.as_deref(), Some("pool fast: voll, überall"));
 
     let running =
