@@ -32,15 +32,18 @@ struct WithoutCredentials<'a>(&'a HashMap<String, String>);
 impl fmt::Debug for WithoutCredentials<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let entries = self.0.iter().map(|(key, value)| {
-            let name = key.to_lowercase();
-            let is_credential = ["credential", "password", "secret", "token"]
-                .iter()
-                .any(|word| name.contains(word))
-                || name.ends_with("key");
-            (key, if is_credential { "(redacted)" } else { value })
+            let shown_value = if is_credential_key(key) { "(redacted)" } else { value };
+            (key, shown_value)
         });
         f.debug_map().entries(entries).finish()
     }
+}
+
+/// Returns whether a map key suggests that its value is a credential, as `accountKey` does.
+fn is_credential_key(key: &str) -> bool {
+    let key = key.to_lowercase();
+    let credential_words = ["credential", "password", "secret", "token"];
+    credential_words.iter().any(|word| key.contains(word)) || key.ends_with("key")
 }
 
 /// The messages, client and server of the protocol with which a driver registers with the kubelet.

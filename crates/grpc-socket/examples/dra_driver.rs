@@ -34,9 +34,11 @@ impl Registration for Driver {
         &self,
         status: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
-        match status.into_inner() {
-            status if status.plugin_registered => println!("registered"),
-            status => println!("refused: {}", status.error),
+        let status = status.into_inner();
+        if status.plugin_registered {
+            println!("registered");
+        } else {
+            println!("refused: {}", status.error);
         }
         Ok(Response::new(RegistrationStatusResponse {}))
     }

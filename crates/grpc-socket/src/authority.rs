@@ -43,15 +43,16 @@ impl Authority {
 
 /// Percent-encodes an authority in the same way as grpc-go.
 fn percent_encode(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut encoded, byte| {
+    let mut encoded = String::new();
+    for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]@".contains(&byte) {
             encoded.push(char::from(byte));
         } else {
             // Writing to a string cannot fail.
             let _ = write!(encoded, "%{byte:02X}");
         }
-        encoded
-    })
+    }
+    encoded
 }
 
 /// Returns a valid authority with the same length as `authority`, which [`replace_placeholder`]
@@ -71,7 +72,7 @@ pub(crate) fn replace_placeholder(server: UnixStream, authority: String) -> Dupl
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = tokio::io::split(relay);
         let (mut from_server, mut to_server) = server.into_split();
-        let requests = async {
+        let forward_requests = async {
             let mut editor = AuthorityEditor::replace(authority);
             let mut buffer = vec![0; 16 * 1024];
             loop {
@@ -85,7 +86,7 @@ pub(crate) fn replace_placeholder(server: UnixStream, authority: String) -> Dupl
         };
         // The relay ends as soon as one side closes, which closes the connection to the other side.
         tokio::select! {
-            _ = requests => {}
+            _ = forward_requests => {}
             _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
         }
     });

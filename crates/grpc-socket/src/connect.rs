@@ -136,13 +136,16 @@ struct ChannelState {
     /// The `:authority` that hyper writes into requests: `localhost`, or a placeholder that is
     /// replaced by the socket's path on the way to the server.
     authority: uri::Authority,
-    session: Mutex<Option<Http2Connection>>,
+    /// The latest connection to the server, which may have closed. It is `None` before the first
+    /// connection.
+    connection: Mutex<Option<Http2Connection>>,
 }
 
 /// An HTTP/2 connection to a gRPC server.
 #[derive(Clone, Debug)]
 struct Http2Connection {
-    requests: SendRequest<Body>,
+    /// The handle that sends requests on this connection.
+    request_sender: SendRequest<Body>,
     /// The token that is cancelled when the connection closes.
     closed: CancellationToken,
 }
@@ -157,7 +160,7 @@ impl Channel {
             other => placeholder(&other.text(&endpoint)).parse().unwrap_or(localhost),
         };
         let options = options.clone();
-        Self(Arc::new(ChannelState { endpoint, options, authority, session: Mutex::default() }))
+        Self(Arc::new(ChannelState { endpoint, options, authority, connection: Mutex::default() }))
     }
 
     /// Returns the server's endpoint.
@@ -177,9 +180,9 @@ impl Channel {
     /// Waits until the current connection closes. Returns immediately if the channel has never
     /// connected.
     pub async fn closed(&self) {
-        let session = self.0.session.lock().await.clone();
-        if let Some(session) = session {
-            session.closed.cancelled().await;
+        let connection = self.0.connection.lock().await.clone();
+        if let Some(connection) = connection {
+            connection.closed.cancelled().await;
         }
     }
 }
@@ -194,8 +197,8 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let shared = Arc::clone(&self.0);
-        Box::pin(async move { shared.send(request).await })
+        let state = Arc::clone(&self.0);
+        Box::pin(async move { state.send(request).await })
     }
 }
 
@@ -208,8 +211,8 @@ impl ChannelState {
         // The URI is valid, because a gRPC request always has a path.
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
 
-        let mut session = self.get_or_connect().await.map_err(unreachable_status)?;
-        let mut error = match session.requests.try_send_request(request).await {
+        let mut connection = self.get_or_connect().await.map_err(unreachable_status)?;
+        let mut error = match connection.request_sender.try_send_request(request).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
@@ -218,56 +221,61 @@ impl ChannelState {
         let Some(request) = error.take_message() else {
             return Err(connection_lost_status(error.into_error()));
         };
-        let mut session = self.get_or_connect().await.map_err(unreachable_status)?;
-        session.requests.send_request(request).await.map_err(connection_lost_status)
+        let mut connection = self.get_or_connect().await.map_err(unreachable_status)?;
+        connection.request_sender.send_request(request).await.map_err(connection_lost_status)
     }
 
     /// Returns the open connection to the server, or opens a new connection.
     async fn get_or_connect(&self) -> Result<Http2Connection, ConnectError> {
-        let mut current = self.session.lock().await;
-        if let Some(session) = &*current
-            && !session.requests.is_closed()
+        let mut current = self.connection.lock().await;
+        if let Some(connection) = &*current
+            && !connection.request_sender.is_closed()
         {
-            return Ok(session.clone());
+            return Ok(connection.clone());
         }
-        Ok(current.insert(self.open_connection().await?).clone())
+        let connection = self.open_connection().await?;
+        *current = Some(connection.clone());
+        Ok(connection)
     }
 
     /// Connects to the socket, and starts an HTTP/2 connection. With the default authority, also
     /// checks that the server responds in HTTP/2.
     async fn open_connection(&self) -> Result<Http2Connection, ConnectError> {
         let ConnectOptions { timeout, authority } = self.options;
-        let failed = |error: io::Error| ConnectError::from_io_error(&self.endpoint, &error);
+        let to_connect_error =
+            |error: io::Error| ConnectError::from_io_error(&self.endpoint, &error);
         let not_grpc = |reason| {
             let path = self.endpoint.path().to_owned();
             ConnectError::NotGrpc { path, reason }
         };
-        let stream = UnixStream::connect(self.endpoint.path()).await.map_err(failed)?;
-        let socket = stream.as_fd().try_clone_to_owned().map_err(failed)?;
+        let stream = UnixStream::connect(self.endpoint.path()).await.map_err(to_connect_error)?;
+        let socket = stream.as_fd().try_clone_to_owned().map_err(to_connect_error)?;
         let stream = match authority {
             Authority::Localhost => Either::Left(stream),
             _ => Either::Right(replace_placeholder(stream, authority.text(&self.endpoint))),
         };
-        // So far, the client only sends its preface. That makes every gRPC server answer.
-        let (start, may_start) = watch::channel(false);
-        let (requests, driver) = handshake(DelayedExecutor(may_start), TokioIo::new(stream))
-            .await
-            .map_err(|error| not_grpc(error.to_string()))?;
+        // The handshake sends only the client's preface, to which every gRPC server responds. The
+        // executor holds back hyper's tasks, so that hyper does not consume that response yet.
+        let (start_sender, may_start) = watch::channel(false);
+        let (request_sender, connection_task) =
+            handshake(DelayedExecutor(may_start), TokioIo::new(stream))
+                .await
+                .map_err(|error| not_grpc(error.to_string()))?;
         // With another authority, the relay task reads from the socket and would consume the
         // response.
         if authority == Authority::Localhost {
             check_http2_response(socket, timeout).await.map_err(not_grpc)?;
         }
-        start.send_replace(true);
+        start_sender.send_replace(true);
         let closed = CancellationToken::new();
         let guard = closed.clone().drop_guard();
         tokio::spawn(async move {
             let _guard = guard;
-            if let Err(error) = driver.await {
+            if let Err(error) = connection_task.await {
                 tracing::debug!(%error, "connection lost");
             }
         });
-        Ok(Http2Connection { requests, closed })
+        Ok(Http2Connection { request_sender, closed })
     }
 }
 
@@ -291,19 +299,21 @@ where
     }
 }
 
-/// Checks that a server answers in HTTP/2. Leaves the answer in the socket.
-async fn check_http2_response(socket: OwnedFd, limit: Duration) -> Result<(), String> {
+/// Checks that the first bytes from a server look like HTTP/2, without consuming these bytes. The
+/// error describes what the server did instead.
+async fn check_http2_response(socket: OwnedFd, max_wait: Duration) -> Result<(), String> {
     let socket = UnixStream::from_std(socket.into()).map_err(|error| error.to_string())?;
-    let mut answer = [0; 32];
-    match timeout(limit, peek(&socket, &mut answer)).await {
+    let mut first_bytes = [0; 32];
+    match timeout(max_wait, peek(&socket, &mut first_bytes)).await {
         Ok(Ok(0) | Err(_)) => Err("it closed the connection".to_owned()),
-        // The first frame is short, so its length starts with a zero. Text never does.
-        Ok(Ok(_)) if answer[0] == 0 => Ok(()),
+        // The first HTTP/2 frame is short, so its length starts with a zero byte. Text never starts
+        // with a zero byte.
+        Ok(Ok(_)) if first_bytes[0] == 0 => Ok(()),
         Ok(Ok(len)) => {
-            let answer = String::from_utf8_lossy(&answer[..len]);
-            Err(format!("it answered {:?}", answer.lines().next().unwrap_or_default()))
+            let first_bytes = String::from_utf8_lossy(&first_bytes[..len]);
+            Err(format!("it answered {:?}", first_bytes.lines().next().unwrap_or_default()))
         }
-        Err(_) => Err(format!("no answer within {limit:?}")),
+        Err(_) => Err(format!("no answer within {max_wait:?}")),
     }
 }
 
@@ -322,8 +332,11 @@ fn unreachable_status(error: ConnectError) -> Status {
 /// Returns the status for a call that was sent, but got no response because the server reset the
 /// call or the connection broke.
 fn connection_lost_status(error: hyper::Error) -> Status {
-    let reset = error.source().and_then(|source| source.downcast_ref::<h2::Error>());
-    if let Some(reason) = reset.filter(|error| error.is_reset()).and_then(h2::Error::reason) {
+    let h2_error = error.source().and_then(|source| source.downcast_ref::<h2::Error>());
+    if let Some(h2_error) = h2_error
+        && h2_error.is_reset()
+        && let Some(reason) = h2_error.reason()
+    {
         // The server has reset only this call, and the connection still works.
         return Status::from_error(Box::new(h2::Error::from(reason)));
     }

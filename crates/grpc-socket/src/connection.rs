@@ -20,24 +20,35 @@ use crate::authority::AuthorityEditor;
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
-    requests: AuthorityEditor,
-    limits: Option<(Pin<Box<WaitForCancellationFutureOwned>>, OwnedSemaphorePermit)>,
+    /// The editor that repairs the `:authority` in the bytes that the client sends.
+    authority_editor: AuthorityEditor,
+    /// The link to the server, if [`serve`](crate::serve()) has accepted this connection.
+    server_link: Option<ServerLink>,
+}
+
+/// The resources through which a server controls one of its connections.
+#[derive(Debug)]
+struct ServerLink {
+    /// The future that completes when the server aborts all its connections.
+    aborted: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// The permit that counts this connection towards the server's connection limit.
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Connection {
     pub(crate) fn new(stream: UnixStream) -> Self {
-        Self { stream, requests: AuthorityEditor::repair(), limits: None }
+        Self { stream, authority_editor: AuthorityEditor::repair(), server_link: None }
     }
 
     /// Makes the connection fail once `abort` is cancelled, and holds `permit` until the connection
     /// closes.
     pub(crate) fn attach_to_server(
         &mut self,
-        cut: &CancellationToken,
+        abort: &CancellationToken,
         permit: OwnedSemaphorePermit,
     ) {
-        let cut = Box::pin(cut.clone().cancelled_owned());
-        self.limits = Some((cut, permit));
+        let aborted = Box::pin(abort.clone().cancelled_owned());
+        self.server_link = Some(ServerLink { aborted, _permit: permit });
     }
 
     pub(crate) fn stream(&self) -> &UnixStream {
@@ -51,21 +62,24 @@ impl Connection {
         cx: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        match &mut self.limits {
-            Some((cut, _)) if result.is_pending() => {
-                ready!(cut.as_mut().poll(cx));
-                Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()))
-            }
-            _ => result,
+        if result.is_pending()
+            && let Some(server_link) = &mut self.server_link
+        {
+            ready!(server_link.aborted.as_mut().poll(cx));
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+        result
     }
 }
 
 /// Waits for data on a stream, and copies the data into `buffer` without consuming it. Returns the
 /// number of copied bytes.
 pub(crate) async fn peek(stream: &UnixStream, buffer: &mut [u8]) -> io::Result<usize> {
-    let peek = || Ok(rustix::net::recv(stream, &mut *buffer, RecvFlags::PEEK)?.1);
-    stream.async_io(Interest::READABLE, peek).await
+    let try_peek = || {
+        let (_, len) = rustix::net::recv(stream, &mut *buffer, RecvFlags::PEEK)?;
+        Ok(len)
+    };
+    stream.async_io(Interest::READABLE, try_peek).await
 }
 
 impl Connected for Connection {
@@ -84,7 +98,7 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(cx, buf);
-        self.requests.edit(&mut buf.filled_mut()[start..]);
+        self.authority_editor.edit(&mut buf.filled_mut()[start..]);
         self.fail_if_aborted(cx, result)
     }
 }

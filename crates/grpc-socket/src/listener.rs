@@ -101,12 +101,32 @@ pub struct Listener {
     endpoint: Endpoint,
     options: BindOptions,
     socket: UnixListener,
-    /// Device and inode of the socket file. No other file can get the same while the socket is open.
-    file: (u64, u64),
-    /// The file that [`Self::bind_watched`] left under the hidden name.
-    hidden_file: Option<(u64, u64)>,
+    /// The ID of the socket file. No other file can get the same ID while the socket is open.
+    file_id: FileId,
+    /// The ID of the file that [`Self::bind_watched`] has left under the hidden temporary name.
+    hidden_file_id: Option<FileId>,
     /// Whether the listener has already tried to remove the file with the hidden temporary name.
     is_hidden_removed: AtomicBool,
+}
+
+/// The device and inode numbers of a file, which identify the file independently of its path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    fn from_metadata(metadata: &fs::Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino() }
+    }
+
+    /// Returns the ID of the file at `path` without following a symlink, or `None` if the file is
+    /// missing or inaccessible.
+    fn from_path(path: &Path) -> Option<Self> {
+        let metadata = fs::symlink_metadata(path).ok()?;
+        Some(Self::from_metadata(&metadata))
+    }
 }
 
 impl Listener {
@@ -148,28 +168,34 @@ impl Listener {
     fn bind_with(
         endpoint: &Endpoint,
         options: &BindOptions,
-        keep_hidden: bool,
+        keep_hidden_name: bool,
     ) -> Result<Self, BindError> {
-        let failed = |error| BindError::from_io_error(endpoint, error);
-        let _lock = lock_directory(endpoint.directory()).map_err(failed)?;
+        let to_bind_error = |error| BindError::from_io_error(endpoint, error);
+        let _lock = lock_directory(endpoint.directory()).map_err(to_bind_error)?;
         // If the path is occupied, fail before anything in the directory is changed.
         has_stale_socket(endpoint)?;
-        let hidden = endpoint.directory().join(HIDDEN_NAME);
+        let hidden_path = endpoint.directory().join(HIDDEN_NAME);
         let bind = || {
-            let (socket, file) = create_listening_socket(&hidden, options).map_err(failed)?;
-            if !(keep_hidden && link_to_final_path(&hidden, endpoint)?) {
-                move_to_final_path(&hidden, endpoint)?;
+            let (socket, file_id) =
+                create_listening_socket(&hidden_path, options).map_err(to_bind_error)?;
+            let is_linked = keep_hidden_name && link_to_final_path(&hidden_path, endpoint)?;
+            if !is_linked {
+                move_to_final_path(&hidden_path, endpoint)?;
             }
             Ok(Self {
                 endpoint: endpoint.clone(),
                 options: options.clone(),
                 socket,
-                file,
-                hidden_file: file_id(&hidden),
+                file_id,
+                hidden_file_id: FileId::from_path(&hidden_path),
                 is_hidden_removed: AtomicBool::new(false),
             })
         };
-        bind().inspect_err(|_| drop(fs::remove_file(&hidden)))
+        let result = bind();
+        if result.is_err() {
+            let _ = fs::remove_file(&hidden_path);
+        }
+        result
     }
 
     /// Returns the socket's endpoint.
@@ -190,27 +216,27 @@ impl Listener {
 
     /// Returns whether the file at the endpoint's path is still this listener's socket.
     pub(crate) fn is_at_its_path(&self) -> bool {
-        file_id(self.endpoint.path()) == Some(self.file)
+        FileId::from_path(self.endpoint.path()) == Some(self.file_id)
     }
 
     /// Binds the socket again after its file was deleted.
     pub(crate) fn restore(&mut self) -> Result<(), BindError> {
-        *self = Self::bind_with(&self.endpoint, &self.options, self.hidden_file.is_some())?;
+        *self = Self::bind_with(&self.endpoint, &self.options, self.hidden_file_id.is_some())?;
         Ok(())
     }
 
     /// Removes the file that [`Self::bind_watched`] has left under the hidden temporary name. Only
     /// the first call of this method has an effect.
     fn remove_hidden_name(&self) {
-        if self.hidden_file.is_none() || self.is_hidden_removed.swap(true, Ordering::Relaxed) {
+        if self.hidden_file_id.is_none() || self.is_hidden_removed.swap(true, Ordering::Relaxed) {
             return;
         }
-        let hidden = self.endpoint.directory().join(HIDDEN_NAME);
+        let hidden_path = self.endpoint.directory().join(HIDDEN_NAME);
         // If the removal fails, the next listener in this directory removes the file.
         if let Ok(_lock) = lock_directory(self.endpoint.directory())
-            && file_id(&hidden) == self.hidden_file
+            && FileId::from_path(&hidden_path) == self.hidden_file_id
         {
-            let _ = fs::remove_file(hidden);
+            let _ = fs::remove_file(hidden_path);
         }
     }
 }
@@ -300,7 +326,7 @@ fn listening_process_id(path: &Path) -> Result<Option<i32>, Errno> {
 fn create_listening_socket(
     path: &Path,
     options: &BindOptions,
-) -> io::Result<(UnixListener, (u64, u64))> {
+) -> io::Result<(UnixListener, FileId)> {
     // A process that was killed during a bind may have left a socket at this path.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -313,54 +339,53 @@ fn create_listening_socket(
         return Err(io::Error::other("the socket was replaced while it was created"));
     }
     if let Some(group) = options.group {
-        let failed = |error| io::Error::other(format!("cannot set group {group}: {error}"));
-        chown(file.path(), None, Some(group)).map_err(failed)?;
+        let to_error = |error| io::Error::other(format!("cannot set group {group}: {error}"));
+        chown(file.path(), None, Some(group)).map_err(to_error)?;
     }
     if metadata.mode() & 0o7777 != options.mode {
         fs::set_permissions(file.path(), fs::Permissions::from_mode(options.mode))?;
     }
     rustix::net::listen(&socket, BACKLOG)?;
-    Ok((UnixListener::from_std(socket.into())?, (metadata.dev(), metadata.ino())))
+    let listener = UnixListener::from_std(socket.into())?;
+    Ok((listener, FileId::from_metadata(&metadata)))
 }
 
-/// Moves a socket to its final path.
-fn move_to_final_path(hidden: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
+/// Renames a socket from its hidden temporary path to the endpoint's path. Replaces a stale socket,
+/// but no other file.
+fn move_to_final_path(hidden_path: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
     let path = endpoint.path();
     loop {
-        let renamed = if has_stale_socket(endpoint)? {
-            rustix::fs::rename(hidden, path)
+        let rename_result = if has_stale_socket(endpoint)? {
+            rustix::fs::rename(hidden_path, path)
         } else {
-            match rustix::fs::renameat_with(CWD, hidden, CWD, path, RenameFlags::NOREPLACE) {
+            match rustix::fs::renameat_with(CWD, hidden_path, CWD, path, RenameFlags::NOREPLACE) {
                 // Some filesystems do not support RENAME_NOREPLACE.
                 Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
-                    rustix::fs::rename(hidden, path)
+                    rustix::fs::rename(hidden_path, path)
                 }
-                renamed => renamed,
+                rename_result => rename_result,
             }
         };
-        match renamed {
+        match rename_result {
             // A process that ignores the directory lock has just created the path, so check again.
             Err(Errno::EXIST) => {}
-            renamed => {
-                return renamed.map_err(|errno| BindError::from_io_error(endpoint, errno.into()));
+            rename_result => {
+                return rename_result
+                    .map_err(|errno| BindError::from_io_error(endpoint, errno.into()));
             }
         }
     }
 }
 
-/// Gives a socket its final path, and leaves a file under the hidden name at all times. Returns
-/// whether that worked: some file systems cannot do it.
-fn link_to_final_path(hidden: &Path, endpoint: &Endpoint) -> Result<bool, BindError> {
+/// Makes a socket available at the endpoint's path, while a file remains at the hidden temporary
+/// path at all times. Returns false if that failed, because some filesystems support neither hard
+/// links nor RENAME_EXCHANGE.
+fn link_to_final_path(hidden_path: &Path, endpoint: &Endpoint) -> Result<bool, BindError> {
     let path = endpoint.path();
-    Ok(if has_stale_socket(endpoint)? {
-        // In this order, watchers see the final path last.
-        rustix::fs::renameat_with(CWD, path, CWD, hidden, RenameFlags::EXCHANGE).is_ok()
+    if has_stale_socket(endpoint)? {
+        // With the arguments in this order, inotify reports the final path last.
+        Ok(rustix::fs::renameat_with(CWD, path, CWD, hidden_path, RenameFlags::EXCHANGE).is_ok())
     } else {
-        fs::hard_link(hidden, path).is_ok()
-    })
-}
-
-/// Device and inode.
-fn file_id(path: &Path) -> Option<(u64, u64)> {
-    fs::symlink_metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+        Ok(fs::hard_link(hidden_path, path).is_ok())
+    }
 }

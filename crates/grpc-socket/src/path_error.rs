@@ -17,24 +17,23 @@ pub(crate) fn explain_path_error(path: &Path, error: &io::Error) -> String {
     // The elements are checked in the kernel's order, from the root to the path itself.
     let mut elements: Vec<&Path> = path.ancestors().collect();
     elements.reverse();
-    let mut parent = Path::new("/");
+    let mut last_reachable = Path::new("/");
     for element in elements {
         match fs::metadata(element) {
             Ok(metadata) if element != path && !metadata.is_dir() => {
                 return format!("{} is not a directory", element.display());
             }
-            Ok(_) => parent = element,
+            Ok(_) => last_reachable = element,
             Err(error) if error.kind() == io::ErrorKind::NotFound && !is_denied => {
                 return format!("{} does not exist", element.display());
             }
             Err(_) => break,
         }
     }
-    // `parent` is the last element that could be reached.
-    match fs::metadata(parent) {
+    match fs::metadata(last_reachable) {
         Ok(metadata) if is_denied => format!(
             "{} has owner {}:{} and mode {:04o}, and this process runs as {}:{}",
-            parent.display(),
+            last_reachable.display(),
             metadata.uid(),
             metadata.gid(),
             metadata.mode() & 0o7777,

@@ -119,11 +119,12 @@ async fn serve_non_generic(
     shutdown: Pin<&mut (dyn Future<Output = ()> + Send)>,
 ) -> Result<(), ServeError> {
     let endpoint = listener.endpoint().clone();
-    // Each connection is a task. This ends them when the function returns or is dropped.
-    let cut = CancellationToken::new();
-    let _guard = cut.clone().drop_guard();
+    // Each connection runs in its own task. The guard aborts these connections when this function
+    // returns or its future is dropped.
+    let abort_connections = CancellationToken::new();
+    let _guard = abort_connections.clone().drop_guard();
 
-    let (accepted, incoming) = mpsc::channel(1);
+    let (connection_sender, incoming) = mpsc::channel(1);
     let incoming = ReceiverStream::new(incoming).map(Ok::<_, Infallible>);
     // The server starts its graceful shutdown when `incoming` ends, so it needs no shutdown signal.
     let server = Server::builder()
@@ -135,7 +136,7 @@ async fn serve_non_generic(
 
     tokio::select! {
         () = shutdown => {}
-        () = accept_connections(listener, &options, &cut, accepted) => {
+        () = accept_connections(listener, &options, &abort_connections, connection_sender) => {
             return Err(ServeError::SocketDeleted(endpoint));
         }
         result = &mut server => return result.map_err(ServeError::Server),
@@ -154,22 +155,22 @@ async fn serve_non_generic(
 async fn accept_connections(
     mut listener: Listener,
     options: &ServeOptions,
-    cut: &CancellationToken,
-    accepted: mpsc::Sender<Connection>,
+    abort_connections: &CancellationToken,
+    connection_sender: mpsc::Sender<Connection>,
 ) {
     let limits = &options.limits;
     let permits = Arc::new(Semaphore::new(limits.max_connections.min(Semaphore::MAX_PERMITS)));
-    // Connections whose clients have not sent anything yet.
-    let mut silent = JoinSet::new();
-    let mut check = interval(SOCKET_CHECK_INTERVAL);
+    // These tasks hold the connections whose clients have not sent anything yet.
+    let mut awaiting_first_byte = JoinSet::new();
+    let mut socket_check = interval(SOCKET_CHECK_INTERVAL);
     let mut warnings = RateLimitedWarnings::default();
     loop {
         tokio::select! {
             connection = listener.accept() => match connection {
                 Ok(mut connection) => match admit_connection(&connection, limits, &permits) {
                     Ok(permit) => {
-                        connection.attach_to_server(cut, permit);
-                        silent.spawn(wait_for_first_byte(connection, limits.preface_timeout));
+                        connection.attach_to_server(abort_connections, permit);
+                        awaiting_first_byte.spawn(wait_for_first_byte(connection, limits.preface_timeout));
                     }
                     Err(reason) => warnings.log(&listener, "connection refused", &reason),
                 },
@@ -178,13 +179,13 @@ async fn accept_connections(
                     sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
-            Some(connection) = silent.join_next() => {
+            Some(connection) = awaiting_first_byte.join_next() => {
                 if let Ok(Some(connection)) = connection {
-                    // Fails if the server has ended, which `serve_non_generic` notices.
-                    let _ = accepted.send(connection).await;
+                    // Sending fails only if the server has ended, which the caller handles.
+                    let _ = connection_sender.send(connection).await;
                 }
             }
-            _ = check.tick() => {
+            _ = socket_check.tick() => {
                 if listener.is_at_its_path() {
                     continue;
                 }
@@ -221,22 +222,28 @@ fn admit_connection(
     })
 }
 
-/// Waits until the client has sent something. Returns `None` if it does not.
-async fn wait_for_first_byte(connection: Connection, limit: Duration) -> Option<Connection> {
-    let mut first = [0];
-    let len = timeout(limit, peek(connection.stream(), &mut first)).await.ok()?.ok()?;
-    (len > 0).then_some(connection)
+/// Waits until the client has sent data, and returns the connection. Returns `None` if the client
+/// disconnects or sends nothing within `max_wait`.
+async fn wait_for_first_byte(connection: Connection, max_wait: Duration) -> Option<Connection> {
+    let mut first_byte = [0];
+    let result = timeout(max_wait, peek(connection.stream(), &mut first_byte)).await;
+    match result {
+        Ok(Ok(len)) if len > 0 => Some(connection),
+        _ => None,
+    }
 }
 
-/// Logs at most one warning a minute, so that clients cannot fill the log.
+/// A logger that writes at most one warning per minute, so that clients cannot fill the log.
 #[derive(Default)]
-struct RateLimitedWarnings(Option<Instant>);
+struct RateLimitedWarnings {
+    last_logged_at: Option<Instant>,
+}
 
 impl RateLimitedWarnings {
     fn log(&mut self, listener: &Listener, message: &str, reason: &dyn Display) {
-        if self.0.is_none_or(|last| last.elapsed() >= Duration::from_secs(60)) {
+        if self.last_logged_at.is_none_or(|last| last.elapsed() >= Duration::from_secs(60)) {
             tracing::warn!(endpoint = %listener.endpoint(), %reason, "{message}");
-            self.0 = Some(Instant::now());
+            self.last_logged_at = Some(Instant::now());
         }
     }
 }

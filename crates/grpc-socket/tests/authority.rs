@@ -36,8 +36,8 @@ struct TestRequest {
     flags: Vec<u8>,
     /// The new size of HPACK's dynamic table, if the request changes that size.
     table_size: Option<u32>,
-    /// Where the header block is cut into frames.
-    cuts: Vec<Index>,
+    /// The positions at which the header block is split into frames.
+    split_points: Vec<Index>,
     /// The number of padding bytes in the HEADERS frame, or `None` for a frame without padding.
     padding: Option<u8>,
     has_priority: bool,
@@ -57,7 +57,7 @@ fn any_authority() -> impl Strategy<Value = String> {
 
 /// Returns a proptest strategy for requests to `path`, with random headers and a random encoding.
 fn any_request(path: &'static str) -> impl Strategy<Value = TestRequest> {
-    let pseudo = any_authority().prop_map(|authority| {
+    let pseudo_headers = any_authority().prop_map(|authority| {
         [
             (":method", "POST".into()),
             (":scheme", "http".into()),
@@ -67,7 +67,7 @@ fn any_request(path: &'static str) -> impl Strategy<Value = TestRequest> {
         .map(|(name, value)| (name.to_owned(), value))
         .to_vec()
     });
-    let others = vec(("x-[a-d]|x-authority|authority", "[a-z/%]{1,8}|[ -~]{0,300}"), 0..6);
+    let other_headers = vec(("x-[a-d]|x-authority|authority", "[a-z/%]{1,8}|[ -~]{0,300}"), 0..6);
     let flags = vec(
         proptest::bits::u8::masked(
             Encoder::HUFFMAN_NAME
@@ -78,20 +78,16 @@ fn any_request(path: &'static str) -> impl Strategy<Value = TestRequest> {
         10,
     );
     (
-        (pseudo.prop_shuffle(), others).prop_map(|(pseudo, others)| [pseudo, others].concat()),
+        (pseudo_headers.prop_shuffle(), other_headers)
+            .prop_map(|(pseudo_headers, other_headers)| [pseudo_headers, other_headers].concat()),
         flags,
         proptest::option::weighted(0.1, 0..=4096_u32),
         vec(any::<Index>(), 0..4),
         any::<Option<u8>>(),
         any::<bool>(),
     )
-        .prop_map(|(fields, flags, table_size, cuts, padding, has_priority)| TestRequest {
-            fields,
-            flags,
-            table_size,
-            cuts,
-            padding,
-            has_priority,
+        .prop_map(|(fields, flags, table_size, split_points, padding, has_priority)| {
+            TestRequest { fields, flags, table_size, split_points, padding, has_priority }
         })
 }
 
@@ -112,19 +108,21 @@ impl TestRequest {
             let field = (name.clone().into_bytes(), value.clone().into_bytes(), *flags);
             encoder.encode(field, &mut block).unwrap();
         }
-        let mut cuts: Vec<_> = self.cuts.iter().map(|cut| cut.index(block.len())).collect();
-        cuts.sort_unstable();
-        let starts = [0].into_iter().chain(cuts.iter().copied());
-        let ends = cuts.iter().copied().chain([block.len()]);
-        let mut written = Vec::new();
+        let mut split_points: Vec<_> =
+            self.split_points.iter().map(|split_point| split_point.index(block.len())).collect();
+        split_points.sort_unstable();
+        let starts = [0].into_iter().chain(split_points.iter().copied());
+        let ends = split_points.iter().copied().chain([block.len()]);
+        let mut frames = Vec::new();
         for (start, end) in starts.zip(ends) {
             let end_headers = if end == block.len() { END_HEADERS } else { 0 };
             let part = &block[start..end];
-            if !written.is_empty() {
-                written.extend(frame(CONTINUATION, end_headers, stream, part));
+            if !frames.is_empty() {
+                frames.extend(frame(CONTINUATION, end_headers, stream, part));
                 continue;
             }
-            let (mut flags, mut payload) = (end_headers, Vec::new());
+            let mut flags = end_headers;
+            let mut payload = Vec::new();
             if let Some(padding) = self.padding {
                 flags |= PADDED;
                 payload.push(padding);
@@ -135,18 +133,20 @@ impl TestRequest {
             }
             payload.extend(part);
             payload.extend(vec![0; self.padding.unwrap_or(0).into()]);
-            written.extend(frame(HEADERS, flags, stream, &payload));
+            frames.extend(frame(HEADERS, flags, stream, &payload));
         }
-        // Looks like an authority, but is data.
-        written.extend(frame(DATA, END_STREAM, stream, b"\x41\x04/a/b"));
-        written
+        // The payload looks like an encoded authority, but a DATA frame must not be edited.
+        frames.extend(frame(DATA, END_STREAM, stream, b"\x41\x04/a/b"));
+        frames
     }
 }
 
 /// Decodes the bytes that a client has sent, and returns the headers of each complete request.
 fn decode_requests(bytes: &[u8]) -> Vec<Vec<HeaderField>> {
     let mut rest = bytes.strip_prefix(PREFACE).unwrap();
-    let (mut decoder, mut block, mut requests) = (Decoder::default(), Vec::new(), Vec::new());
+    let mut decoder = Decoder::default();
+    let mut block = Vec::new();
+    let mut requests = Vec::new();
     while let [len0, len1, len2, kind, flags, _, _, _, _, after @ ..] = rest {
         let len = u32::from_be_bytes([0, *len0, *len1, *len2]) as usize;
         let Some(mut payload) = after.get(..len) else { break };
@@ -192,7 +192,8 @@ async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
         }
         received
     };
-    tokio::join!(write, read).1
+    let ((), received) = tokio::join!(write, read);
+    received
 }
 
 /// Feeds `bytes` to an h2 server, and returns the number of accepted requests up to and including

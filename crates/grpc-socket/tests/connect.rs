@@ -41,31 +41,31 @@ async fn connect_errors_name_the_missing_path_element_or_the_stale_socket() {
 #[test]
 fn a_permission_error_names_the_directory_or_socket_that_denies_access() {
     let directory = tempfile::tempdir().unwrap();
-    let inner = directory.path().join("inner");
-    let path = inner.join("a.sock");
-    fs::create_dir(&inner).unwrap();
+    let inner_directory = directory.path().join("inner");
+    let path = inner_directory.join("a.sock");
+    fs::create_dir(&inner_directory).unwrap();
     let _server = UnixListener::bind(&path).unwrap();
     let set_mode = |path: &Path, mode| {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     };
     set_mode(directory.path(), 0o755);
     for (directory_mode, socket_mode, element, mode) in
-        [(0o644, 0o777, &inner, "0644"), (0o755, 0o555, &path, "0555")]
+        [(0o644, 0o777, &inner_directory, "0644"), (0o755, 0o555, &path, "0555")]
     {
         set_mode(&path, socket_mode);
-        set_mode(&inner, directory_mode);
+        set_mode(&inner_directory, directory_mode);
         let error = run_unprivileged(async || connect_error(&path).await);
-        set_mode(&inner, 0o755);
-        let start =
+        set_mode(&inner_directory, 0o755);
+        let expected_start =
             format!("no permission to connect to {}: {} has", path.display(), element.display());
-        assert!(error.starts_with(&start), "{error}");
+        assert!(error.starts_with(&expected_start), "{error}");
         assert!(error.contains(&format!("mode {mode}, and this process runs as ")), "{error}");
     }
 }
 
 #[tokio::test]
 async fn connecting_to_a_non_grpc_server_reports_what_the_server_did() {
-    for (answer, expected) in [
+    for (response, expected) in [
         (Some("HTTP/1.1 400 Bad Request\r\n\r\n"), "it answered \"HTTP/1.1 400 Bad Request\""),
         (Some(""), "it closed the connection"),
         (None, "no answer within 100ms"),
@@ -76,8 +76,8 @@ async fn connecting_to_a_non_grpc_server_reports_what_the_server_did() {
         let server = tokio::task::spawn_blocking(move || {
             let (mut stream, _) = listener.accept().unwrap();
             stream.read_exact(&mut [0; 24]).unwrap();
-            match answer {
-                Some(answer) => stream.write_all(answer.as_bytes()).unwrap(),
+            match response {
+                Some(response) => stream.write_all(response.as_bytes()).unwrap(),
                 None => drop(stream.read_to_end(&mut Vec::new())),
             }
         });
@@ -104,22 +104,27 @@ async fn a_channel_reconnects_after_the_server_restarts() {
 #[tokio::test]
 async fn a_path_watch_wakes_up_immediately_when_the_file_is_created_or_deleted() {
     let directory = tempfile::tempdir().unwrap();
-    let inner = directory.path().join("a/b");
-    let path = inner.join("file");
+    let inner_directory = directory.path().join("a/b");
+    let path = inner_directory.join("file");
     let mut watch = PathWatch::new(&path);
     // Without inotify events, each step would take up to a second, and the test would time out.
     with_timeout(async {
         for _ in 0..20 {
-            for exists in [true, false] {
+            for should_exist in [true, false] {
                 let change = tokio::task::spawn_blocking({
-                    let (root, inner, path) =
-                        (directory.path().join("a"), inner.clone(), path.clone());
-                    move || match exists {
-                        true => fs::create_dir_all(inner).and_then(|()| fs::write(path, "")),
-                        false => fs::remove_dir_all(root),
+                    let root = directory.path().join("a");
+                    let inner_directory = inner_directory.clone();
+                    let path = path.clone();
+                    move || {
+                        if should_exist {
+                            fs::create_dir_all(inner_directory)?;
+                            fs::write(path, "")
+                        } else {
+                            fs::remove_dir_all(root)
+                        }
                     }
                 });
-                while path.exists() != exists {
+                while path.exists() != should_exist {
                     watch.changed().await;
                 }
                 change.await.unwrap().unwrap();

@@ -74,7 +74,7 @@ async fn bind_fails_without_changes_for_a_socket_in_use_a_file_a_symlink_or_a_mi
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let path = endpoint.path();
-    let check = |expected: String| {
+    let assert_bind_fails = |expected: String| {
         let before = fs::symlink_metadata(path).map(|metadata| metadata.ino()).ok();
         let error = Listener::bind(&endpoint, &BindOptions::default()).unwrap_err();
         assert_eq!(error.to_string(), expected);
@@ -82,21 +82,21 @@ async fn bind_fails_without_changes_for_a_socket_in_use_a_file_a_symlink_or_a_mi
     };
 
     let server = UnixListener::bind(path).unwrap();
-    let shown = path.display();
-    check(format!("socket {shown} is in use by process {}", std::process::id()));
+    let path_text = path.display();
+    assert_bind_fails(format!("socket {path_text} is in use by process {}", std::process::id()));
     fs::remove_file(path).unwrap();
     drop(server);
 
     fs::write(path, "data").unwrap();
-    check(format!("{shown} exists and is not a socket"));
+    assert_bind_fails(format!("{path_text} exists and is not a socket"));
     fs::remove_file(path).unwrap();
 
     symlink("elsewhere", path).unwrap();
-    check(format!("{shown} exists and is not a socket"));
+    assert_bind_fails(format!("{path_text} exists and is not a socket"));
 
     fs::remove_dir_all(directory.path()).unwrap();
     let missing = directory.path().display();
-    check(format!("cannot create socket {shown}: {missing} does not exist"));
+    assert_bind_fails(format!("cannot create socket {path_text}: {missing} does not exist"));
 }
 
 #[test]
@@ -110,12 +110,15 @@ fn bind_without_permission_names_the_directory_or_the_group_in_its_error() {
         run_unprivileged(async || Listener::bind(&endpoint, &options)).unwrap_err().to_string()
     };
     let denied = error(0o555, None);
-    let start = format!(
+    let expected_start = format!(
         "cannot create socket {}: {} has owner ",
         endpoint.path().display(),
         directory.path().display()
     );
-    assert!(denied.starts_with(&start) && denied.contains("mode 0555, and this "), "{denied}");
+    assert!(
+        denied.starts_with(&expected_start) && denied.contains("mode 0555, and this "),
+        "{denied}"
+    );
 
     let wrong_group = error(0o777, Some(0));
     assert!(wrong_group.contains("cannot set group 0: Operation not permitted"), "{wrong_group}");

@@ -49,7 +49,8 @@ fn client(endpoint: &Endpoint, authority: Authority) -> RegistrationClient<Chann
 fn run_unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
     let run = || {
         if rustix::process::geteuid().is_root() {
-            let (uid, gid) = (Uid::from_raw(54321), Gid::from_raw(54321));
+            let uid = Uid::from_raw(54321);
+            let gid = Gid::from_raw(54321);
             set_thread_groups(&[]).unwrap();
             set_thread_res_gid(gid, gid, gid).unwrap();
             set_thread_res_uid(uid, uid, uid).unwrap();
@@ -64,15 +65,18 @@ fn run_unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
 /// waits until the test allows the response.
 #[derive(Clone, Default)]
 struct TestService {
-    /// How many calls wait for their answer.
-    waiting: watch::Sender<usize>,
-    may_answer: watch::Sender<bool>,
+    /// The number of NotifyRegistrationStatus calls that are waiting for their response.
+    pending_calls: watch::Sender<usize>,
+    /// Whether the waiting NotifyRegistrationStatus calls may return.
+    may_respond: watch::Sender<bool>,
 }
 
 impl TestService {
     /// Waits until exactly `count` NotifyRegistrationStatus calls are waiting for their response.
     async fn wait_for_pending_calls(&self, count: usize) {
-        with_timeout(self.waiting.subscribe().wait_for(|now| *now == count)).await.unwrap();
+        with_timeout(self.pending_calls.subscribe().wait_for(|current| *current == count))
+            .await
+            .unwrap();
     }
 }
 
@@ -100,9 +104,9 @@ impl Registration for TestService {
         &self,
         _: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
-        self.waiting.send_modify(|count| *count += 1);
-        let _waiting = PendingCallGuard(&self.waiting);
-        self.may_answer.subscribe().wait_for(|may_answer| *may_answer).await.unwrap();
+        self.pending_calls.send_modify(|count| *count += 1);
+        let _guard = PendingCallGuard(&self.pending_calls);
+        self.may_respond.subscribe().wait_for(|may_respond| *may_respond).await.unwrap();
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }
@@ -126,9 +130,9 @@ impl TestServer {
         let endpoint = endpoint(&directory);
         let service = TestService::default();
         let routes = Routes::new(RegistrationServer::new(service.clone()));
-        let (stop, stopped) = oneshot::channel();
+        let (stop, stop_receiver) = oneshot::channel();
         let serving = grpc_socket::serve(bind(&endpoint), routes, options, async {
-            let _ = stopped.await;
+            let _ = stop_receiver.await;
         });
         let result = tokio::spawn(serving);
         Self { endpoint, service, stop, result, directory }
@@ -142,7 +146,7 @@ impl TestServer {
     /// service.
     async fn start_pending_call(&self, authority: Authority) -> JoinHandle<Result<(), Status>> {
         let mut client = client(&self.endpoint, authority);
-        let count = *self.service.waiting.borrow();
+        let count = *self.service.pending_calls.borrow();
         let call = tokio::spawn(async move {
             client.notify_registration_status(RegistrationStatus::default()).await.map(drop)
         });

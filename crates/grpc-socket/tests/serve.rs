@@ -29,18 +29,18 @@ async fn a_service_can_read_the_process_id_of_its_client() {
 #[tokio::test]
 async fn shutdown_removes_the_socket_and_lets_running_calls_finish() {
     let server = TestServer::start(ServeOptions::default());
-    let idle = server.client();
-    idle.clone().get_info(InfoRequest {}).await.unwrap();
+    let idle_client = server.client();
+    idle_client.clone().get_info(InfoRequest {}).await.unwrap();
     let call = server.start_pending_call(Authority::Path).await;
     server.stop.send(()).unwrap();
-    let is_removed = async {
+    let socket_removed = async {
         while server.endpoint.path().exists() {
             tokio::task::yield_now().await;
         }
     };
-    with_timeout(is_removed).await;
+    with_timeout(socket_removed).await;
     assert!(!call.is_finished());
-    server.service.may_answer.send_replace(true);
+    server.service.may_respond.send_replace(true);
     with_timeout(call).await.unwrap().unwrap();
     with_timeout(server.result).await.unwrap().unwrap();
 }
@@ -85,10 +85,10 @@ async fn a_client_that_exceeds_a_limit_is_disconnected_and_other_clients_keep_wo
 
     let mut client = server.client();
     client.get_info(InfoRequest {}).await.unwrap();
-    let silent = connect().await.unwrap();
+    let idle_connection = connect().await.unwrap();
     // The third connection exceeds the limit, so the server closes it.
     assert_eq!(read_until_closed(connect().await.unwrap()).await, b"");
-    assert_eq!(read_until_closed(silent).await, b"");
+    assert_eq!(read_until_closed(idle_connection).await, b"");
     // A new client fits under the limit again. The first client is still connected, because the
     // timeout applies only before a client's first bytes.
     server.client().get_info(InfoRequest {}).await.unwrap();
@@ -104,8 +104,8 @@ async fn a_client_that_exceeds_a_limit_is_disconnected_and_other_clients_keep_wo
 #[test]
 fn only_users_in_allow_uids_can_connect() {
     run_unprivileged(async || {
-        let own = rustix::process::geteuid().as_raw();
-        for (uid, is_allowed) in [(own, true), (own + 1, false)] {
+        let own_uid = rustix::process::geteuid().as_raw();
+        for (uid, is_allowed) in [(own_uid, true), (own_uid + 1, false)] {
             let limits = Limits { allow_uids: Some(vec![uid]), ..Limits::default() };
             let server = TestServer::start(ServeOptions { limits, ..ServeOptions::default() });
             let result = server.client().get_info(InfoRequest {}).await;
@@ -121,12 +121,12 @@ async fn a_deleted_socket_is_recreated_or_stops_the_server_if_restoring_is_off()
     let mut client = server.client();
     let status = client.get_info(InfoRequest {}).await.unwrap_err();
     assert!(matches!(ConnectError::of(&status), Some(ConnectError::NotFound { .. })));
-    let is_restored = async {
+    let socket_restored = async {
         while client.get_info(InfoRequest {}).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    with_timeout(is_restored).await;
+    with_timeout(socket_restored).await;
 
     let server =
         TestServer::start(ServeOptions { restore_socket: false, ..ServeOptions::default() });

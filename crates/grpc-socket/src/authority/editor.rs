@@ -48,7 +48,7 @@ impl AuthorityEditor {
             replacement,
             block_len: 0,
             padding_len: 0,
-            table: VecDeque::new(),
+            is_authority_entry: VecDeque::new(),
         };
         let mut editor = Self { cursor, parser: Box::pin(parser.run()) };
         editor.resume_parser();
@@ -59,9 +59,12 @@ impl AuthorityEditor {
     pub(crate) fn edit(&mut self, bytes: &mut [u8]) {
         let mut bytes = bytes.iter_mut();
         loop {
-            let (skip, available) = (self.cursor.skip.swap(0, Relaxed), bytes.len());
-            let Some(byte) = bytes.nth(skip) else {
-                return self.cursor.skip(skip - available);
+            let skip_len = self.cursor.skip_len.swap(0, Relaxed);
+            let available_len = bytes.len();
+            let Some(byte) = bytes.nth(skip_len) else {
+                // The chunk has ended, so the rest of the skip applies to the next chunk.
+                self.cursor.skip(skip_len - available_len);
+                return;
             };
             self.cursor.byte.store(*byte, Relaxed);
             self.resume_parser();
@@ -90,16 +93,22 @@ impl fmt::Debug for AuthorityEditor {
 struct ByteCursor {
     /// The current byte, which the parser may replace.
     byte: AtomicU8,
-    /// How many bytes the parser does not want to see before the next one.
-    skip: AtomicUsize,
+    /// The number of bytes that the editor must skip before it passes the next byte to the parser.
+    skip_len: AtomicUsize,
 }
 
 impl ByteCursor {
     /// Suspends the parser until the editor provides the next byte, and returns that byte.
     async fn next_byte(&self) -> u8 {
-        let mut is_next = false;
-        poll_fn(|_| if mem::replace(&mut is_next, true) { Poll::Ready(()) } else { Poll::Pending })
-            .await;
+        let mut has_suspended = false;
+        let suspend_once = poll_fn(|_| {
+            if has_suspended {
+                return Poll::Ready(());
+            }
+            has_suspended = true;
+            Poll::Pending
+        });
+        suspend_once.await;
         self.byte.load(Relaxed)
     }
 
@@ -110,7 +119,7 @@ impl ByteCursor {
 
     /// Makes the editor pass over the next `len` bytes without showing them to the parser.
     fn skip(&self, len: usize) {
-        self.skip.fetch_add(len, Relaxed);
+        self.skip_len.fetch_add(len, Relaxed);
     }
 }
 
@@ -119,25 +128,35 @@ const PREFACE_LEN: usize = 24;
 
 /// The type of the HTTP/2 frame that starts a header block (HTTP/2, section 6.2).
 const HEADERS_FRAME: u8 = 0x1;
+
 /// The type of the HTTP/2 frame that continues a header block (HTTP/2, section 6.10).
 const CONTINUATION_FRAME: u8 = 0x9;
+
 /// The flag of a HEADERS frame that has padding after its header block.
 const PADDED_FLAG: u8 = 0x8;
+
 /// The flag of a HEADERS frame that has five bytes of priority data before its header block.
 const PRIORITY_FLAG: u8 = 0x20;
 
+// The number of leading zero bits in the first byte gives the kind of a header field (HPACK,
+// section 6).
+
 /// The kind of an HPACK header field that only refers to an entry of a table.
 const INDEXED_FIELD: u32 = 0;
+
 /// The kind of an HPACK header field that has a literal value and is added to the dynamic table.
 const LITERAL_WITH_INDEXING: u32 = 1;
+
 /// The kind of the HPACK instruction that changes the size of the dynamic table.
 const TABLE_SIZE_UPDATE: u32 = 2;
+
 /// The kind of an HPACK header field that has a literal value and is not added to the dynamic
 /// table.
 const LITERAL_WITHOUT_INDEXING: u32 = 3;
 
 /// The index of `:authority` in HPACK's static table (HPACK, appendix A).
 const AUTHORITY_INDEX: usize = 1;
+
 /// The index of the newest entry in HPACK's dynamic table (HPACK, section 2.3.3).
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
@@ -156,8 +175,9 @@ struct HeaderParser {
     block_len: usize,
     /// The number of padding bytes that follow the header block in the current frame.
     padding_len: usize,
-    /// Which entries of the dynamic table are authorities, the newest first.
-    table: VecDeque<bool>,
+    /// Whether each entry of HPACK's dynamic table is an `:authority` header, with the newest entry
+    /// first.
+    is_authority_entry: VecDeque<bool>,
 }
 
 impl HeaderParser {
@@ -180,10 +200,10 @@ impl HeaderParser {
     async fn skip_block_bytes(&mut self, mut len: usize) {
         while len > 0 {
             self.find_block().await;
-            let part = len.min(self.block_len);
-            self.cursor.skip(part);
-            self.block_len -= part;
-            len -= part;
+            let part_len = len.min(self.block_len);
+            self.cursor.skip(part_len);
+            self.block_len -= part_len;
+            len -= part_len;
         }
     }
 
@@ -206,7 +226,8 @@ impl HeaderParser {
         let [len0, len1, len2, kind, flags, ..] = header;
         let mut len = u32::from_be_bytes([0, len0, len1, len2]) as usize;
         if kind != HEADERS_FRAME && kind != CONTINUATION_FRAME {
-            return self.cursor.skip(len);
+            self.cursor.skip(len);
+            return;
         }
         if kind == HEADERS_FRAME && flags & PADDED_FLAG != 0 {
             self.padding_len = self.cursor.next_byte().await.into();
@@ -221,9 +242,9 @@ impl HeaderParser {
 
     /// Reads one header field, and edits its value if the field is `:authority` (HPACK, section 6).
     async fn read_field(&mut self) {
-        let first = self.next_block_byte().await;
-        let kind = first.leading_zeros().min(LITERAL_WITHOUT_INDEXING);
-        let index = self.read_integer(first, 7 - kind).await;
+        let first_byte = self.next_block_byte().await;
+        let kind = first_byte.leading_zeros().min(LITERAL_WITHOUT_INDEXING);
+        let index = self.read_integer(first_byte, 7 - kind).await;
         if kind == INDEXED_FIELD || kind == TABLE_SIZE_UPDATE {
             // An indexed field was edited when it was added to the table.
             return;
@@ -232,11 +253,13 @@ impl HeaderParser {
             // The index 0 means that a literal name follows.
             0 => self.read_literal_name().await,
             AUTHORITY_INDEX => true,
-            _ => self.table.get(index.wrapping_sub(FIRST_DYNAMIC_INDEX)) == Some(&true),
+            _ => {
+                self.is_authority_entry.get(index.wrapping_sub(FIRST_DYNAMIC_INDEX)) == Some(&true)
+            }
         };
         if kind == LITERAL_WITH_INDEXING {
-            self.table.push_front(is_authority);
-            self.table.truncate(MAX_DYNAMIC_ENTRIES);
+            self.is_authority_entry.push_front(is_authority);
+            self.is_authority_entry.truncate(MAX_DYNAMIC_ENTRIES);
         }
         self.read_value(is_authority).await;
     }
@@ -244,16 +267,19 @@ impl HeaderParser {
     /// Reads the literal name of a header field, and returns whether the name is `:authority`
     /// (HPACK, section 5.2).
     async fn read_literal_name(&mut self) -> bool {
-        let first = self.next_block_byte().await;
-        let expected: &[u8] = match first {
+        let first_byte = self.next_block_byte().await;
+        let expected: &[u8] = match first_byte {
             ..0x80 => b":authority",
             // The high bit marks a Huffman-coded name. These bytes encode `:authority`.
             0x80.. => b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f",
         };
-        let len = self.read_integer(first, 7).await;
+        let len = self.read_integer(first_byte, 7).await;
         let mut is_authority = len == expected.len();
-        for at in 0..len {
-            is_authority &= expected.get(at) == Some(&self.next_block_byte().await);
+        for position in 0..len {
+            let byte = self.next_block_byte().await;
+            if expected.get(position) != Some(&byte) {
+                is_authority = false;
+            }
         }
         is_authority
     }
@@ -261,32 +287,36 @@ impl HeaderParser {
     /// Reads the value of a header field, and edits the value if `is_authority` is set (HPACK,
     /// section 5.2).
     async fn read_value(&mut self, is_authority: bool) {
-        let first = self.next_block_byte().await;
+        let first_byte = self.next_block_byte().await;
         if !is_authority {
-            let len = self.read_integer(first, 7).await;
-            return self.skip_block_bytes(len).await;
+            let len = self.read_integer(first_byte, 7).await;
+            self.skip_block_bytes(len).await;
+            return;
         }
-        let is_huffman = first >= 0x80;
+        let is_huffman = first_byte >= 0x80;
         if self.replacement.is_some() {
-            // The replacement is plain text.
-            self.cursor.replace(first & 0x7f);
+            // Clear the Huffman bit, because the replacement is plain text.
+            self.cursor.replace(first_byte & 0x7f);
         }
         let mut repair = AuthorityRepair::default();
-        for at in 0..self.read_integer(first, 7).await {
+        let len = self.read_integer(first_byte, 7).await;
+        for position in 0..len {
             let byte = self.next_block_byte().await;
-            self.cursor.replace(match &self.replacement {
-                Some(text) => text.as_bytes().get(at).copied().unwrap_or(byte),
+            let edited_byte = match &self.replacement {
+                Some(text) => text.as_bytes().get(position).copied().unwrap_or(byte),
                 None if is_huffman => repair.repair_huffman_byte(byte),
                 None => repair.repair_plain_byte(byte),
-            });
+            };
+            self.cursor.replace(edited_byte);
         }
     }
 
-    /// Reads an integer that starts in the last bits of `first` (HPACK, section 5.1).
-    async fn read_integer(&mut self, first: u8, prefix_len: u32) -> usize {
-        let max = (1 << prefix_len) - 1;
-        let mut value = usize::from(first) & max;
-        if value < max {
+    /// Reads a variable-length integer that starts in the lowest `prefix_len` bits of `first_byte`
+    /// (HPACK, section 5.1).
+    async fn read_integer(&mut self, first_byte: u8, prefix_len: u32) -> usize {
+        let prefix_max = (1 << prefix_len) - 1;
+        let mut value = usize::from(first_byte) & prefix_max;
+        if value < prefix_max {
             return value;
         }
         for shift in (0..).step_by(7) {
@@ -335,7 +365,7 @@ impl AuthorityRepair {
     /// of an invalid character into the code of a valid character with the same length.
     fn repair_huffman_byte(&mut self, mut byte: u8) -> u8 {
         for bit in (0..8).rev().map(|shift| 1 << shift) {
-            let sets_bit = match (self.code_len, self.code) {
+            let must_set_bit = match (self.code_len, self.code) {
                 // 010100 and 010101, space and `%`, become 010110 and 010111, `-` and `.`.
                 (4, 0b0101) => true,
                 // 011000, `/`, becomes 011001, `3`.
@@ -344,14 +374,15 @@ impl AuthorityRepair {
                 (6, 0b101110) => self.is_path,
                 _ => false,
             };
-            if sets_bit && byte & bit == 0 {
+            if must_set_bit && byte & bit == 0 {
                 byte |= bit;
                 self.is_path = true;
             }
             self.code = self.code << 1 | u16::from(byte & bit != 0);
             self.code_len += 1;
-            if HUFFMAN_CODE_LIMITS.get(self.code_len).is_some_and(|end| self.code < *end) {
-                (self.code, self.code_len) = (0, 0);
+            if HUFFMAN_CODE_LIMITS.get(self.code_len).is_some_and(|limit| self.code < *limit) {
+                self.code = 0;
+                self.code_len = 0;
             }
         }
         byte

@@ -26,8 +26,16 @@ const MAX_EVENT_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct InotifyWatch {
     inotify: AsyncFd<OwnedFd>,
-    /// The directory that is watched, and its number in events.
-    directory: Option<(PathBuf, i32)>,
+    /// The currently watched directory, or `None` if adding the watch has failed.
+    directory: Option<WatchedDirectory>,
+}
+
+/// A directory for which an inotify watch exists.
+#[derive(Debug)]
+struct WatchedDirectory {
+    path: PathBuf,
+    /// The watch descriptor, which identifies the directory in inotify events.
+    descriptor: i32,
 }
 
 impl InotifyWatch {
@@ -42,9 +50,11 @@ impl InotifyWatch {
     /// directory.
     pub(super) async fn changed(&mut self, path: &Path) {
         match &self.directory {
-            Some((directory, watch)) => {
-                let name = path.strip_prefix(directory).ok().and_then(|rest| rest.iter().next());
-                let _ = timeout(MAX_EVENT_WAIT, wait_for_event(&self.inotify, *watch, name)).await;
+            Some(directory) => {
+                let relative_path = path.strip_prefix(&directory.path).ok();
+                let child_name = relative_path.and_then(|relative| relative.iter().next());
+                let event = wait_for_event(&self.inotify, directory.descriptor, child_name);
+                let _ = timeout(MAX_EVENT_WAIT, event).await;
             }
             None => sleep(POLL_INTERVAL).await,
         }
@@ -64,14 +74,15 @@ impl InotifyWatch {
             | WatchFlags::ONLYDIR;
         loop {
             let directory = nearest_directory(path);
-            let watch = inotify::add_watch(inotify, directory, flags).ok();
-            if let Some((_, old)) = self.directory.take()
-                && watch != Some(old)
+            let descriptor = inotify::add_watch(inotify, directory, flags).ok();
+            if let Some(old_directory) = self.directory.take()
+                && descriptor != Some(old_directory.descriptor)
             {
-                // Fails if the directory is gone, and the watch with it.
-                let _ = inotify::remove_watch(inotify, old);
+                // The removal fails if the directory was deleted, which also removes its watch.
+                let _ = inotify::remove_watch(inotify, old_directory.descriptor);
             }
-            self.directory = watch.map(|watch| (directory.to_owned(), watch));
+            self.directory = descriptor
+                .map(|descriptor| WatchedDirectory { path: directory.to_owned(), descriptor });
             // A nearer directory may have been created before the watch was added, without an
             // event.
             if directory == nearest_directory(path) {
@@ -95,15 +106,18 @@ fn new_inotify() -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(inotify, Interest::READABLE)
 }
 
-/// Waits until something happens to a watched directory itself or to `name` in it.
-async fn wait_for_event(inotify: &AsyncFd<OwnedFd>, watch: i32, name: Option<&OsStr>) {
+/// Waits for an inotify event about the watched directory itself, or about its entry `name`.
+async fn wait_for_event(inotify: &AsyncFd<OwnedFd>, descriptor: i32, name: Option<&OsStr>) {
     while let Ok(mut ready) = inotify.readable().await {
         let mut buffer = [MaybeUninit::uninit(); 1024];
         let mut events = Reader::new(inotify, &mut buffer);
         let mut is_relevant = false;
         while let Ok(event) = events.next() {
             let event_name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
-            is_relevant |= event.wd() == watch && (event_name.is_none() || event_name == name);
+            let is_about_directory = event_name.is_none();
+            if event.wd() == descriptor && (is_about_directory || event_name == name) {
+                is_relevant = true;
+            }
         }
         ready.clear_ready();
         if is_relevant {
