@@ -76,7 +76,7 @@ mod access;
 mod call;
 mod driver;
 mod kind;
-mod pages;
+mod pagination;
 mod parameters;
 mod paths;
 mod remote;

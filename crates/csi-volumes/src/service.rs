@@ -2,19 +2,19 @@
 
 mod attachment;
 mod attempt;
-mod calls;
 mod creation;
+mod error_codes;
 mod expansion;
+mod grpc;
 mod listing;
-mod machine;
 mod modification;
-mod names;
+mod name_records;
 mod objects;
-mod outcome;
-mod recent;
+mod recent_effects;
 mod snapshots;
+mod state_machine;
 mod supervisor;
-mod unconfirmed;
+mod unconfirmed_changes;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,12 +32,12 @@ use tonic::{Code, Response, Status};
 use self::attachment::Attachments;
 use self::listing::Listing;
 use self::modification::Attributes;
-use self::names::Names;
+use self::name_records::Names;
 use self::objects::usable;
-use self::recent::RecentEffects;
+use self::recent_effects::RecentEffects;
 use self::snapshots::AnySnapshots;
 use self::supervisor::Supervisor;
-use self::unconfirmed::UnconfirmedChanges;
+use self::unconfirmed_changes::UnconfirmedChanges;
 use crate::parameters::{self, FS_TYPE};
 use crate::volume::bytes;
 use crate::{

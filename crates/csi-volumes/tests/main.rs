@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
-mod array;
-mod caution;
-mod cloud;
+mod capabilities;
 mod creation;
-mod optional;
+mod memory_driver;
 mod random;
 mod remote;
+mod slow_driver;
+mod stale_state;
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -27,7 +27,7 @@ use grpc_socket::Channel;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use crate::cloud::{Cloud, Fault};
+use crate::memory_driver::{Cloud, Fault};
 
 const MIB: i64 = 1 << 20;
 

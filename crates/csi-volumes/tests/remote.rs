@@ -5,7 +5,7 @@ use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_volumes::{Remote, Snapshot, Volume};
 use tokio::time::{Instant, sleep};
 
-use super::array::*;
+use super::slow_driver::*;
 use super::*;
 
 #[tokio::test(start_paused = true)]

@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::error_codes::{is_final, is_refusal};
 use super::objects::{Object, State, usable};
-use super::outcome::{is_final, is_refusal};
-use super::recent::Effect;
+use super::recent_effects::Effect;
 use super::{ControllerService, implemented};
 use crate::{Access, Call, Volume, Volumes};
 

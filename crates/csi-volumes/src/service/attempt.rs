@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::ControllerService;
-use super::machine::{Action, Context, Event, Fingerprint, Machine, Observation, Provenance};
 use super::objects::Object;
-use super::recent::Effect;
+use super::recent_effects::Effect;
+use super::state_machine::{Action, Context, Event, Fingerprint, Machine, Observation, Provenance};
 use crate::call::Pauses;
 use crate::{Call, Volumes};
 

@@ -8,8 +8,8 @@ use csi_identity::proto::csi::v1::{
 use tonic::{Code, Status};
 
 use super::attempt::{CreateRequest, hash};
-use super::machine::{Fingerprint, Provenance};
-use super::outcome::transient;
+use super::error_codes::transient;
+use super::state_machine::{Fingerprint, Provenance};
 use super::{ControllerService, implemented};
 use crate::kind::{Range, smallest};
 use crate::{Access, Call, NewVolume, Origin, Snapshot, Volume, Volumes};

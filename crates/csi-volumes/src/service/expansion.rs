@@ -5,7 +5,7 @@ use csi_identity::{NodeCapability, VolumeExpansion};
 use tonic::{Code, Status};
 
 use super::objects::{Object, usable};
-use super::recent::Effect;
+use super::recent_effects::Effect;
 use super::{ControllerService, implemented};
 use crate::volume::bytes;
 use crate::{Call, Volume, Volumes};

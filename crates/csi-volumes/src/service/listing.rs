@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{ControllerService, implemented};
-use crate::pages::page;
+use crate::pagination::page;
 use crate::{Call, Volume, Volumes};
 
 /// How long the pages of one list may come from the same volumes.

@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::outcome::{is_final, is_refusal};
-use super::recent::Effect;
+use super::error_codes::{is_final, is_refusal};
+use super::recent_effects::Effect;
 use super::{ControllerService, implemented};
 use crate::call::Pauses;
 use crate::{Call, Snapshot, Volume, Volumes};

@@ -10,10 +10,10 @@ use csi_identity::proto::csi::v1::{
 use tonic::{Code, Status};
 
 use super::attempt::{CreateRequest, hash};
-use super::machine::{Fingerprint, Provenance};
 use super::objects::usable;
+use super::state_machine::{Fingerprint, Provenance};
 use super::{ControllerService, implemented};
-use crate::pages::page;
+use crate::pagination::page;
 use crate::parameters::parse;
 use crate::{Call, NewSnapshot, NewVolume, Snapshot, SnapshotList, Snapshots, Volume, Volumes};
 

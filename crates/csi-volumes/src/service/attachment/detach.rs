@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use super::{Attachments, MAX_NODE_WAIT, pair};
 use crate::service::objects::Object;
-use crate::service::recent::Effect;
+use crate::service::recent_effects::Effect;
 use crate::service::{ControllerService, implemented};
 use crate::{Call, Volume, Volumes};
 

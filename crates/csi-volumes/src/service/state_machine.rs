@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::error_codes::{is_final, is_refusal, transient};
 use super::objects::{State, failure};
-use super::outcome::{is_final, is_refusal, transient};
 
 /// How long we trust that a remembered ID belongs to its name. Some backends reuse IDs.
 pub(super) const ID_LIFETIME: Duration = Duration::from_secs(600);

@@ -4,7 +4,7 @@ use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_volumes::{Remote, Snapshot, Volume};
 use tokio::time::{Instant, sleep};
 
-use super::array::*;
+use super::slow_driver::*;
 use super::*;
 
 async fn create(service: &impl Controller, message: CreateVolumeRequest) -> Result<String, Status> {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::machine::{ID_LIFETIME, Record};
+use super::state_machine::{ID_LIFETIME, Record};
 
 /// How long we expect a retry. It has to exceed any `--retry-interval-max` of the sidecars.
 const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
