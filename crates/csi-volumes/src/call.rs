@@ -13,8 +13,8 @@ use tonic::metadata::MetadataMap;
 
 /// The plugin keeps no caller waiting for longer.
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The secrets and the deadline of a call. Use `Call::default()` in a unit test.
 #[derive(Clone)]
@@ -26,12 +26,12 @@ pub struct Call {
     pub volume_context: HashMap<String, String>,
     start: Instant,
     timeout: Duration,
-    uninterrupted: Arc<AssertUnwindSafe<Mutex<Sections>>>,
+    uninterrupted: Arc<AssertUnwindSafe<Mutex<UninterruptedWork>>>,
 }
 
 /// The uses of [`Call::uninterrupted`].
 #[derive(Default)]
-struct Sections {
+struct UninterruptedWork {
     running: usize,
     last_end: Option<Instant>,
 }
@@ -54,8 +54,8 @@ impl Call {
     ///
     /// The driver can still be killed.
     pub async fn uninterrupted<T>(&self, work: impl Future<Output = T>) -> T {
-        struct Running<'a>(&'a Mutex<Sections>);
-        impl Drop for Running<'_> {
+        struct RunningGuard<'a>(&'a Mutex<UninterruptedWork>);
+        impl Drop for RunningGuard<'_> {
             fn drop(&mut self) {
                 let mut sections = self.0.lock();
                 sections.running -= 1;
@@ -64,14 +64,15 @@ impl Call {
         }
 
         self.uninterrupted.lock().running += 1;
-        let _running = Running(&self.uninterrupted);
+        let _running = RunningGuard(&self.uninterrupted);
         work.await
     }
 
     pub(crate) fn new(metadata: &MetadataMap, secrets: HashMap<String, String>) -> Self {
         let header = metadata.get("grpc-timeout").and_then(|value| value.to_str().ok());
-        let timeout =
-            header.and_then(parse_timeout).map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
+        let timeout = header
+            .and_then(parse_grpc_timeout)
+            .map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
         Self { secrets, timeout, ..Self::default() }
     }
 
@@ -80,16 +81,16 @@ impl Call {
         self.time_left().saturating_sub(self.timeout / 10)
     }
 
-    pub(crate) fn pauses(&self) -> Pauses<'_> {
-        Pauses { call: self, next: FIRST_PAUSE }
+    pub(crate) fn poll_backoff(&self) -> PollBackoff<'_> {
+        PollBackoff { call: self, next: FIRST_POLL_INTERVAL }
     }
 
     /// Ends `limit` after `start`, or after the end of the last uninterrupted work if that is later.
-    pub(crate) async fn overdue(&self, start: Instant, limit: Duration) {
+    pub(crate) async fn sleep_until_overdue(&self, start: Instant, limit: Duration) {
         let mut from = start;
         loop {
             sleep(limit.saturating_sub(from.elapsed())).await;
-            let Sections { running, last_end } = *self.uninterrupted.lock();
+            let UninterruptedWork { running, last_end } = *self.uninterrupted.lock();
             match last_end.filter(|end| *end > from) {
                 _ if running > 0 => from = Instant::now(),
                 Some(end) => from = end,
@@ -118,12 +119,12 @@ impl fmt::Debug for Call {
 }
 
 /// The growing pauses between the lookups of one wait.
-pub(crate) struct Pauses<'a> {
+pub(crate) struct PollBackoff<'a> {
     call: &'a Call,
     next: Duration,
 }
 
-impl Pauses<'_> {
+impl PollBackoff<'_> {
     /// Returns ABORTED with the reason if the caller is about to give up.
     pub(crate) async fn wait(&mut self, reason: impl Into<String>) -> Result<(), Status> {
         let max_wait = self.call.max_wait();
@@ -131,13 +132,13 @@ impl Pauses<'_> {
             return Err(Status::aborted(reason));
         }
         sleep_until(Instant::now() + self.next.min(max_wait)).await;
-        self.next = MAX_PAUSE.min(self.next * 2);
+        self.next = MAX_POLL_INTERVAL.min(self.next * 2);
         Ok(())
     }
 }
 
 /// Up to eight digits and a unit, as gRPC over HTTP/2 defines it.
-fn parse_timeout(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -165,7 +166,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn the_timeout_of_a_client_is_read_with_eight_digits_of_precision(nanos: u64, shift in 0..64) {
+        fn the_grpc_timeout_of_a_client_is_read_precisely_and_capped_at_two_minutes(nanos: u64, shift in 0..64) {
             let (timeout, mut request) = (Duration::from_nanos(nanos >> shift), tonic::Request::new(()));
             request.set_timeout(timeout);
             let read = Call::new(request.metadata(), HashMap::new()).timeout;
@@ -174,11 +175,11 @@ mod tests {
         }
 
         #[test]
-        fn a_timeout_has_digits_and_a_unit(text in "[-+0-9é]{0,10}[HMSmunsé]?") {
+        fn a_grpc_timeout_is_accepted_only_with_one_to_eight_digits_and_a_unit(text in "[-+0-9é]{0,10}[HMSmunsé]?") {
             let digits = text.trim_end_matches(['H', 'M', 'S', 'm', 'u', 'n']);
             let is_valid = digits != text && (1..=8).contains(&digits.len())
                 && digits.chars().all(|it| it.is_ascii_digit());
-            prop_assert_eq!(parse_timeout(&text).is_some(), is_valid);
+            prop_assert_eq!(parse_grpc_timeout(&text).is_some(), is_valid);
         }
     }
 }

@@ -6,13 +6,13 @@ use csi_identity::proto::csi::v1::{CapacityRange, VolumeCapability};
 use tonic::Status;
 
 use crate::Access;
-use crate::parameters::one_of;
+use crate::parameters::join_with_or;
 
 /// For requests without a size.
 const DEFAULT_SIZE: u64 = 1 << 30;
 
 /// Sizes are signed numbers in CSI.
-const LARGEST: u64 = i64::MAX as u64;
+const MAX_CSI_SIZE: u64 = i64::MAX as u64;
 
 /// The kind of volumes that a driver offers. The service refuses each PVC that does not fit.
 ///
@@ -51,7 +51,7 @@ impl Kind {
     /// with `ID/data`.
     pub fn directory() -> Self {
         let (file_systems, has_raw_block, is_multi_node) = Default::default();
-        Self { file_systems, has_raw_block, is_multi_node, min: 1, max: LARGEST, unit: 1 }
+        Self { file_systems, has_raw_block, is_multi_node, min: 1, max: MAX_CSI_SIZE, unit: 1 }
     }
 
     /// Allows PVCs with `volumeMode: Block`. This has an effect only for disks.
@@ -75,7 +75,7 @@ impl Kind {
 
     /// Sets the maximum size in bytes. The service refuses a PVC that requests more.
     pub fn max_size(mut self, bytes: u64) -> Self {
-        self.max = bytes.min(LARGEST);
+        self.max = bytes.min(MAX_CSI_SIZE);
         self
     }
 
@@ -92,12 +92,12 @@ impl Kind {
     ///
     /// INVALID_ARGUMENT for a negative range, and OUT_OF_RANGE if no allowed size fits the range.
     pub fn grown_size(&self, size: u64, range: CapacityRange) -> Result<u64, Status> {
-        let range = Range::read(Some(range))?;
-        if size >= range.required { Ok(size) } else { self.size(range, size) }
+        let range = SizeRange::parse(Some(range))?;
+        if size >= range.required { Ok(size) } else { self.choose_size(range, size) }
     }
 
     /// The size of a new volume that needs at least so many bytes for its content.
-    pub(crate) fn size(&self, range: Range, content: u64) -> Result<u64, Status> {
+    pub(crate) fn choose_size(&self, range: SizeRange, content: u64) -> Result<u64, Status> {
         let wanted = match range.required {
             0 => DEFAULT_SIZE.min(range.limit.min(self.max) / self.unit * self.unit),
             required => required,
@@ -125,7 +125,7 @@ impl Kind {
 
     /// Fails with INVALID_ARGUMENT for a use that these volumes cannot have. `class_fs_type` counts if
     /// the capability names no filesystem.
-    pub(crate) fn access(
+    pub(crate) fn parse_capability(
         &self,
         capability: &VolumeCapability,
         class_fs_type: &str,
@@ -133,17 +133,21 @@ impl Kind {
         let mode = capability.access_mode.unwrap_or_default().mode();
         let mut access = Access { mode, ..Access::default() };
         match &capability.access_type {
-            _ if mode == Mode::Unknown => return refuse("volume_capability has no access mode"),
-            None => return refuse("volume_capability has no access type"),
+            _ if mode == Mode::Unknown => {
+                return invalid_argument("volume_capability has no access mode");
+            }
+            None => return invalid_argument("volume_capability has no access type"),
             Some(AccessType::Block(_)) if self.has_raw_block && self.is_disk() => {
                 access.is_block = true;
             }
             Some(AccessType::Block(_)) => {
-                return refuse("raw block volumes are not supported; use volumeMode Filesystem");
+                return invalid_argument(
+                    "raw block volumes are not supported; use volumeMode Filesystem",
+                );
             }
             Some(AccessType::Mount(mount)) => {
                 let name = if mount.fs_type.is_empty() { class_fs_type } else { &mount.fs_type };
-                access.fs_type = self.file_system(name)?;
+                access.fs_type = self.resolve_fs_type(name)?;
                 access.mount_options = mount.mount_flags.clone();
             }
         }
@@ -156,15 +160,20 @@ impl Kind {
             _ => return Ok(access),
         };
         let mode = mode.as_str_name();
-        refuse(format!("access mode {mode} does not work: {reason}; use ReadWriteOnce"))
+        invalid_argument(format!("access mode {mode} does not work: {reason}; use ReadWriteOnce"))
     }
 
-    fn file_system(&self, name: &str) -> Result<Option<String>, Status> {
+    fn resolve_fs_type(&self, name: &str) -> Result<Option<String>, Status> {
         let Some(known) = &self.file_systems else { return Ok(None) };
         match known.iter().find(|it| name.is_empty() || it.eq_ignore_ascii_case(name)) {
             Some(found) => Ok(Some(found.clone())),
-            None if known.is_empty() => refuse("volumes have no filesystem; use volumeMode Block"),
-            None => refuse(format!("invalid fs_type {name:?}: expected {}", one_of(known))),
+            None if known.is_empty() => {
+                invalid_argument("volumes have no filesystem; use volumeMode Block")
+            }
+            None => invalid_argument(format!(
+                "invalid fs_type {name:?}: expected {}",
+                join_with_or(known)
+            )),
         }
     }
 }
@@ -182,22 +191,22 @@ pub fn smallest_size(fs_type: &str) -> Option<u64> {
 }
 
 /// The bytes that an empty filesystem needs.
-pub(crate) fn smallest(fs_type: Option<&str>) -> u64 {
+pub(crate) fn min_filesystem_size(fs_type: Option<&str>) -> u64 {
     fs_type.and_then(smallest_size).unwrap_or(0)
 }
 
 /// The sizes that a caller accepts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Range {
+pub(crate) struct SizeRange {
     required: u64,
     limit: u64,
 }
 
-impl Range {
-    pub(crate) fn read(range: Option<CapacityRange>) -> Result<Self, Status> {
+impl SizeRange {
+    pub(crate) fn parse(range: Option<CapacityRange>) -> Result<Self, Status> {
         let CapacityRange { required_bytes, limit_bytes } = range.unwrap_or_default();
         let (Ok(required), Ok(limit)) = (required_bytes.try_into(), limit_bytes.try_into()) else {
-            return refuse(format!(
+            return invalid_argument(format!(
                 "invalid capacity_range {required_bytes} to {limit_bytes}: expected 0 or more bytes"
             ));
         };
@@ -214,7 +223,7 @@ impl Range {
     }
 }
 
-fn refuse<T>(reason: impl Into<String>) -> Result<T, Status> {
+fn invalid_argument<T>(reason: impl Into<String>) -> Result<T, Status> {
     Err(Status::invalid_argument(reason))
 }
 
@@ -231,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_of_new_volumes() {
+    fn the_size_of_a_new_volume_is_rounded_up_or_rejected_if_out_of_range() {
         let kind = Kind::disk(["ext4"]).min_size(8192).max_size(1 << 40);
         for (required, limit, content, expected) in [
             (0, 0, 0, Ok(1 << 30)),
@@ -246,14 +255,14 @@ mod tests {
             (-1, 0, 0, Err(Code::InvalidArgument)),
             (1, -1, 0, Err(Code::InvalidArgument)),
         ] {
-            let size = Range::read(Some(range(required, limit)));
-            let size = size.and_then(|range| kind.size(range, content));
+            let size = SizeRange::parse(Some(range(required, limit)));
+            let size = size.and_then(|range| kind.choose_size(range, content));
             assert_eq!(size.map_err(|it| it.code()), expected, "{required} {limit} {content}");
         }
     }
 
     #[test]
-    fn volumes_never_shrink() {
+    fn grown_size_is_never_smaller_than_the_current_size() {
         let kind = Kind::disk(["ext4"]).max_size(1 << 20);
         for (required, limit, expected) in [
             (0, 0, Ok(8192)),
@@ -270,16 +279,16 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_size_is_refused_only_if_none_fits(
+        fn a_size_request_is_rejected_only_if_no_size_satisfies_all_limits(
             [required, limit, content, min, max, unit] in prop::array::uniform6(0..40_u64),
         ) {
             let kind = Kind::directory().min_size(min).max_size(max).size_unit(unit);
-            let range = Range::read(Some(range(required as i64, limit as i64))).unwrap();
+            let range = SizeRange::parse(Some(range(required as i64, limit as i64))).unwrap();
             let fits = |size: u64| {
                 range.allows(size) && (min.max(content).max(1)..=max).contains(&size)
                     && size.is_multiple_of(unit.max(1))
             };
-            match kind.size(range, content) {
+            match kind.choose_size(range, content) {
                 Ok(size) => prop_assert!(fits(size), "{size}"),
                 Err(_) => prop_assert!(!(1..100).any(fits)),
             }

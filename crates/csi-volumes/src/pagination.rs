@@ -5,7 +5,7 @@ use tonic::Status;
 /// One page of a list, and the token for the next.
 ///
 /// The token has the last ID of the page, so the list may change in the meantime.
-pub(crate) fn page<T>(
+pub(crate) fn select_page<T>(
     mut all: Vec<T>,
     id: impl Fn(&T) -> &str,
     token: &str,
@@ -41,13 +41,13 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn each_entry_comes_once_while_those_before_it_are_deleted(
+        fn pagination_returns_each_entry_once_even_if_earlier_entries_are_deleted(
             ids in hash_set("(after:)?[a-cé:]{1,3}", 0..20),
             max in 0..5,
         ) {
             let (mut left, mut seen, mut token) = (Vec::from_iter(ids.clone()), vec![], String::new());
             loop {
-                let (entries, next) = page(left.clone(), |it| it, &token, max).unwrap();
+                let (entries, next) = select_page(left.clone(), |it| it, &token, max).unwrap();
                 prop_assert!(max == 0 || entries.len() <= max as usize);
                 left.retain(|it| Some(it) != entries.last());
                 seen.extend(entries);

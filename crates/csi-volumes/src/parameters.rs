@@ -8,29 +8,30 @@ use serde::forward_to_deserialize_any;
 use tonic::Status;
 
 /// Keys with this prefix are Kubernetes' own, such as the name of the claim.
-const RESERVED: &str = "csi.storage.k8s.io/";
-pub(crate) const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
+pub(crate) const FS_TYPE_KEY: &str = "csi.storage.k8s.io/fstype";
 
 /// Fails with INVALID_ARGUMENT, and names the key. `others` are keys that the caller obeys itself.
 pub(crate) fn parse<T: DeserializeOwned>(
     parameters: &HashMap<String, String>,
-    others: &[&str],
+    extra_keys: &[&str],
 ) -> Result<T, Status> {
-    let mut entries: Vec<_> = parameters.iter().map(|(key, text)| Value { key, text }).collect();
+    let mut entries: Vec<_> =
+        parameters.iter().map(|(key, text)| Parameter { key, text }).collect();
     // So that the same mistake is reported each time.
     entries.sort_unstable_by_key(|entry| entry.key);
-    T::deserialize(Class { entries, others })
-        .map_err(|Error(reason)| Status::invalid_argument(reason))
+    T::deserialize(ParametersDeserializer { entries, extra_keys })
+        .map_err(|ParameterError(reason)| Status::invalid_argument(reason))
 }
 
 /// The filesystem that a StorageClass names. The provisioner passes on only the old key, but the
 /// request for a capacity has the new one.
 pub(crate) fn fs_type(parameters: &HashMap<String, String>) -> &str {
-    parameters.iter().find(|(key, _)| is_fs_type(key)).map_or("", |(_, name)| name)
+    parameters.iter().find(|(key, _)| is_fs_type_key(key)).map_or("", |(_, name)| name)
 }
 
 /// `a, b or c`
-pub(crate) fn one_of(names: &[impl AsRef<str>]) -> String {
+pub(crate) fn join_with_or(names: &[impl AsRef<str>]) -> String {
     let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
     match names.split_last() {
         None => "none".to_owned(),
@@ -39,14 +40,14 @@ pub(crate) fn one_of(names: &[impl AsRef<str>]) -> String {
     }
 }
 
-fn is_fs_type(key: &str) -> bool {
-    key.strip_prefix(RESERVED).unwrap_or(key).eq_ignore_ascii_case("fstype")
+fn is_fs_type_key(key: &str) -> bool {
+    key.strip_prefix(RESERVED_PREFIX).unwrap_or(key).eq_ignore_ascii_case("fstype")
 }
 
 #[derive(Debug)]
-struct Error(String);
+struct ParameterError(String);
 
-impl de::Error for Error {
+impl de::Error for ParameterError {
     fn custom<T: Display>(reason: T) -> Self {
         Self(reason.to_string())
     }
@@ -56,44 +57,46 @@ impl de::Error for Error {
     }
 
     fn unknown_variant(_: &str, expected: &'static [&'static str]) -> Self {
-        Self(format!("expected {}", one_of(expected)))
+        Self(format!("expected {}", join_with_or(expected)))
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for ParameterError {}
 
-impl Display for Error {
+impl Display for ParameterError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(formatter)
     }
 }
 
 /// All parameters.
-struct Class<'a> {
-    entries: Vec<Value<'a>>,
-    others: &'a [&'a str],
+struct ParametersDeserializer<'a> {
+    entries: Vec<Parameter<'a>>,
+    extra_keys: &'a [&'a str],
 }
 
-impl Class<'_> {
+impl ParametersDeserializer<'_> {
     /// Leaves the entries that have a field, and refuses those that would be ignored.
-    fn keep(&mut self, fields: &[&str]) -> Result<(), Error> {
-        let is_known =
-            |key: &str| fields.contains(&key) || key.starts_with(RESERVED) || is_fs_type(key);
-        if let Some(Value { key, .. }) = self.entries.iter().find(|entry| !is_known(entry.key)) {
-            let own = fields.iter().filter(|field| !field.starts_with(RESERVED));
-            let expected = one_of(&Vec::from_iter(self.others.iter().chain(own)));
-            return Err(Error(format!("unknown parameter {key:?}; expected {expected}")));
+    fn retain_fields(&mut self, fields: &[&str]) -> Result<(), ParameterError> {
+        let is_known = |key: &str| {
+            fields.contains(&key) || key.starts_with(RESERVED_PREFIX) || is_fs_type_key(key)
+        };
+        if let Some(Parameter { key, .. }) = self.entries.iter().find(|entry| !is_known(entry.key))
+        {
+            let own = fields.iter().filter(|field| !field.starts_with(RESERVED_PREFIX));
+            let expected = join_with_or(&Vec::from_iter(self.extra_keys.iter().chain(own)));
+            return Err(ParameterError(format!("unknown parameter {key:?}; expected {expected}")));
         }
         self.entries.retain(|entry| fields.contains(&entry.key));
         Ok(())
     }
 }
 
-impl<'de> Deserializer<'de> for Class<'_> {
-    type Error = Error;
+impl<'de> Deserializer<'de> for ParametersDeserializer<'_> {
+    type Error = ParameterError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(Entries { rest: self.entries.into_iter(), current: None })
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
+        visitor.visit_map(ParameterMapAccess { rest: self.entries.into_iter(), current: None })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -101,13 +104,13 @@ impl<'de> Deserializer<'de> for Class<'_> {
         _: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
-        self.keep(fields)?;
+    ) -> Result<V::Value, ParameterError> {
+        self.retain_fields(fields)?;
         self.deserialize_any(visitor)
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        self.keep(&[])?;
+    fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, ParameterError> {
+        self.retain_fields(&[])?;
         visitor.visit_unit()
     }
 
@@ -115,7 +118,7 @@ impl<'de> Deserializer<'de> for Class<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, ParameterError> {
         self.deserialize_unit(visitor)
     }
 
@@ -123,7 +126,7 @@ impl<'de> Deserializer<'de> for Class<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, ParameterError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -134,73 +137,79 @@ impl<'de> Deserializer<'de> for Class<'_> {
 }
 
 /// Adds the key to each error about a value, also to those of the driver's own types.
-struct Entries<'a> {
-    rest: std::vec::IntoIter<Value<'a>>,
-    current: Option<Value<'a>>,
+struct ParameterMapAccess<'a> {
+    rest: std::vec::IntoIter<Parameter<'a>>,
+    current: Option<Parameter<'a>>,
 }
 
-impl<'de> de::MapAccess<'de> for Entries<'_> {
-    type Error = Error;
+impl<'de> de::MapAccess<'de> for ParameterMapAccess<'_> {
+    type Error = ParameterError;
 
     fn next_key_seed<K: de::DeserializeSeed<'de>>(
         &mut self,
         seed: K,
-    ) -> Result<Option<K::Value>, Error> {
+    ) -> Result<Option<K::Value>, ParameterError> {
         self.current = self.rest.next();
         self.current.map(|entry| seed.deserialize(entry.key.into_deserializer())).transpose()
     }
 
-    fn next_value_seed<V: de::DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        let entry = self.current.ok_or_else(|| Error("a value has no key".to_owned()))?;
-        let Value { key, text } = entry;
-        seed.deserialize(entry).map_err(|error| Error(format!("invalid {key} {text:?}: {error}")))
+    fn next_value_seed<V: de::DeserializeSeed<'de>>(
+        &mut self,
+        seed: V,
+    ) -> Result<V::Value, ParameterError> {
+        let entry = self.current.ok_or_else(|| ParameterError("a value has no key".to_owned()))?;
+        let Parameter { key, text } = entry;
+        seed.deserialize(entry)
+            .map_err(|error| ParameterError(format!("invalid {key} {text:?}: {error}")))
     }
 }
 
 /// One parameter.
 #[derive(Clone, Copy)]
-struct Value<'a> {
+struct Parameter<'a> {
     key: &'a str,
     text: &'a str,
 }
 
-macro_rules! numbers {
+macro_rules! deserialize_integers {
     ($($method:ident $visit:ident $type:ident;)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
             let expected = || format!("expected a whole number from {} to {}", $type::MIN, $type::MAX);
-            visitor.$visit(self.text.trim().parse().map_err(|_| Error(expected()))?)
+            visitor.$visit(self.text.trim().parse().map_err(|_| ParameterError(expected()))?)
         }
     )*};
 }
 
-impl<'de> Deserializer<'de> for Value<'_> {
-    type Error = Error;
+impl<'de> Deserializer<'de> for Parameter<'_> {
+    type Error = ParameterError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
         visitor.visit_str(self.text)
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
         let value = self.text.trim().to_lowercase().parse();
-        visitor.visit_bool(value.map_err(|_| Error("expected \"true\" or \"false\"".to_owned()))?)
+        visitor.visit_bool(
+            value.map_err(|_| ParameterError("expected \"true\" or \"false\"".to_owned()))?,
+        )
     }
 
-    numbers! {
+    deserialize_integers! {
         deserialize_i8 visit_i8 i8; deserialize_i16 visit_i16 i16; deserialize_i32 visit_i32 i32;
         deserialize_i64 visit_i64 i64; deserialize_u8 visit_u8 u8; deserialize_u16 visit_u16 u16;
         deserialize_u32 visit_u32 u32; deserialize_u64 visit_u64 u64;
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
         self.deserialize_f64(visitor)
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
         let number = self.text.trim().parse().ok().filter(|it: &f64| it.is_finite());
-        visitor.visit_f64(number.ok_or_else(|| Error("expected a number".to_owned()))?)
+        visitor.visit_f64(number.ok_or_else(|| ParameterError("expected a number".to_owned()))?)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
         visitor.visit_some(self)
     }
 
@@ -208,7 +217,7 @@ impl<'de> Deserializer<'de> for Value<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, ParameterError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -217,7 +226,7 @@ impl<'de> Deserializer<'de> for Value<'_> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, ParameterError> {
         visitor.visit_enum(self.text.into_deserializer())
     }
 
@@ -265,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn accepted() {
+    fn valid_parameters_are_converted_to_the_field_types() {
         let disk = || Disk { pool: "1".into(), ..Disk::default() };
         for (text, expected) in [
             ("fsType=xfs csi.storage.k8s.io/pv/name=pv", disk()),
@@ -280,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected() {
+    fn invalid_parameters_are_rejected_with_a_message_that_names_the_key() {
         for (text, expected) in [
             ("", r#"parameter "pool" is missing"#),
             (
@@ -301,7 +310,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_parameter_is_obeyed_or_named(
+        fn any_parameter_either_takes_effect_or_is_named_in_the_error(
             key in "thin|tier|server|maxIops|\\PC{0,8}",
             value in "true|fast|[0-9]{1,6}|\\PC{0,8}",
         ) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 /// The bytes of a response body that an error keeps.
-const MAX_BODY: usize = 512;
+const MAX_BODY_BYTES: usize = 512;
 
 /// The settings for storage behind an API. Pass them to
 /// [`ControllerService::remote`](crate::ControllerService::remote).
@@ -143,7 +143,7 @@ pub fn http_error(status: u16, body: &str) -> Status {
         402 | 413 | 507 => Code::ResourceExhausted,
         _ => Code::Unavailable,
     };
-    let start = &body[..body.floor_char_boundary(MAX_BODY)];
+    let start = &body[..body.floor_char_boundary(MAX_BODY_BYTES)];
     let line = start.split_whitespace().collect::<Vec<_>>().join(" ");
     Status::new(code, format!("HTTP {status}: {line}"))
 }

@@ -29,17 +29,17 @@ use csi_identity::{
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Response, Status};
 
-use self::attachment::Attachments;
-use self::listing::Listing;
-use self::modification::Attributes;
-use self::name_records::Names;
-use self::objects::usable;
+use self::attachment::AttachmentState;
+use self::listing::VolumeListCache;
+use self::modification::DynModification;
+use self::name_records::NameRecords;
+use self::objects::require_usable;
 use self::recent_effects::RecentEffects;
-use self::snapshots::AnySnapshots;
-use self::supervisor::Supervisor;
+use self::snapshots::DynSnapshots;
+use self::supervisor::MethodSupervisor;
 use self::unconfirmed_changes::UnconfirmedChanges;
-use crate::parameters::{self, FS_TYPE};
-use crate::volume::bytes;
+use crate::parameters::{self, FS_TYPE_KEY};
+use crate::volume::to_csi_size;
 use crate::{
     Access, Attachment, Call, Capacity, Clones, Expansion, Kind, Modification, Remote,
     SnapshotList, Snapshots, Space, Volume, VolumeList, Volumes,
@@ -118,20 +118,20 @@ pub struct ControllerService<V: Volumes> {
     kind: Kind,
     declared: Declared,
     remote: Option<Remote>,
-    supervisor: Supervisor,
+    supervisor: MethodSupervisor,
     unconfirmed: UnconfirmedChanges,
     recent: RecentEffects,
-    names: Names,
-    attachments: Attachments,
-    listing: Listing,
+    names: NameRecords,
+    attachment_state: AttachmentState,
+    list_cache: VolumeListCache,
     expansion: Option<Arc<dyn Expansion<Parameters = V::Parameters>>>,
-    snapshots: Option<Arc<dyn AnySnapshots<V>>>,
+    snapshots: Option<Arc<dyn DynSnapshots<V>>>,
     clones: Option<Arc<dyn Clones<Parameters = V::Parameters>>>,
     attachment: Option<Arc<dyn Attachment<Parameters = V::Parameters>>>,
-    modification: Option<Arc<dyn Attributes>>,
+    modification: Option<Arc<dyn DynModification>>,
     capacity: Option<Arc<dyn Capacity<Parameters = V::Parameters>>>,
     volume_list: Option<Arc<dyn VolumeList<Parameters = V::Parameters>>>,
-    snapshot_list: Option<Arc<dyn snapshots::AnyList>>,
+    snapshot_list: Option<Arc<dyn snapshots::DynSnapshotList>>,
 }
 
 impl<V: Volumes> ControllerService<V> {
@@ -142,12 +142,12 @@ impl<V: Volumes> ControllerService<V> {
             kind,
             declared: Declared::default(),
             remote: None,
-            supervisor: Supervisor::default(),
+            supervisor: MethodSupervisor::default(),
             unconfirmed: UnconfirmedChanges::new(Duration::ZERO),
             recent: RecentEffects::default(),
-            names: Names::default(),
-            attachments: Attachments::default(),
-            listing: Listing::default(),
+            names: NameRecords::default(),
+            attachment_state: AttachmentState::default(),
+            list_cache: VolumeListCache::default(),
             expansion: None,
             snapshots: None,
             clones: None,
@@ -245,7 +245,10 @@ impl<V: Volumes> ControllerService<V> {
             (CreateDeleteVolume, true),
             (CreateDeleteSnapshot, self.snapshots.is_some()),
             (CloneVolume, self.clones.is_some()),
-            (SingleNodeMultiWriter, self.node_may_have(NodeCapability::SingleNodeMultiWriter)),
+            (
+                SingleNodeMultiWriter,
+                self.node_service_supports(NodeCapability::SingleNodeMultiWriter),
+            ),
             (PublishUnpublishVolume, self.attachment.is_some()),
             (ExpandVolume, self.expansion.is_some()),
             (ModifyVolume, self.modification.is_some()),
@@ -259,11 +262,11 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Only a Node service that the driver has written itself can lack these.
-    fn node_may_have(&self, capability: NodeCapability) -> bool {
+    fn node_service_supports(&self, capability: NodeCapability) -> bool {
         self.declared.node_capabilities.as_ref().is_none_or(|all| all.contains(&capability))
     }
 
-    async fn delete(
+    async fn handle_delete_volume(
         &self,
         request: DeleteVolumeRequest,
         call: &Call,
@@ -272,19 +275,20 @@ impl<V: Volumes> ControllerService<V> {
         Ok(DeleteVolumeResponse {})
     }
 
-    async fn validate(
+    async fn handle_validate_capabilities(
         &self,
         request: ValidateVolumeCapabilitiesRequest,
         call: &Call,
     ) -> Result<ValidateVolumeCapabilitiesResponse, Status> {
         let id = &request.volume_id;
-        let volume = usable(id, self.find::<Volume>(id, call).await?)?;
+        let volume = require_usable(id, self.find_object::<Volume>(id, call).await?)?;
         let check = async {
             if !request.parameters.is_empty() {
-                self.parameters(&request.parameters)?;
+                self.parse_parameters(&request.parameters)?;
             }
             self.check_attributes(&request.mutable_parameters)?;
-            let access = self.access(&request.volume_capabilities, &request.parameters)?;
+            let access =
+                self.parse_capabilities(&request.volume_capabilities, &request.parameters)?;
             self.check_access(&access, Some(&volume), call).await
         };
         let (is_confirmed, message) = match check.await {
@@ -303,18 +307,18 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
     }
 
-    async fn space(
+    async fn handle_get_capacity(
         &self,
         request: GetCapacityRequest,
         call: &Call,
     ) -> Result<Response<GetCapacityResponse>, Status> {
         let (driver, topology) =
-            (implemented(&self.capacity)?, request.accessible_topology.as_ref());
+            (require_capability(&self.capacity)?, request.accessible_topology.as_ref());
         let (mut space, mut metadata) = (Space::new(0).largest_volume(0), MetadataMap::new());
         if topology.is_none_or(|topology| self.can_create_in(topology)) {
-            let parameters = self.parameters(&request.parameters).ok();
+            let parameters = self.parse_parameters(&request.parameters).ok();
             let space_there = driver.capacity(parameters.as_ref(), topology, call);
-            match self.supervisor.lookup("capacity", "", call, space_there).await {
+            match self.supervisor.run_lookup("capacity", "", call, space_there).await {
                 Err(refusal) if refusal.code() == Code::NotFound => {
                     // Some clients refuse long metadata.
                     let reason = &refusal.message()[..refusal.message().floor_char_boundary(512)];
@@ -324,30 +328,30 @@ impl<V: Volumes> ControllerService<V> {
             }
         }
         let response = GetCapacityResponse {
-            available_capacity: bytes(space.available),
-            maximum_volume_size: space.largest_volume.map(bytes),
+            available_capacity: to_csi_size(space.available),
+            maximum_volume_size: space.largest_volume.map(to_csi_size),
             ..GetCapacityResponse::default()
         };
         Ok(Response::from_parts(metadata, response, Default::default()))
     }
 
     /// A volume that callers may know of, and that the backend is not changing.
-    async fn volume(&self, id: &str, call: &Call) -> Result<Volume, Status> {
-        usable(id, self.current(id, call).await?)
+    async fn find_usable_volume(&self, id: &str, call: &Call) -> Result<Volume, Status> {
+        require_usable(id, self.find_idle(id, call).await?)
     }
 
-    fn parameters(&self, class: &HashMap<String, String>) -> Result<V::Parameters, Status> {
-        parameters::parse(class, if self.kind.is_disk() { &[FS_TYPE] } else { &[] })
+    fn parse_parameters(&self, class: &HashMap<String, String>) -> Result<V::Parameters, Status> {
+        parameters::parse(class, if self.kind.is_disk() { &[FS_TYPE_KEY] } else { &[] })
     }
 
-    fn access(
+    fn parse_capabilities(
         &self,
         capabilities: &[VolumeCapability],
         class: &HashMap<String, String>,
     ) -> Result<Vec<Access>, Status> {
         capabilities
             .iter()
-            .map(|capability| self.kind.access(capability, parameters::fs_type(class)))
+            .map(|capability| self.kind.parse_capability(capability, parameters::fs_type(class)))
             .collect()
     }
 
@@ -360,7 +364,7 @@ impl<V: Volumes> ControllerService<V> {
         for access in all {
             let id = volume.map_or("", |volume| &volume.id);
             let check = self.driver.check_access(access, volume, call);
-            self.supervisor.lookup("check_access", id, call, check).await?;
+            self.supervisor.run_lookup("check_access", id, call, check).await?;
         }
         Ok(())
     }
@@ -389,6 +393,6 @@ impl<V: Volumes> StorageService for ControllerService<V> {
     }
 }
 
-fn implemented<T: ?Sized>(part: &Option<Arc<T>>) -> Result<&T, Status> {
+fn require_capability<T: ?Sized>(part: &Option<Arc<T>>) -> Result<&T, Status> {
     part.as_deref().ok_or_else(|| Status::unimplemented("the driver does not have this capability"))
 }

@@ -31,7 +31,7 @@ pub struct Volume {
     pub nodes: Option<Vec<String>>,
     pub(crate) is_busy: bool,
     pub(crate) failure: Option<String>,
-    details: Details,
+    details: DriverDetails,
 }
 
 impl Volume {
@@ -55,7 +55,7 @@ impl Volume {
             nodes: None,
             is_busy: false,
             failure: None,
-            details: Details::default(),
+            details: DriverDetails::default(),
         }
     }
 
@@ -106,7 +106,7 @@ impl Volume {
     /// ```
     #[must_use]
     pub fn with_details(mut self, details: impl Any + Send + Sync) -> Self {
-        self.details = Details(Some(Arc::new(AssertUnwindSafe(Box::new(details)))));
+        self.details = DriverDetails(Some(Arc::new(AssertUnwindSafe(Box::new(details)))));
         self
     }
 
@@ -143,7 +143,7 @@ impl Volume {
         let local = local.filter(|_| is_local).cloned();
         csi::Volume {
             volume_id: self.id,
-            capacity_bytes: bytes(self.size),
+            capacity_bytes: to_csi_size(self.size),
             volume_context: self.context,
             content_source: self.origin.and_then(Origin::into_message),
             accessible_topology: self.topologies.into_iter().chain(local).collect(),
@@ -153,15 +153,15 @@ impl Volume {
 
 /// Only the driver reads them, so they are neither shown nor compared.
 #[derive(Clone, Default)]
-struct Details(Option<Arc<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>>);
+struct DriverDetails(Option<Arc<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>>);
 
-impl PartialEq for Details {
+impl PartialEq for DriverDetails {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl fmt::Debug for Details {
+impl fmt::Debug for DriverDetails {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("..")
     }
@@ -295,7 +295,7 @@ impl Snapshot {
         csi::Snapshot {
             snapshot_id: self.id,
             source_volume_id: self.volume_id,
-            size_bytes: bytes(self.size),
+            size_bytes: to_csi_size(self.size),
             creation_time: Some(self.created.into()),
             ready_to_use: self.is_finished,
             ..csi::Snapshot::default()
@@ -329,6 +329,6 @@ impl Space {
 }
 
 /// Storage without a limit reports the largest number that it has.
-pub(crate) fn bytes(size: u64) -> i64 {
+pub(crate) fn to_csi_size(size: u64) -> i64 {
     size.try_into().unwrap_or(i64::MAX)
 }

@@ -6,80 +6,102 @@ use tokio::sync::Barrier;
 
 use super::*;
 
-fn with_access(name: &str, access: &[VolumeCapability]) -> CreateVolumeRequest {
-    CreateVolumeRequest { volume_capabilities: access.to_vec(), ..request(name) }
+fn request_with_capabilities(name: &str, access: &[VolumeCapability]) -> CreateVolumeRequest {
+    CreateVolumeRequest { volume_capabilities: access.to_vec(), ..create_request(name) }
 }
 
-fn with_option(name: &str) -> CreateVolumeRequest {
+fn request_with_mount_option(name: &str) -> CreateVolumeRequest {
     let mount = MountVolume { mount_flags: vec!["fast".into()], ..Default::default() };
     let access_type = Some(AccessType::Mount(mount));
-    with_access(name, &[VolumeCapability { access_type, ..used_as("", Mode::SingleNodeWriter) }])
+    request_with_capabilities(
+        name,
+        &[VolumeCapability { access_type, ..capability("", Mode::SingleNodeWriter) }],
+    )
 }
 
 #[tokio::test]
-async fn the_same_name_again_gives_the_same_volume_or_already_exists() {
-    let served = Served::start().await;
-    let volume = served.create(request("a")).await.unwrap();
+async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_the_request_differs()
+{
+    let server = TestServer::start().await;
+    let volume = server.create(create_request("a")).await.unwrap();
     assert_eq!((&*volume.volume_id, volume.capacity_bytes), ("id-a", 32 * MIB));
-    let smaller = CreateVolumeRequest { capacity_range: range(MIB), ..request("a") };
-    assert_eq!(served.create(smaller).await.unwrap(), volume);
+    let smaller = CreateVolumeRequest { capacity_range: at_least(MIB), ..create_request("a") };
+    assert_eq!(server.create(smaller).await.unwrap(), volume);
     let limit = Some(CapacityRange { required_bytes: 0, limit_bytes: MIB });
     for (wanted, text) in [
-        (CreateVolumeRequest { capacity_range: range(33 * MIB), ..request("a") }, "another size"),
-        (CreateVolumeRequest { capacity_range: limit, ..request("a") }, "another size"),
         (
-            CreateVolumeRequest { volume_content_source: from_volume("id-a"), ..request("a") },
+            CreateVolumeRequest { capacity_range: at_least(33 * MIB), ..create_request("a") },
+            "another size",
+        ),
+        (CreateVolumeRequest { capacity_range: limit, ..create_request("a") }, "another size"),
+        (
+            CreateVolumeRequest {
+                volume_content_source: from_volume("id-a"),
+                ..create_request("a")
+            },
             "source",
         ),
-        (with_option("a"), "other capabilities: unknown option fast"),
+        (request_with_mount_option("a"), "other capabilities: unknown option fast"),
     ] {
-        assert_fails(served.create(wanted).await, Code::AlreadyExists, text);
+        assert_fails(server.create(wanted).await, Code::AlreadyExists, text);
     }
-    assert_eq!(served.cloud.state().requests.len(), 1);
+    assert_eq!(server.driver.state().requests.len(), 1);
 }
 
 #[tokio::test]
-async fn the_driver_gets_a_validated_request() {
-    let served = Served::start().await;
-    let zone = |name| Topology { segments: map("zone", name).into_iter().collect() };
+async fn the_driver_gets_the_parsed_size_fs_type_parameters_and_topologies() {
+    let server = TestServer::start().await;
+    let zone = |name| Topology { segments: string_map("zone", name).into_iter().collect() };
     let (requisite, preferred) = (vec![zone("a"), zone("b")], vec![zone("b")]);
     let wanted = CreateVolumeRequest {
-        parameters: map("thin", "true").into_iter().chain(map("fsType", "XFS")).collect(),
+        parameters: string_map("thin", "true")
+            .into_iter()
+            .chain(string_map("fsType", "XFS"))
+            .collect(),
         accessibility_requirements: Some(TopologyRequirement { requisite, preferred }),
-        ..request("a")
+        ..create_request("a")
     };
-    served.create(wanted).await.unwrap();
-    let new = served.cloud.state().requests.remove(0);
+    server.create(wanted).await.unwrap();
+    let new = server.driver.state().requests.remove(0);
     assert_eq!((new.size, new.fs_type.as_deref()), (300 << 20, Some("xfs")));
     assert_eq!((new.parameters.thin, new.topologies), (true, vec![zone("b"), zone("a")]));
 }
 
 #[tokio::test]
-async fn what_cannot_work_does_not_reach_the_driver() {
-    let served = Served::start().await;
-    let single = |fs_type| used_as(fs_type, Mode::SingleNodeWriter);
-    let source =
-        |volume_content_source| CreateVolumeRequest { volume_content_source, ..request("a") };
+async fn invalid_create_requests_are_rejected_before_the_driver_creates_anything() {
+    let server = TestServer::start().await;
+    let single = |fs_type| capability(fs_type, Mode::SingleNodeWriter);
+    let source = |volume_content_source| CreateVolumeRequest {
+        volume_content_source,
+        ..create_request("a")
+    };
     for (wanted, code, text) in [
-        (with_access("a", &[single("ntfs")]), Code::InvalidArgument, "expected ext4 or xfs"),
         (
-            with_access("a", &[single(""), single("xfs")]),
+            request_with_capabilities("a", &[single("ntfs")]),
+            Code::InvalidArgument,
+            "expected ext4 or xfs",
+        ),
+        (
+            request_with_capabilities("a", &[single(""), single("xfs")]),
             Code::InvalidArgument,
             "both ext4 and xfs",
         ),
-        (with_option("a"), Code::InvalidArgument, "unknown option fast"),
+        (request_with_mount_option("a"), Code::InvalidArgument, "unknown option fast"),
         (
-            CreateVolumeRequest { parameters: map("thn", "true"), ..request("a") },
+            CreateVolumeRequest { parameters: string_map("thn", "true"), ..create_request("a") },
             Code::InvalidArgument,
             "unknown parameter \"thn\"; expected csi.storage.k8s.io/fstype or thin",
         ),
         (
-            CreateVolumeRequest { mutable_parameters: map("iops", "x"), ..request("a") },
+            CreateVolumeRequest {
+                mutable_parameters: string_map("iops", "x"),
+                ..create_request("a")
+            },
             Code::InvalidArgument,
             "invalid iops",
         ),
         (
-            CreateVolumeRequest { capacity_range: range(1 << 41), ..request("a") },
+            CreateVolumeRequest { capacity_range: at_least(1 << 41), ..create_request("a") },
             Code::OutOfRange,
             "at most 1099511627776",
         ),
@@ -87,13 +109,13 @@ async fn what_cannot_work_does_not_reach_the_driver() {
         (source(from_snapshot("b")), Code::NotFound, "snapshot b"),
         (source(Some(VolumeContentSource::default())), Code::InvalidArgument, "has no volume ID"),
     ] {
-        assert_fails(served.create(wanted).await, code, text);
+        assert_fails(server.create(wanted).await, code, text);
     }
-    assert!(served.cloud.state().requests.is_empty());
+    assert!(server.driver.state().requests.is_empty());
 }
 
 #[tokio::test]
-async fn the_kind_decides_about_access() {
+async fn create_and_validate_accept_only_the_access_modes_that_the_volume_kind_allows() {
     use Mode::*;
     let disk = || Kind::disk(["ext4"]);
     for (kind, fs_type, mode, is_allowed) in [
@@ -109,12 +131,14 @@ async fn the_kind_decides_about_access() {
         (Kind::directory().multi_node(), "ext4", MultiNodeMultiWriter, true),
     ] {
         let case = format!("{kind:?} {fs_type} {mode:?}");
-        let build = |plugin: Plugin, cloud| plugin.with(ControllerService::new(cloud, kind));
-        let (mut served, access) = (Served::start_with(build).await, [used_as(fs_type, mode)]);
-        let created = served.create(with_access("a", &access)).await.map_err(|it| it.code());
+        let build = |plugin: Plugin, driver| plugin.with(ControllerService::new(driver, kind));
+        let (mut server, access) =
+            (TestServer::start_with(build).await, [capability(fs_type, mode)]);
+        let created =
+            server.create(request_with_capabilities("a", &access)).await.map_err(|it| it.code());
         assert_eq!(created.err(), (!is_allowed).then_some(Code::InvalidArgument), "{case}");
 
-        let volume_id = served.create(request("b")).await.unwrap().volume_id;
+        let volume_id = server.create(create_request("b")).await.unwrap().volume_id;
         let volume_capabilities = access.to_vec();
         let question = ValidateVolumeCapabilitiesRequest {
             volume_id,
@@ -122,7 +146,7 @@ async fn the_kind_decides_about_access() {
             ..Default::default()
         };
         let response =
-            served.client.validate_volume_capabilities(question).await.unwrap().into_inner();
+            server.client.validate_volume_capabilities(question).await.unwrap().into_inner();
         assert_eq!(
             [response.confirmed.is_some(), response.message.is_empty()],
             [is_allowed; 2],
@@ -132,118 +156,125 @@ async fn the_kind_decides_about_access() {
 }
 
 #[tokio::test]
-async fn a_copy_names_its_source_and_has_at_least_its_size() {
-    let served = Served::start().await;
-    served.create(request("a")).await.unwrap();
-    served.snapshot("monday", "id-a").await.unwrap();
+async fn a_clone_or_restore_reports_its_source_and_is_at_least_as_large() {
+    let server = TestServer::start().await;
+    server.create(create_request("a")).await.unwrap();
+    server.snapshot("monday", "id-a").await.unwrap();
     for (name, source) in [("b", from_volume("id-a")), ("c", from_snapshot("monday"))] {
-        let (volume_content_source, capacity_range) = (source.clone(), range(MIB));
-        let wanted = CreateVolumeRequest { volume_content_source, capacity_range, ..request(name) };
+        let (volume_content_source, capacity_range) = (source.clone(), at_least(MIB));
+        let wanted =
+            CreateVolumeRequest { volume_content_source, capacity_range, ..create_request(name) };
         for _ in 0..2 {
-            let copy = served.create(wanted.clone()).await.unwrap();
+            let copy = server.create(wanted.clone()).await.unwrap();
             assert_eq!((&copy.content_source, copy.capacity_bytes), (&source, 32 * MIB));
         }
     }
 }
 
 #[tokio::test]
-async fn an_unfinished_volume_is_hidden_and_made_again() {
+async fn an_unfinished_volume_is_hidden_from_other_calls_and_completed_by_a_retry() {
     for (fault, code) in [
-        (Fault::FailsHalfway(Code::Unavailable), Code::Unavailable),
-        (Fault::TakesLong, Code::Aborted),
+        (CreationFault::FailsHalfway(Code::Unavailable), Code::Unavailable),
+        (CreationFault::StaysUnfinished, Code::Aborted),
     ] {
-        let mut served = Served::start().await;
-        served.cloud.state().fault = Some(fault);
-        assert_fails(served.create(request("a")).await, code, "");
-        assert_fails(served.snapshot("monday", "id-a").await, Code::NotFound, "id-a");
-        let list = served.client.list_volumes(ListVolumesRequest::default()).await.unwrap();
+        let mut server = TestServer::start().await;
+        server.driver.state().fault = Some(fault);
+        assert_fails(server.create(create_request("a")).await, code, "");
+        assert_fails(server.snapshot("monday", "id-a").await, Code::NotFound, "id-a");
+        let list = server.client.list_volumes(ListVolumesRequest::default()).await.unwrap();
         assert!(list.get_ref().entries.is_empty());
-        assert_eq!(served.create(request("a")).await.unwrap().capacity_bytes, 32 * MIB);
-        assert_eq!(served.cloud.state().requests.len(), 2);
+        assert_eq!(server.create(create_request("a")).await.unwrap().capacity_bytes, 32 * MIB);
+        assert_eq!(server.driver.state().requests.len(), 2);
     }
 }
 
 #[tokio::test]
-async fn kubernetes_may_give_up_only_if_nothing_is_left() {
+async fn a_failed_creation_returns_a_final_error_only_if_no_volume_is_left() {
     for (fault, cannot_delete, code, left) in [
-        (Fault::FailsHalfway(Code::ResourceExhausted), false, Code::ResourceExhausted, 0),
-        (Fault::FailsHalfway(Code::Internal), true, Code::Unavailable, 1),
-        (Fault::FailsAtTheEnd(Code::Internal), false, Code::Unavailable, 1),
+        (CreationFault::FailsHalfway(Code::ResourceExhausted), false, Code::ResourceExhausted, 0),
+        (CreationFault::FailsHalfway(Code::Internal), true, Code::Unavailable, 1),
+        (CreationFault::FailsAtTheEnd(Code::Internal), false, Code::Unavailable, 1),
     ] {
-        let served = Served::start().await;
-        served.cloud.state().fault = Some(fault);
-        served.cloud.state().cannot_delete = cannot_delete;
-        assert_fails(served.create(request("a")).await, code, "the cloud fails");
-        assert_eq!(served.cloud.state().volumes.len(), left);
+        let server = TestServer::start().await;
+        server.driver.state().fault = Some(fault);
+        server.driver.state().cannot_delete = cannot_delete;
+        assert_fails(server.create(create_request("a")).await, code, "the cloud fails");
+        assert_eq!(server.driver.state().volumes.len(), left);
     }
 }
 
 #[tokio::test]
-async fn a_driver_that_would_not_find_its_volume_again_gets_an_error() {
-    let served = Served::start().await;
-    served.cloud.state().fault = Some(Fault::OtherId);
-    assert_fails(served.create(request("a")).await, Code::Internal, "its method volume_id");
+async fn create_volume_fails_if_the_new_id_differs_from_the_id_that_volume_id_returned() {
+    let server = TestServer::start().await;
+    server.driver.state().fault = Some(CreationFault::ReturnsOtherId);
+    assert_fails(server.create(create_request("a")).await, Code::Internal, "its method volume_id");
 }
 
 #[tokio::test]
-async fn a_call_with_the_name_excludes_one_with_the_id() {
-    let (served, driver) = (Served::start().await, Arc::new(Barrier::new(2)));
-    served.cloud.state().fault = Some(Fault::Waits(Arc::clone(&driver)));
+async fn deleting_a_volume_while_it_is_being_created_returns_aborted() {
+    let (server, barrier) = (TestServer::start().await, Arc::new(Barrier::new(2)));
+    server.driver.state().fault = Some(CreationFault::WaitsAtBarrier(Arc::clone(&barrier)));
     let meanwhile = async {
-        driver.wait().await;
-        let deleted = served.delete("id-a").await;
-        driver.wait().await;
+        barrier.wait().await;
+        let deleted = server.delete("id-a").await;
+        barrier.wait().await;
         deleted
     };
-    let (created, deleted) = tokio::join!(served.create(request("a")), meanwhile);
+    let (created, deleted) = tokio::join!(server.create(create_request("a")), meanwhile);
     assert_fails(deleted, Code::Aborted, "another operation on id-a");
-    served.delete(&created.unwrap().volume_id).await.unwrap();
+    server.delete(&created.unwrap().volume_id).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_missing_volume_is_deleted_already_and_a_damaged_one_is_not() {
-    let unattached = |cloud| ControllerService::new(cloud, Kind::disk(["ext4"]));
-    let served = Served::start_with(|plugin, cloud| plugin.with(unattached(cloud))).await;
-    served.delete("id-a").await.unwrap();
-    served.create(request("a")).await.unwrap();
-    served.cloud.state().cannot_find = true;
+async fn delete_volume_succeeds_for_a_missing_volume_and_deletes_a_damaged_volume() {
+    let unattached = |driver| ControllerService::new(driver, Kind::disk(["ext4"]));
+    let server = TestServer::start_with(|plugin, driver| plugin.with(unattached(driver))).await;
+    server.delete("id-a").await.unwrap();
+    server.create(create_request("a")).await.unwrap();
+    server.driver.state().cannot_find = true;
     // Kubernetes must not assume that the volume does not exist.
-    assert_fails(served.create(request("a")).await, Code::Unavailable, "damaged");
-    served.delete("id-a").await.unwrap();
-    assert!(served.cloud.state().volumes.is_empty());
+    assert_fails(server.create(create_request("a")).await, Code::Unavailable, "damaged");
+    server.delete("id-a").await.unwrap();
+    assert!(server.driver.state().volumes.is_empty());
 }
 
 #[tokio::test]
 async fn a_volume_that_may_be_attached_is_not_deleted_after_a_failed_lookup() {
-    let served = Served::start().await;
-    served.create(request("a")).await.unwrap();
-    served.cloud.state().cannot_find = true;
-    assert_fails(served.delete("id-a").await, Code::Internal, "damaged");
-    assert_eq!(served.cloud.state().volumes.len(), 1);
+    let server = TestServer::start().await;
+    server.create(create_request("a")).await.unwrap();
+    server.driver.state().cannot_find = true;
+    assert_fails(server.delete("id-a").await, Code::Internal, "damaged");
+    assert_eq!(server.driver.state().volumes.len(), 1);
 }
 
 #[tokio::test]
-async fn local_volumes_are_on_their_node() {
-    let build =
-        |plugin: Plugin, cloud| plugin.with(full(cloud)).local_volumes().node_id("node-1").unwrap();
-    let mut served = Served::start_with(build).await;
-    let node =
-        |name| Topology { segments: map("topology.disk.acme.io/node", name).into_iter().collect() };
+async fn a_local_driver_creates_volumes_and_reports_capacity_only_for_its_own_node() {
+    let build = |plugin: Plugin, driver| {
+        plugin
+            .with(service_with_all_capabilities(driver))
+            .local_volumes()
+            .node_id("node-1")
+            .unwrap()
+    };
+    let mut server = TestServer::start_with(build).await;
+    let node = |name| Topology {
+        segments: string_map("topology.disk.acme.io/node", name).into_iter().collect(),
+    };
     let on = |requisite| CreateVolumeRequest {
         accessibility_requirements: Some(TopologyRequirement { requisite, preferred: vec![] }),
-        ..request("a")
+        ..create_request("a")
     };
     assert_fails(
-        served.create(on(vec![node("node-2")])).await,
+        server.create(on(vec![node("node-2")])).await,
         Code::ResourceExhausted,
         "this node",
     );
-    let volume = served.create(on(vec![node("node-2"), node("node-1")])).await.unwrap();
+    let volume = server.create(on(vec![node("node-2"), node("node-1")])).await.unwrap();
     assert_eq!(volume.accessible_topology, [node("node-1")]);
     for (name, expected) in [("node-1", 100), ("node-2", 0)] {
         let request =
             GetCapacityRequest { accessible_topology: Some(node(name)), ..Default::default() };
-        let response = served.client.get_capacity(request).await.unwrap();
+        let response = server.client.get_capacity(request).await.unwrap();
         assert_eq!(response.get_ref().available_capacity, expected);
     }
 }

@@ -27,31 +27,31 @@ use grpc_socket::Channel;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use crate::memory_driver::{Cloud, Fault};
+use crate::memory_driver::{CreationFault, MemoryDriver};
 
 const MIB: i64 = 1 << 20;
 
-struct Served {
-    cloud: Cloud,
+struct TestServer {
+    driver: MemoryDriver,
     client: ControllerClient<Channel>,
     endpoint: Endpoint,
-    _folder: TempDir,
+    _socket_dir: TempDir,
 }
 
-impl Served {
+impl TestServer {
     /// Disks with all capabilities.
     async fn start() -> Self {
-        Self::start_with(|plugin, cloud| plugin.with(full(cloud))).await
+        Self::start_with(|plugin, driver| plugin.with(service_with_all_capabilities(driver))).await
     }
 
-    async fn start_with(build: impl FnOnce(Plugin, Cloud) -> Plugin) -> Self {
-        let (cloud, folder) = (Cloud::default(), tempfile::tempdir().unwrap());
-        let plugin = build(Plugin::new("disk.acme.io", "1.2.3").unwrap(), cloud.clone());
-        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
+    async fn start_with(build: impl FnOnce(Plugin, MemoryDriver) -> Plugin) -> Self {
+        let (driver, socket_dir) = (MemoryDriver::default(), tempfile::tempdir().unwrap());
+        let plugin = build(Plugin::new("disk.acme.io", "1.2.3").unwrap(), driver.clone());
+        let endpoint = Endpoint::from_path(socket_dir.path().join("csi.sock")).unwrap();
         let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
         tokio::spawn(plugin.serve(listener, pending()));
         let client = ControllerClient::new(Channel::new(endpoint.clone(), &Default::default()));
-        Self { cloud, client, endpoint, _folder: folder }
+        Self { driver, client, endpoint, _socket_dir: socket_dir }
     }
 
     async fn create(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
@@ -70,28 +70,28 @@ impl Served {
     }
 }
 
-fn full(cloud: Cloud) -> ControllerService<Cloud> {
+fn service_with_all_capabilities(driver: MemoryDriver) -> ControllerService<MemoryDriver> {
     let kind = Kind::disk(["ext4", "xfs"]).raw_block().multi_node().max_size(1 << 40);
-    let service = ControllerService::new(cloud, kind).expansion().clones().attachment();
+    let service = ControllerService::new(driver, kind).expansion().clones().attachment();
     service.modification().capacity().volume_list().snapshot_list()
 }
 
 /// 32 MiB with the default file system.
-fn request(name: &str) -> CreateVolumeRequest {
+fn create_request(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
-        capacity_range: range(32 * MIB),
-        volume_capabilities: vec![used_as("", Mode::SingleNodeWriter)],
+        capacity_range: at_least(32 * MIB),
+        volume_capabilities: vec![capability("", Mode::SingleNodeWriter)],
         ..Default::default()
     }
 }
 
-fn range(required_bytes: i64) -> Option<CapacityRange> {
+fn at_least(required_bytes: i64) -> Option<CapacityRange> {
     Some(CapacityRange { required_bytes, limit_bytes: 0 })
 }
 
 /// `raw` for a raw block volume.
-fn used_as(fs_type: &str, mode: Mode) -> VolumeCapability {
+fn capability(fs_type: &str, mode: Mode) -> VolumeCapability {
     let access = match fs_type {
         "raw" => AccessType::Block(BlockVolume {}),
         _ => AccessType::Mount(MountVolume { fs_type: fs_type.into(), ..Default::default() }),
@@ -109,7 +109,7 @@ fn from_snapshot(id: &str) -> Option<VolumeContentSource> {
     Some(VolumeContentSource { r#type: Some(source) })
 }
 
-fn map(key: &str, value: &str) -> HashMap<String, String> {
+fn string_map(key: &str, value: &str) -> HashMap<String, String> {
     [(key.to_owned(), value.to_owned())].into()
 }
 

@@ -12,34 +12,34 @@ use tokio::sync::Barrier;
 use tonic::{Code, Status};
 
 #[derive(Clone, Default)]
-pub(crate) struct Cloud(Arc<Mutex<State>>);
+pub(crate) struct MemoryDriver(Arc<Mutex<MemoryState>>);
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct MemoryState {
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) snapshots: BTreeMap<String, Snapshot>,
     /// Volume and node
     pub(crate) attached: Vec<(String, String)>,
     pub(crate) speeds: HashMap<String, u32>,
     /// All that the driver was asked to create.
-    pub(crate) requests: Vec<NewVolume<Class>>,
+    pub(crate) requests: Vec<NewVolume<StorageClassParameters>>,
     /// For the next creation.
-    pub(crate) fault: Option<Fault>,
+    pub(crate) fault: Option<CreationFault>,
     pub(crate) cannot_find: bool,
     pub(crate) cannot_delete: bool,
 }
 
-pub(crate) enum Fault {
+pub(crate) enum CreationFault {
     FailsHalfway(Code),
     FailsAtTheEnd(Code),
-    TakesLong,
+    StaysUnfinished,
     /// Meets the test twice.
-    Waits(Arc<Barrier>),
-    OtherId,
+    WaitsAtBarrier(Arc<Barrier>),
+    ReturnsOtherId,
 }
 
 #[derive(Clone, Deserialize)]
-pub(crate) struct Class {
+pub(crate) struct StorageClassParameters {
     #[serde(default)]
     pub(crate) thin: bool,
 }
@@ -49,15 +49,15 @@ pub(crate) struct Speed {
     iops: u32,
 }
 
-impl Cloud {
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+impl MemoryDriver {
+    pub(crate) fn state(&self) -> MutexGuard<'_, MemoryState> {
         self.0.lock()
     }
 }
 
 #[tonic::async_trait]
-impl Volumes for Cloud {
-    type Parameters = Class;
+impl Volumes for MemoryDriver {
+    type Parameters = StorageClassParameters;
 
     async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>, Status> {
         Ok(Some(format!("id-{name}")))
@@ -71,16 +71,20 @@ impl Volumes for Cloud {
         Ok(state.volumes.get(id).cloned())
     }
 
-    async fn create_volume(&self, new: &NewVolume<Class>, _: &Call) -> Result<Volume, Status> {
+    async fn create_volume(
+        &self,
+        new: &NewVolume<StorageClassParameters>,
+        _: &Call,
+    ) -> Result<Volume, Status> {
         let (id, fault) = (format!("id-{}", new.name), self.state().fault.take());
         self.state().requests.push(new.clone());
         let finished = Volume::finished(&id, new.size).origin(new.origin.clone());
         let (volume, error) = match fault {
-            Some(Fault::FailsHalfway(code)) => (Volume::unfinished(&id), Some(code)),
-            Some(Fault::FailsAtTheEnd(code)) => (finished, Some(code)),
-            Some(Fault::TakesLong) => (Volume::unfinished(&id), None),
-            Some(Fault::OtherId) => (Volume::finished("other", new.size), None),
-            Some(Fault::Waits(test)) => {
+            Some(CreationFault::FailsHalfway(code)) => (Volume::unfinished(&id), Some(code)),
+            Some(CreationFault::FailsAtTheEnd(code)) => (finished, Some(code)),
+            Some(CreationFault::StaysUnfinished) => (Volume::unfinished(&id), None),
+            Some(CreationFault::ReturnsOtherId) => (Volume::finished("other", new.size), None),
+            Some(CreationFault::WaitsAtBarrier(test)) => {
                 test.wait().await;
                 test.wait().await;
                 (finished, None)
@@ -113,7 +117,7 @@ impl Volumes for Cloud {
 }
 
 #[tonic::async_trait]
-impl Expansion for Cloud {
+impl Expansion for MemoryDriver {
     async fn expand_volume(&self, volume: &Volume, size: u64, _: &Call) -> Result<u64, Status> {
         self.state().volumes.get_mut(&volume.id).unwrap().size = size;
         Ok(size)
@@ -121,10 +125,10 @@ impl Expansion for Cloud {
 }
 
 #[tonic::async_trait]
-impl Clones for Cloud {
+impl Clones for MemoryDriver {
     async fn clone_volume(
         &self,
-        new: &NewVolume<Class>,
+        new: &NewVolume<StorageClassParameters>,
         _: &Volume,
         call: &Call,
     ) -> Result<Volume, Status> {
@@ -133,7 +137,7 @@ impl Clones for Cloud {
 }
 
 #[tonic::async_trait]
-impl Snapshots for Cloud {
+impl Snapshots for MemoryDriver {
     type SnapshotParameters = ();
 
     async fn find_snapshot(&self, id: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
@@ -147,7 +151,7 @@ impl Snapshots for Cloud {
         _: &Call,
     ) -> Result<Snapshot, Status> {
         let mut state = self.state();
-        if let Some(Fault::FailsHalfway(code)) = state.fault.take() {
+        if let Some(CreationFault::FailsHalfway(code)) = state.fault.take() {
             state.snapshots.insert(new.name.clone(), Snapshot::unfinished(&new.name));
             return Err(Status::new(code, "the cloud fails"));
         }
@@ -163,7 +167,7 @@ impl Snapshots for Cloud {
     /// Does not store the origin.
     async fn restore_snapshot(
         &self,
-        new: &NewVolume<Class>,
+        new: &NewVolume<StorageClassParameters>,
         _: &Snapshot,
         _: &Call,
     ) -> Result<Volume, Status> {
@@ -174,7 +178,7 @@ impl Snapshots for Cloud {
 }
 
 #[tonic::async_trait]
-impl Attachment for Cloud {
+impl Attachment for MemoryDriver {
     async fn attach_volume(
         &self,
         volume: &Volume,
@@ -199,7 +203,7 @@ impl Attachment for Cloud {
 }
 
 #[tonic::async_trait]
-impl Modification for Cloud {
+impl Modification for MemoryDriver {
     type Attributes = Speed;
 
     async fn modify_volume(&self, volume: &Volume, speed: &Speed, _: &Call) -> Result<(), Status> {
@@ -212,10 +216,10 @@ impl Modification for Cloud {
 }
 
 #[tonic::async_trait]
-impl Capacity for Cloud {
+impl Capacity for MemoryDriver {
     async fn capacity(
         &self,
-        class: Option<&Class>,
+        class: Option<&StorageClassParameters>,
         _: Option<&Topology>,
         _: &Call,
     ) -> Result<Space, Status> {
@@ -224,14 +228,14 @@ impl Capacity for Cloud {
 }
 
 #[tonic::async_trait]
-impl VolumeList for Cloud {
+impl VolumeList for MemoryDriver {
     async fn list_volumes(&self, _: &Call) -> Result<Vec<Volume>, Status> {
         Ok(self.state().volumes.values().rev().cloned().collect())
     }
 }
 
 #[tonic::async_trait]
-impl SnapshotList for Cloud {
+impl SnapshotList for MemoryDriver {
     async fn list_snapshots(&self, _: Option<&str>, _: &Call) -> Result<Vec<Snapshot>, Status> {
         Ok(self.state().snapshots.values().cloned().collect())
     }

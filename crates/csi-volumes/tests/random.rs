@@ -24,13 +24,13 @@ use std::sync::Arc;
 
 use csi_volumes::Remote;
 
-use self::backend::{Backend, Violation};
-use self::plan::Plan;
-use self::sidecars::{Sidecars, Start};
+use self::backend::{SimulatedCloud, Violation};
+use self::plan::FaultPlan;
+use self::sidecars::{Sidecars, StartDriver};
 
 #[test]
-fn the_example_is_correct_on_a_bad_cloud() {
-    check(Plan::of, |cloud, plan| {
+fn the_example_driver_keeps_all_invariants_on_a_cloud_with_random_faults() {
+    check_all_seeds(FaultPlan::from_seed, |cloud, plan| {
         let remote = Remote::default().lag(plan.declared_lag());
         Arc::new(cloud.service(if plan.locks_servers {
             remote.one_call_per_node()
@@ -41,20 +41,23 @@ fn the_example_is_correct_on_a_bad_cloud() {
 }
 
 #[test]
-fn a_driver_without_remote_is_correct_on_a_slow_cloud() {
-    check(|seed| Plan::of(seed).mild(), |cloud, _| Arc::new(plain_driver::service(cloud)));
+fn a_driver_without_remote_settings_keeps_all_invariants_on_a_slow_cloud() {
+    check_all_seeds(
+        |seed| FaultPlan::from_seed(seed).without_remote_faults(),
+        |cloud, _| Arc::new(plain_driver::service(cloud)),
+    );
 }
 
-fn check(plan_of: fn(u64) -> Plan, start: Start) {
+fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
     let seeds = std::env::var("CLOUD_SEEDS").unwrap_or_else(|_| "1-200".to_owned());
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
     let mut failures = BTreeMap::<_, Vec<u64>>::new();
     for seed in first.parse().unwrap()..=last.parse().unwrap() {
-        let Err(violation) = run(&plan_of(seed), start) else { continue };
+        let Err(violation) = run_plan(&plan_for_seed(seed), start) else { continue };
         let seeds = failures.entry(violation.invariant).or_default();
         seeds.push(seed);
         if seeds.len() == 1 {
-            let (plan, violation) = shrink(plan_of(seed), violation, start);
+            let (plan, violation) = shrink(plan_for_seed(seed), violation, start);
             println!("{}\n{plan:?}\n{}\n", violation.history.join("\n"), violation.invariant);
         }
     }
@@ -64,20 +67,20 @@ fn check(plan_of: fn(u64) -> Plan, start: Start) {
     assert!(failures.is_empty(), "{}", Vec::from_iter(summary).join("\n"));
 }
 
-fn run(plan: &Plan, start: Start) -> Result<(), Violation> {
+fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-        let backend = Backend::new(plan);
+        let backend = SimulatedCloud::new(plan);
         let sidecars = Sidecars::new(backend.clone(), plan.clone(), start);
         users::run(&sidecars).await;
-        backend.verdict()
+        backend.take_violation()
     })
 }
 
 /// Takes faults and PVCs out of a plan as long as the same invariant is violated.
-fn shrink(plan: Plan, violation: Violation, start: Start) -> (Plan, Violation) {
-    for simpler in plan.simpler() {
-        match run(&simpler, start) {
+fn shrink(plan: FaultPlan, violation: Violation, start: StartDriver) -> (FaultPlan, Violation) {
+    for simpler in plan.simpler_plans() {
+        match run_plan(&simpler, start) {
             Err(same) if same.invariant == violation.invariant => {
                 return shrink(simpler, same, start);
             }

@@ -9,53 +9,59 @@ use super::slow_driver::*;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_creation_gets_its_parameters_in_each_step() {
-    let array = Array::default();
-    let mut message = in_pool("b");
+async fn a_creation_that_takes_two_calls_gets_the_storage_class_parameters_in_both() {
+    let driver = SlowDriver::default();
+    let mut message = request_in_pool("b");
     message.parameters.insert("steps".into(), "2".into());
-    let create = async || array.remote().create_volume(within_15_s(message.clone())).await;
+    let create =
+        async || driver.remote_service().create_volume(with_15_s_timeout(message.clone())).await;
     assert_fails(create().await, Code::Aborted, "fast/b is still being created");
     for _ in 0..2 {
         let volume = create().await.unwrap().into_inner().volume.unwrap();
-        assert_eq!((&*volume.volume_id, volume.volume_context), ("fast/b", map("pool", "fast")));
+        assert_eq!(
+            (&*volume.volume_id, volume.volume_context),
+            ("fast/b", string_map("pool", "fast"))
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_in_an_excluded_zone_already_exists() {
-    let service = Array::with_volume().service();
+async fn create_volume_returns_already_exists_if_the_existing_volume_is_in_another_zone() {
+    let service = SlowDriver::with_volume().service();
     for (zone, expected) in [("a", None), ("b", Some(Code::AlreadyExists))] {
         let requisite = vec![Topology { segments: [("zone".into(), zone.into())].into() }];
         let accessibility_requirements = Some(TopologyRequirement { requisite, preferred: vec![] });
-        let message = CreateVolumeRequest { accessibility_requirements, ..in_pool("a") };
-        let result = service.create_volume(within_15_s(message)).await;
+        let message = CreateVolumeRequest { accessibility_requirements, ..request_in_pool("a") };
+        let result = service.create_volume(with_15_s_timeout(message)).await;
         assert_eq!(result.err().map(|error| error.code()), expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_attach_has_the_same_context_without_a_request() {
-    let array = Array::with_volume();
+async fn a_repeated_remote_attach_returns_the_same_context_without_attaching_again() {
+    let driver = SlowDriver::with_volume();
     for _ in 0..2 {
-        let context = attach(&array.remote(), "fast/a", "node-1").await.unwrap();
+        let context = attach(&driver.remote_service(), "fast/a", "node-1").await.unwrap();
         assert_eq!((&*context["cache"], &*context["seconds"]), ("writeback", "15"));
     }
-    assert_eq!(array.count("attach"), 1);
+    assert_eq!(driver.call_count("attach"), 1);
 
-    array.0.lock().attach_context = map("lun", "3");
+    driver.state().attach_context = string_map("lun", "3");
     assert_fails(
-        attach(&array.remote(), "fast/a", "node-2").await,
+        attach(&driver.remote_service(), "fast/a", "node-2").await,
         Code::Internal,
         "publish_context",
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn attaches_of_one_volume_take_turns_unless_the_storage_is_remote() {
-    for (service, seconds) in [(Array::service as fn(&Array) -> _, 4), (Array::remote, 2)] {
-        let array = Array::with_volume();
-        array.delay("attach", Duration::from_secs(2));
-        let (service, start) = (service(&array), Instant::now());
+async fn attaches_of_one_volume_run_in_parallel_only_for_remote_storage() {
+    for (service, seconds) in
+        [(SlowDriver::service as fn(&SlowDriver) -> _, 4), (SlowDriver::remote_service, 2)]
+    {
+        let driver = SlowDriver::with_volume();
+        driver.delay("attach", Duration::from_secs(2));
+        let (service, start) = (service(&driver), Instant::now());
         let (first, second) =
             (attach(&service, "fast/a", "node-1"), attach(&service, "fast/a", "node-2"));
         tokio::try_join!(first, second).unwrap();
@@ -64,13 +70,13 @@ async fn attaches_of_one_volume_take_turns_unless_the_storage_is_remote() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_can_get_one_call_at_a_time() {
+async fn one_call_per_node_runs_attaches_to_the_same_node_one_after_another() {
     let remote = Remote::default().lag(Duration::ZERO);
     for (remote, seconds) in [(remote.clone(), 2), (remote.one_call_per_node(), 4)] {
-        let array = Array::with_volume();
-        array.0.lock().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]));
-        array.delay("attach", Duration::from_secs(2));
-        let (service, start) = (array.service().remote(remote), Instant::now());
+        let driver = SlowDriver::with_volume();
+        driver.state().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]));
+        driver.delay("attach", Duration::from_secs(2));
+        let (service, start) = (driver.service().remote(remote), Instant::now());
         tokio::try_join!(attach(&service, "fast/a", "node-1"), attach(&service, "b", "node-1"))
             .unwrap();
         assert_eq!(start.elapsed().as_secs(), seconds);
@@ -78,113 +84,113 @@ async fn a_node_can_get_one_call_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_can_move_while_the_driver_waits_for_a_snapshot() {
-    let array = Array::with_volume();
-    let service = array.service();
+async fn a_volume_can_be_detached_while_a_snapshot_of_it_is_being_taken() {
+    let driver = SlowDriver::with_volume();
+    let service = driver.service();
     attach(&service, "fast/a", "node-1").await.unwrap();
-    array.delay("snapshot", HOUR);
+    driver.delay("snapshot", HOUR);
     tokio::select! {
         biased;
-        _ = is_snapshot_ready(&service) => panic!("the snapshot takes an hour"),
+        _ = snapshot_and_check_ready(&service) => panic!("the snapshot takes an hour"),
         detached = async { sleep(HOUR / 2).await; detach(&service, "node-1").await } => detached.unwrap(),
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_whose_upload_fails_is_not_taken_again() {
-    let array = Array::with_volume();
-    let service = array.remote();
-    assert!(!is_snapshot_ready(&service).await.unwrap());
-    array.0.lock().snapshot = Some(Snapshot::failed("monday", "the bucket is full"));
-    assert_fails(is_snapshot_ready(&service).await, Code::Internal, "the bucket is full");
+    let driver = SlowDriver::with_volume();
+    let service = driver.remote_service();
+    assert!(!snapshot_and_check_ready(&service).await.unwrap());
+    driver.state().snapshot = Some(Snapshot::failed("monday", "the bucket is full"));
+    assert_fails(snapshot_and_check_ready(&service).await, Code::Internal, "the bucket is full");
 
-    let restarted = array.remote();
-    assert!(!is_snapshot_ready(&restarted).await.unwrap());
-    assert_fails(is_snapshot_ready(&restarted).await, Code::Internal, "the bucket is full");
-    assert_eq!(array.count("snapshot"), 1);
+    let restarted = driver.remote_service();
+    assert!(!snapshot_and_check_ready(&restarted).await.unwrap());
+    assert_fails(snapshot_and_check_ready(&restarted).await, Code::Internal, "the bucket is full");
+    assert_eq!(driver.call_count("snapshot"), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lookup_that_hangs_ends_at_the_deadline() {
-    let array = Array::with_volume();
-    let (service, start) = (array.service(), Instant::now());
-    array.delay("find", HOUR);
+async fn a_lookup_that_hangs_is_cancelled_at_the_deadline_of_the_call() {
+    let driver = SlowDriver::with_volume();
+    let (service, start) = (driver.service(), Instant::now());
+    driver.delay("find", HOUR);
     assert_fails(detach(&service, "node-1").await, Code::DeadlineExceeded, "find_volume(fast/a)");
     assert_eq!(start.elapsed().as_secs(), 15);
-    array.delay("find", Duration::ZERO);
+    driver.delay("find", Duration::ZERO);
     detach(&service, "node-1").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_remote_change_that_may_be_interrupted_is_cancelled() {
+async fn a_slow_attach_is_cancelled_only_if_storage_is_remote_and_the_work_may_be_interrupted() {
     for (is_remote, is_uninterrupted, seconds) in
         [(false, false, 3600), (true, false, 60), (true, true, 3600)]
     {
-        let array = Array::with_volume();
-        array.0.lock().is_uninterrupted = is_uninterrupted;
-        array.delay("attach", HOUR);
+        let driver = SlowDriver::with_volume();
+        driver.state().is_uninterrupted = is_uninterrupted;
+        driver.delay("attach", HOUR);
         let (service, start) =
-            (if is_remote { array.remote() } else { array.service() }, Instant::now());
+            (if is_remote { driver.remote_service() } else { driver.service() }, Instant::now());
         let result = attach(&service, "fast/a", "node-1").await;
         assert_eq!((start.elapsed().as_secs(), result.is_ok()), (seconds, seconds == 3600));
     }
 }
 
 #[tokio::test]
-async fn offline_expansion_needs_a_detached_volume() {
-    let array = Array::with_volume();
-    let service = array.remote();
+async fn offline_expansion_fails_until_the_volume_is_detached() {
+    let driver = SlowDriver::with_volume();
+    let service = driver.remote_service();
     let build = |plugin: Plugin, _| plugin.with(service).volume_expansion(VolumeExpansion::Offline);
-    let served = Served::start_with(build).await;
-    let (volume_id, capacity_range) = ("fast/a".into(), range(64 * MIB));
+    let server = TestServer::start_with(build).await;
+    let (volume_id, capacity_range) = ("fast/a".into(), at_least(64 * MIB));
     let message = ControllerExpandVolumeRequest { volume_id, capacity_range, ..Default::default() };
-    let expand = async || served.client.clone().controller_expand_volume(message.clone()).await;
-    attach(&array.remote(), "fast/a", "node-1").await.unwrap();
+    let expand = async || server.client.clone().controller_expand_volume(message.clone()).await;
+    attach(&driver.remote_service(), "fast/a", "node-1").await.unwrap();
     assert_fails(expand().await, Code::FailedPrecondition, "node-1");
-    detach(&array.remote(), "node-1").await.unwrap();
+    detach(&driver.remote_service(), "node-1").await.unwrap();
     assert_eq!(expand().await.unwrap().get_ref().capacity_bytes, 64 * MIB);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_pages_of_a_list_cost_one_list_of_the_backend() {
-    let array = Array::default();
+async fn all_pages_of_list_volumes_are_served_from_one_backend_request() {
+    let driver = SlowDriver::default();
     let volume = |id: String| (id.clone(), Volume::finished(id, 0).nodes(["node-1"]));
-    array.0.lock().volumes.extend((0..200).map(|number| volume(number.to_string())));
-    let (service, mut starting_token, mut count) = (array.remote(), String::new(), 0);
+    driver.state().volumes.extend((0..200).map(|number| volume(number.to_string())));
+    let (service, mut starting_token, mut count) = (driver.remote_service(), String::new(), 0);
     for _ in 0..4 {
         let message = ListVolumesRequest { starting_token, max_entries: 50 };
-        let page = service.list_volumes(within_15_s(message)).await.unwrap().into_inner();
+        let page = service.list_volumes(with_15_s_timeout(message)).await.unwrap().into_inner();
         (count, starting_token) = (count + page.entries.len(), page.next_token);
     }
-    assert_eq!((count, &*starting_token, &*array.0.lock().calls), (200, "", &["list"][..]));
+    assert_eq!((count, &*starting_token, &*driver.state().calls), (200, "", &["list"][..]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_volume_that_lands_in_another_zone_is_returned_to_its_request() {
+async fn a_volume_that_the_backend_created_in_another_zone_is_returned_with_its_actual_zone() {
     let zone = |name: &str| Topology { segments: [("zone".into(), name.into())].into() };
     for source in [None, from_snapshot("monday")] {
-        let array = Array::default();
-        array.0.lock().zone = Some(zone("a"));
-        array.0.lock().snapshot =
+        let driver = SlowDriver::default();
+        driver.state().zone = Some(zone("a"));
+        driver.state().snapshot =
             Some(Snapshot::finished("monday", "old", 0, std::time::UNIX_EPOCH));
-        let create = async |service: &ControllerService<Array>, wanted| {
+        let create = async |service: &ControllerService<SlowDriver>, wanted| {
             let message = CreateVolumeRequest {
                 accessibility_requirements: Some(TopologyRequirement {
                     requisite: vec![zone(wanted)],
                     preferred: vec![],
                 }),
                 volume_content_source: source.clone(),
-                ..in_pool("a")
+                ..request_in_pool("a")
             };
-            let response = service.create_volume(within_15_s(message)).await;
+            let response = service.create_volume(with_15_s_timeout(message)).await;
             response.map(|response| response.into_inner().volume.unwrap().accessible_topology)
         };
-        let service = array.remote();
+        let service = driver.remote_service();
         for _ in 0..2 {
             assert_eq!(create(&service, "b").await.unwrap(), [zone("a")]);
         }
         assert_fails(create(&service, "c").await, Code::AlreadyExists, "another topology");
-        let after_restart = create(&array.remote(), "b").await;
+        let after_restart = create(&driver.remote_service(), "b").await;
         match source {
             Some(_) => assert_eq!(after_restart.unwrap(), [zone("a")]),
             None => assert_fails(after_restart, Code::AlreadyExists, "fast/a is not deleted"),
@@ -193,25 +199,26 @@ async fn a_volume_that_lands_in_another_zone_is_returned_to_its_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_detach_from_a_deleted_machine_fails_only_while_the_machine_is_listed() {
-    let array = Array::with_volume();
-    let service = array.remote();
+async fn a_detach_from_a_deleted_machine_fails_only_while_the_volume_still_lists_the_machine() {
+    let driver = SlowDriver::with_volume();
+    let service = driver.remote_service();
     attach(&service, "fast/a", "node-1").await.unwrap();
-    array.0.lock().detach_error = Some(Status::not_found("no such server"));
+    driver.state().detach_error = Some(Status::not_found("no such server"));
     assert_fails(detach(&service, "node-1").await, Code::NotFound, "no such server; fast/a");
-    array.delay("detach", Duration::from_secs(2));
+    driver.delay("detach", Duration::from_secs(2));
     let unlist = async {
         sleep(Duration::from_secs(1)).await;
-        array.0.lock().volumes.get_mut("fast/a").unwrap().nodes = Some(Vec::new());
+        driver.state().volumes.get_mut("fast/a").unwrap().nodes = Some(Vec::new());
     };
     tokio::join!(detach(&service, "node-1"), unlist).0.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_busy_volume_does_not_hold_up_its_node() {
-    let array = Array::with_volume();
-    array.0.lock().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]).busy(true));
-    let service = array.service().remote(Remote::default().lag(Duration::ZERO).one_call_per_node());
+async fn waiting_for_a_busy_volume_does_not_delay_other_attaches_on_the_same_node() {
+    let driver = SlowDriver::with_volume();
+    driver.state().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]).busy(true));
+    let service =
+        driver.service().remote(Remote::default().lag(Duration::ZERO).one_call_per_node());
     let start = Instant::now();
     let healthy = async {
         sleep(Duration::from_secs(1)).await;
@@ -224,60 +231,61 @@ async fn a_busy_volume_does_not_hold_up_its_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_volume_that_is_stuck_in_its_attach_gets_the_detach() {
+async fn a_volume_that_is_stuck_in_attaching_is_detached_although_it_is_busy() {
     let remote = Remote::default().lag(Duration::from_secs(1));
     for remote in [remote.clone(), remote.one_call_per_node()] {
-        let array = Array::with_volume();
-        array.0.lock().attaches_slowly = true;
-        array.0.lock().detach_ends_attach = true;
-        let service = array.service().remote(remote);
+        let driver = SlowDriver::with_volume();
+        driver.state().attaches_slowly = true;
+        driver.state().detach_ends_attach = true;
+        let service = driver.service().remote(remote);
         assert_fails(attach(&service, "fast/a", "node-1").await, Code::Aborted, "not yet attached");
         assert_fails(detach(&service, "node-2").await, Code::Aborted, "not yet idle");
-        assert_eq!(array.count("detach"), 0);
+        assert_eq!(driver.call_count("detach"), 0);
 
-        array.0.lock().detach_error = Some(Status::failed_precondition("locked"));
+        driver.state().detach_error = Some(Status::failed_precondition("locked"));
         assert_fails(detach(&service, "node-1").await, Code::Aborted, "idle; detach: locked");
-        array.0.lock().detach_error = None;
+        driver.state().detach_error = None;
         detach(&service, "node-1").await.unwrap();
-        assert_eq!(array.count("detach"), 2);
+        assert_eq!(driver.call_count("detach"), 2);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_detach_is_sent_once_and_succeeds_only_when_the_volume_is_idle() {
-    let array = Array::with_volume();
-    let service = array.remote();
-    array.0.lock().attaches_slowly = true;
+    let driver = SlowDriver::with_volume();
+    let service = driver.remote_service();
+    driver.state().attaches_slowly = true;
     assert_fails(attach(&service, "fast/a", "node-1").await, Code::Aborted, "not yet attached");
-    let detaching = array.0.lock().volumes["fast/a"].clone();
+    let detaching = driver.state().volumes["fast/a"].clone();
     for _ in 0..2 {
         assert_fails(detach(&service, "node-1").await, Code::Aborted, "not yet idle");
-        array.0.lock().volumes.insert("fast/a".into(), detaching.clone());
+        driver.state().volumes.insert("fast/a".into(), detaching.clone());
     }
-    assert_eq!(array.count("detach"), 1);
+    assert_eq!(driver.call_count("detach"), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_lookup_after_a_detach_does_not_count_as_an_attach() {
-    let array = Array::with_volume();
-    let service = array.service().remote(Remote::default().lag(Duration::from_secs(5)));
+async fn a_stale_lookup_after_a_detach_does_not_skip_the_next_attach() {
+    let driver = SlowDriver::with_volume();
+    let service = driver.service().remote(Remote::default().lag(Duration::from_secs(5)));
     attach(&service, "fast/a", "node-1").await.unwrap();
     sleep(Duration::from_secs(6)).await;
-    let attached = array.0.lock().volumes.get("fast/a").cloned();
+    let attached = driver.state().volumes.get("fast/a").cloned();
     detach(&service, "node-1").await.unwrap();
-    array.0.lock().stale_lookups = vec![attached];
+    driver.state().stale_lookups = vec![attached];
     attach(&service, "fast/a", "node-1").await.unwrap();
-    assert_eq!(array.count("attach"), 2);
+    assert_eq!(driver.call_count("attach"), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_lookup_after_a_creation_does_not_count_as_a_deletion() {
-    let array = Array::default();
-    array.0.lock().ids = Some(HashMap::new());
-    let service = array.service().remote(Remote::default().lag(Duration::from_secs(5)));
-    let create = async || service.create_volume(within_15_s(in_pool("a"))).await.unwrap();
+async fn a_stale_lookup_after_a_creation_does_not_create_a_second_volume() {
+    let driver = SlowDriver::default();
+    driver.state().ids = Some(HashMap::new());
+    let service = driver.service().remote(Remote::default().lag(Duration::from_secs(5)));
+    let create =
+        async || service.create_volume(with_15_s_timeout(request_in_pool("a"))).await.unwrap();
     let first = create().await.into_inner();
-    array.0.lock().stale_lookups = vec![None; 2];
+    driver.state().stale_lookups = vec![None; 2];
     assert_eq!(create().await.into_inner(), first);
-    assert_eq!(array.0.lock().volumes.len(), 1);
+    assert_eq!(driver.state().volumes.len(), 1);
 }

@@ -9,7 +9,7 @@ use csi_volumes::{
     Access, Attachment, Call, Expansion, NewSnapshot, NewVolume, Remote, Snapshot, Snapshots,
     Volume, VolumeList, Volumes,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 use tonic::Request;
 
@@ -19,10 +19,10 @@ pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 
 /// The ID of a volume is `POOL/NAME`. A creation takes two steps if the class has `steps`.
 #[derive(Clone, Default)]
-pub(crate) struct Array(pub(crate) Arc<Mutex<State>>);
+pub(crate) struct SlowDriver(Arc<Mutex<SlowDriverState>>);
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct SlowDriverState {
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) snapshot: Option<Snapshot>,
     /// How long the next calls of a method take.
@@ -52,16 +52,20 @@ pub(crate) struct State {
     pub(crate) calls: Vec<&'static str>,
 }
 
-pub(crate) type Class = HashMap<String, String>;
+pub(crate) type StringMap = HashMap<String, String>;
 
-impl Array {
+impl SlowDriver {
+    pub(crate) fn state(&self) -> MutexGuard<'_, SlowDriverState> {
+        self.0.lock()
+    }
+
     /// With the volume `fast/a`.
     pub(crate) fn with_volume() -> Self {
-        let (array, zone) =
+        let (driver, zone) =
             (Self::default(), Topology { segments: [("zone".into(), "a".into())].into() });
         let volume = Volume::finished("fast/a", 32 << 20).nodes([""; 0]).topologies([zone]);
-        array.0.lock().volumes.insert("fast/a".into(), volume);
-        array
+        driver.state().volumes.insert("fast/a".into(), volume);
+        driver
     }
 
     pub(crate) fn service(&self) -> ControllerService<Self> {
@@ -73,62 +77,66 @@ impl Array {
             .volume_list()
     }
 
-    pub(crate) fn remote(&self) -> ControllerService<Self> {
+    pub(crate) fn remote_service(&self) -> ControllerService<Self> {
         self.service().remote(Remote::default().lag(Duration::ZERO))
     }
 
     pub(crate) fn delay(&self, method: &'static str, time: Duration) {
-        self.0.lock().delays.insert(method, time);
+        self.state().delays.insert(method, time);
     }
 
-    pub(crate) fn count(&self, method: &str) -> usize {
-        self.0.lock().calls.iter().filter(|it| **it == method).count()
+    pub(crate) fn call_count(&self, method: &str) -> usize {
+        self.state().calls.iter().filter(|it| **it == method).count()
     }
 
-    async fn enter(&self, method: &'static str, call: &Call) {
-        self.0.lock().calls.push(method);
-        let wait = sleep(self.0.lock().delays.get(method).copied().unwrap_or_default());
-        let is_uninterrupted = self.0.lock().is_uninterrupted;
+    async fn simulate_call(&self, method: &'static str, call: &Call) {
+        self.state().calls.push(method);
+        let wait = sleep(self.state().delays.get(method).copied().unwrap_or_default());
+        let is_uninterrupted = self.state().is_uninterrupted;
         if is_uninterrupted { call.uninterrupted(wait).await } else { wait.await }
     }
 
-    fn edit(&self, volume: &Volume, change: impl FnOnce(&mut Volume)) {
-        change(self.0.lock().volumes.get_mut(&volume.id).unwrap());
+    fn edit_volume(&self, volume: &Volume, change: impl FnOnce(&mut Volume)) {
+        change(self.state().volumes.get_mut(&volume.id).unwrap());
     }
 }
 
 #[tonic::async_trait]
-impl Volumes for Array {
-    type Parameters = Class;
+impl Volumes for SlowDriver {
+    type Parameters = StringMap;
 
     async fn volume_id_for(
         &self,
-        new: &NewVolume<Class>,
+        new: &NewVolume<StringMap>,
         _: &Call,
     ) -> Result<Option<String>, Status> {
-        match &self.0.lock().ids {
+        match &self.state().ids {
             Some(ids) => Ok(ids.get(&new.name).cloned()),
             None => Ok(Some(format!("{}/{}", new.parameters["pool"], new.name))),
         }
     }
 
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status> {
-        self.enter("find", call).await;
-        let mut state = self.0.lock();
+        self.simulate_call("find", call).await;
+        let mut state = self.state();
         Ok(state.stale_lookups.pop().unwrap_or_else(|| state.volumes.get(id).cloned()))
     }
 
-    async fn create_volume(&self, new: &NewVolume<Class>, call: &Call) -> Result<Volume, Status> {
+    async fn create_volume(
+        &self,
+        new: &NewVolume<StringMap>,
+        call: &Call,
+    ) -> Result<Volume, Status> {
         let mut id = self.volume_id_for(new, call).await?.unwrap_or_default();
-        if let Some(error) = self.0.lock().creation_error.take() {
-            let array = self.clone();
+        if let Some(error) = self.state().creation_error.take() {
+            let driver = self.clone();
             tokio::spawn(async move {
                 sleep(Duration::from_secs(1)).await;
-                array.0.lock().volumes.insert(id.clone(), Volume::failed(id, "").nodes([""; 0]));
+                driver.state().volumes.insert(id.clone(), Volume::failed(id, "").nodes([""; 0]));
             });
             return Err(error);
         }
-        let State { volumes, ids, starts_unfinished, zone, .. } = &mut *self.0.lock();
+        let SlowDriverState { volumes, ids, starts_unfinished, zone, .. } = &mut *self.state();
         if let Some(ids) = ids {
             id = (1..99).map(|it| it.to_string()).find(|id| !volumes.contains_key(id)).unwrap();
             ids.entry(new.name.clone()).or_insert(id.clone());
@@ -144,31 +152,31 @@ impl Volumes for Array {
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let State { volumes, ids, .. } = &mut *self.0.lock();
+        let SlowDriverState { volumes, ids, .. } = &mut *self.state();
         volumes.remove(id);
         ids.iter_mut().for_each(|ids| ids.retain(|_, known| known != id));
         Ok(())
     }
 
-    fn volume_context(&self, new: &NewVolume<Class>) -> Class {
-        map("pool", &new.parameters["pool"])
+    fn volume_context(&self, new: &NewVolume<StringMap>) -> StringMap {
+        string_map("pool", &new.parameters["pool"])
     }
 }
 
 #[tonic::async_trait]
-impl Attachment for Array {
+impl Attachment for SlowDriver {
     async fn attach_volume(
         &self,
         volume: &Volume,
         node: &str,
         _: &Access,
         call: &Call,
-    ) -> Result<Class, Status> {
-        self.enter("attach", call).await;
-        self.edit(volume, |it| it.nodes.get_or_insert_default().push(node.into()));
-        let is_busy = self.0.lock().attaches_slowly;
-        self.edit(volume, |it| *it = it.clone().busy(is_busy));
-        let mut state = self.0.lock();
+    ) -> Result<StringMap, Status> {
+        self.simulate_call("attach", call).await;
+        self.edit_volume(volume, |it| it.nodes.get_or_insert_default().push(node.into()));
+        let is_busy = self.state().attaches_slowly;
+        self.edit_volume(volume, |it| *it = it.clone().busy(is_busy));
+        let mut state = self.state();
         state.attach_errors.pop().map_or(Ok(state.attach_context.clone()), Err)
     }
 
@@ -177,12 +185,12 @@ impl Attachment for Array {
     }
 
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
-        self.enter("detach", call).await;
-        self.0.lock().detach_error.clone().map_or(Ok(()), Err)?;
-        if self.0.lock().detach_ends_attach {
-            self.edit(volume, |volume| *volume = Volume::finished(&volume.id, volume.size));
+        self.simulate_call("detach", call).await;
+        self.state().detach_error.clone().map_or(Ok(()), Err)?;
+        if self.state().detach_ends_attach {
+            self.edit_volume(volume, |volume| *volume = Volume::finished(&volume.id, volume.size));
         }
-        self.edit(volume, |it| it.nodes.get_or_insert_default().retain(|it| it != node));
+        self.edit_volume(volume, |it| it.nodes.get_or_insert_default().retain(|it| it != node));
         Ok(())
     }
 
@@ -192,7 +200,7 @@ impl Attachment for Array {
         _: &str,
         _: &Access,
         call: &Call,
-    ) -> Result<Class, Status> {
+    ) -> Result<StringMap, Status> {
         let mut context = volume.context.clone();
         context.insert("seconds".into(), call.time_left().as_secs().to_string());
         Ok(context)
@@ -200,31 +208,31 @@ impl Attachment for Array {
 }
 
 #[tonic::async_trait]
-impl Expansion for Array {
+impl Expansion for SlowDriver {
     async fn expand_volume(&self, volume: &Volume, size: u64, _: &Call) -> Result<u64, Status> {
-        self.edit(volume, |it| it.size = size);
+        self.edit_volume(volume, |it| it.size = size);
         Ok(size)
     }
 }
 
 #[tonic::async_trait]
-impl VolumeList for Array {
+impl VolumeList for SlowDriver {
     async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>, Status> {
-        self.enter("list", call).await;
-        Ok(self.0.lock().volumes.values().cloned().collect())
+        self.simulate_call("list", call).await;
+        Ok(self.state().volumes.values().cloned().collect())
     }
 }
 
 #[tonic::async_trait]
-impl Snapshots for Array {
+impl Snapshots for SlowDriver {
     type SnapshotParameters = ();
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
-        Ok((!self.0.lock().has_stale_lists).then(|| name.to_owned()))
+        Ok((!self.state().has_stale_lists).then(|| name.to_owned()))
     }
 
     async fn find_snapshot(&self, _: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
-        Ok(self.0.lock().snapshot.clone())
+        Ok(self.state().snapshot.clone())
     }
 
     async fn create_snapshot(
@@ -233,19 +241,19 @@ impl Snapshots for Array {
         of: &Volume,
         call: &Call,
     ) -> Result<Snapshot, Status> {
-        self.enter("snapshot", call).await;
+        self.simulate_call("snapshot", call).await;
         let snapshot = Snapshot::uploading(&new.name, &of.id, of.size, SystemTime::now());
-        Ok(self.0.lock().snapshot.get_or_insert(snapshot).clone())
+        Ok(self.state().snapshot.get_or_insert(snapshot).clone())
     }
 
     async fn delete_snapshot(&self, _: &str, _: &Call) -> Result<(), Status> {
-        self.0.lock().snapshot = None;
+        self.state().snapshot = None;
         Ok(())
     }
 
     async fn restore_snapshot(
         &self,
-        new: &NewVolume<Class>,
+        new: &NewVolume<StringMap>,
         _: &Snapshot,
         call: &Call,
     ) -> Result<Volume, Status> {
@@ -253,42 +261,46 @@ impl Snapshots for Array {
     }
 }
 
-pub(crate) fn within_15_s<T>(message: T) -> Request<T> {
+pub(crate) fn with_15_s_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(Duration::from_secs(15));
     request
 }
 
-pub(crate) fn in_pool(name: &str) -> CreateVolumeRequest {
-    CreateVolumeRequest { parameters: map("pool", "fast"), ..request(name) }
+pub(crate) fn request_in_pool(name: &str) -> CreateVolumeRequest {
+    CreateVolumeRequest { parameters: string_map("pool", "fast"), ..create_request(name) }
 }
 
 pub(crate) async fn attach(
     service: &impl Controller,
     id: &str,
     node: &str,
-) -> Result<Class, Status> {
+) -> Result<StringMap, Status> {
     let message = ControllerPublishVolumeRequest {
         volume_id: id.into(),
         node_id: node.into(),
-        volume_capability: Some(used_as("", Mode::MultiNodeReaderOnly)),
-        volume_context: map("cache", "writeback"),
+        volume_capability: Some(capability("", Mode::MultiNodeReaderOnly)),
+        volume_context: string_map("cache", "writeback"),
         ..Default::default()
     };
-    Ok(service.controller_publish_volume(within_15_s(message)).await?.into_inner().publish_context)
+    Ok(service
+        .controller_publish_volume(with_15_s_timeout(message))
+        .await?
+        .into_inner()
+        .publish_context)
 }
 
 pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), Status> {
     let (volume_id, node_id) = ("fast/a".into(), node.into());
     let message = ControllerUnpublishVolumeRequest { volume_id, node_id, ..Default::default() };
-    service.controller_unpublish_volume(within_15_s(message)).await.map(drop)
+    service.controller_unpublish_volume(with_15_s_timeout(message)).await.map(drop)
 }
 
-pub(crate) async fn is_snapshot_ready(service: &impl Controller) -> Result<bool, Status> {
+pub(crate) async fn snapshot_and_check_ready(service: &impl Controller) -> Result<bool, Status> {
     let (name, source_volume_id) = ("monday".into(), "fast/a".into());
     let message = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
     Ok(service
-        .create_snapshot(within_15_s(message))
+        .create_snapshot(with_15_s_timeout(message))
         .await?
         .into_inner()
         .snapshot

@@ -12,8 +12,8 @@ use super::api::{Cloud, Map, Method, Result};
 
 pub(crate) const ZONE: &str = "topology.example.com/zone";
 
-type New = NewVolume<Class>;
-type NewShot = NewSnapshot<()>;
+type NewDisk = NewVolume<Class>;
+type NewDiskSnapshot = NewSnapshot<()>;
 
 /// The parameters of a StorageClass.
 #[derive(Deserialize)]
@@ -46,7 +46,7 @@ struct Page {
     next: Option<u32>,
 }
 
-fn volume(item: Item) -> Volume {
+fn to_volume(item: Item) -> Volume {
     let volume = match &*item.status {
         "creating" | "deleting" => Volume::pending(item.id),
         // The service deletes a failed volume. In this cloud, only a creation can end with `error`.
@@ -59,7 +59,7 @@ fn volume(item: Item) -> Volume {
     volume.nodes(item.servers).topologies(zone).origin(origin)
 }
 
-fn snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
+fn to_snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
     let (volume, time) = (volume.unwrap_or_default(), Duration::from_secs_f64(created));
     match &*status {
         "available" => Snapshot::finished(id, volume, size, UNIX_EPOCH + time),
@@ -108,10 +108,10 @@ impl Volumes for Cloud {
     }
 
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>> {
-        Ok(self.get("volumes", id, call).await?.map(volume))
+        Ok(self.get("volumes", id, call).await?.map(to_volume))
     }
 
-    async fn create_volume(&self, new: &New, call: &Call) -> Result<Volume> {
+    async fn create_volume(&self, new: &NewDisk, call: &Call) -> Result<Volume> {
         let zone = new.topologies.first().and_then(|place| place.segments.get(ZONE));
         let iops = new.attributes::<Speed>()?.map(|speed| speed.iops);
         let body = json!({
@@ -119,14 +119,14 @@ impl Volumes for Cloud {
             "zone": zone.unwrap_or(&self.zone), "snapshot": new.origin.id(),
             "labels": {"record": if new.origin == Origin::Empty { "blank" } else { "used" }},
         });
-        self.send(Method::POST, &["volumes"], &body, &call.secrets).await.map(volume)
+        self.send(Method::POST, &["volumes"], &body, &call.secrets).await.map(to_volume)
     }
 
     async fn delete_volume(&self, id: &str, call: &Call) -> Result<()> {
         self.change(Method::DELETE, &["volumes", id], json!({}), call).await
     }
 
-    fn volume_context(&self, new: &New) -> Map {
+    fn volume_context(&self, new: &NewDisk) -> Map {
         new.parameters.cache.iter().map(|cache| ("cache".into(), cache.clone())).collect()
     }
 }
@@ -171,19 +171,24 @@ impl Snapshots for Cloud {
     }
 
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>> {
-        Ok(self.get("snapshots", id, call).await?.map(snapshot))
+        Ok(self.get("snapshots", id, call).await?.map(to_snapshot))
     }
 
-    async fn create_snapshot(&self, new: &NewShot, of: &Volume, call: &Call) -> Result<Snapshot> {
+    async fn create_snapshot(
+        &self,
+        new: &NewDiskSnapshot,
+        of: &Volume,
+        call: &Call,
+    ) -> Result<Snapshot> {
         let body = json!({"name": new.name, "token": new.idempotency_token, "volume": of.id});
-        self.send(Method::POST, &["snapshots"], &body, &call.secrets).await.map(snapshot)
+        self.send(Method::POST, &["snapshots"], &body, &call.secrets).await.map(to_snapshot)
     }
 
     async fn delete_snapshot(&self, id: &str, call: &Call) -> Result<()> {
         self.change(Method::DELETE, &["snapshots", id], json!({}), call).await
     }
 
-    async fn restore_snapshot(&self, new: &New, _: &Snapshot, call: &Call) -> Result<Volume> {
+    async fn restore_snapshot(&self, new: &NewDisk, _: &Snapshot, call: &Call) -> Result<Volume> {
         self.create_volume(new, call).await
     }
 }
@@ -191,6 +196,6 @@ impl Snapshots for Cloud {
 #[tonic::async_trait]
 impl VolumeList for Cloud {
     async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>> {
-        Ok(self.list("volumes", json!({}), call).await?.into_iter().map(volume).collect())
+        Ok(self.list("volumes", json!({}), call).await?.into_iter().map(to_volume).collect())
     }
 }

@@ -9,16 +9,19 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::ControllerService;
-use super::objects::Object;
-use super::recent_effects::Effect;
-use super::state_machine::{Action, Context, Event, Fingerprint, Machine, Observation, Provenance};
-use crate::call::Pauses;
+use super::objects::StorageObject;
+use super::recent_effects::ChangeEffect;
+use super::state_machine::{
+    CallContext, CreationAction, CreationEvent, CreationMachine, Observation, Provenance,
+    RequestFingerprint,
+};
+use crate::call::PollBackoff;
 use crate::{Call, Volumes};
 
 /// The steps in which the creations of volumes and snapshots differ.
 #[tonic::async_trait]
 pub(super) trait CreateRequest<T>: Send {
-    fn fingerprint(&self) -> Fingerprint;
+    fn fingerprint(&self) -> RequestFingerprint;
     /// Returns the ID that the object has, or will have.
     async fn search(&self) -> Result<Option<String>, Status>;
     /// Checks that the request is possible, and looks up its source.
@@ -30,15 +33,20 @@ pub(super) trait CreateRequest<T>: Send {
 
 impl<V: Volumes> ControllerService<V> {
     /// Returns the object with this name, and creates it if necessary. A snapshot may have failed.
-    pub(super) async fn find_or_create<T: Object>(
+    pub(super) async fn find_or_create<T: StorageObject>(
         &self,
         name: &str,
         source: Option<&str>,
         request: &mut dyn CreateRequest<T>,
         call: &Call,
     ) -> Result<T, Status> {
-        let mut attempt =
-            Attempt::<V, T> { service: self, call, name, locks: HashMap::new(), object: None };
+        let mut attempt = CreationAttempt::<V, T> {
+            service: self,
+            call,
+            name,
+            locks: HashMap::new(),
+            object: None,
+        };
         attempt.lock(name)?;
         // A snapshot may have the name of its volume.
         if let Some(source) = source.filter(|source| *source != name) {
@@ -47,28 +55,28 @@ impl<V: Volumes> ControllerService<V> {
         }
         // Declared after the locks, so that the record is stored before the name is unlocked.
         let entry = &mut self.names.entry(T::KIND, name);
-        let context = Context {
+        let context = CallContext {
             kind: T::KIND,
             is_snapshot: T::IS_SNAPSHOT,
             lag: self.remote.as_ref().map(|remote| remote.lag),
             request: request.fingerprint(),
         };
-        let (mut machine, mut action) = Machine::start(&mut entry.record, context);
-        let mut pauses = call.pauses();
+        let (mut machine, mut action) = CreationMachine::start(&mut entry.record, context);
+        let mut backoff = call.poll_backoff();
         loop {
-            let done = |()| Event::Done;
+            let done = |()| CreationEvent::Done;
             let result = match &action {
-                Action::Search => attempt.search(request).await,
-                Action::Find(id) => attempt.find(id).await,
-                Action::Poll(id) => attempt.poll(id, &mut pauses).await,
-                Action::Prepare => request.prepare().await.map(done),
-                Action::Create { spent_tokens } => {
+                CreationAction::Search => attempt.search(request).await,
+                CreationAction::Find(id) => attempt.find(id).await,
+                CreationAction::Poll(id) => attempt.poll(id, &mut backoff).await,
+                CreationAction::Prepare => request.prepare().await.map(done),
+                CreationAction::Create { spent_tokens } => {
                     attempt.create(request, entry.tokens.get(*spent_tokens)).await
                 }
-                Action::Finish(_, provenance) => {
+                CreationAction::Finish(_, provenance) => {
                     request.finish(attempt.object(), *provenance).await.map(done)
                 }
-                Action::FindDuplicate(id) => {
+                CreationAction::FindDuplicate(id) => {
                     tracing::warn!(
                         name,
                         duplicate = id,
@@ -78,20 +86,23 @@ impl<V: Volumes> ControllerService<V> {
                     );
                     attempt.find(id).await
                 }
-                Action::Delete(id, _) | Action::DeleteDuplicate(id) => {
+                CreationAction::Delete(id, _) | CreationAction::DeleteDuplicate(id) => {
                     tracing::info!(
                         name,
                         id,
                         "deleting a {} that was incomplete in this call",
                         T::KIND
                     );
-                    self.remove::<T>(id, call).await.map(done)
+                    self.delete_object::<T>(id, call).await.map(done)
                 }
-                Action::Return | Action::ReturnNotReady => break,
-                Action::Fail(error) => return Err(error.clone()),
-                Action::ReportLeak(id, error) => return Err(report_leak(T::KIND, name, id, error)),
+                CreationAction::Return | CreationAction::ReturnNotReady => break,
+                CreationAction::Fail(error) => return Err(error.clone()),
+                CreationAction::ReportLeak(id, error) => {
+                    return Err(report_leak(T::KIND, name, id, error));
+                }
             };
-            action = machine.next(action, result.unwrap_or_else(Event::Error), Instant::now());
+            action =
+                machine.next(action, result.unwrap_or_else(CreationEvent::Error), Instant::now());
         }
         // After the deadline, the caller may not get the response.
         if !call.time_left().is_zero() {
@@ -107,7 +118,7 @@ pub(super) fn hash(fields: impl Hash, maps: &[&HashMap<String, String>]) -> u64 
     BuildHasherDefault::<DefaultHasher>::default().hash_one((fields, sorted))
 }
 
-struct Attempt<'a, V: Volumes, T> {
+struct CreationAttempt<'a, V: Volumes, T> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     name: &'a str,
@@ -117,42 +128,49 @@ struct Attempt<'a, V: Volumes, T> {
     object: Option<T>,
 }
 
-impl<V: Volumes, T: Object> Attempt<'_, V, T> {
-    async fn search(&mut self, request: &mut dyn CreateRequest<T>) -> Result<Event<'_>, Status> {
+impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
+    async fn search(
+        &mut self,
+        request: &mut dyn CreateRequest<T>,
+    ) -> Result<CreationEvent<'_>, Status> {
         self.object = None;
         self.service.unconfirmed.wait(self.name, self.call).await?;
-        request.search().await.map(Event::Searched)
+        request.search().await.map(CreationEvent::Searched)
     }
 
-    async fn find(&mut self, id: &str) -> Result<Event<'_>, Status> {
+    async fn find(&mut self, id: &str) -> Result<CreationEvent<'_>, Status> {
         self.lock(id)?;
         self.service.unconfirmed.wait(self.name, self.call).await?;
         self.service.unconfirmed.wait(id, self.call).await?;
-        self.object = self.service.find::<T>(id, self.call).await?;
-        Ok(Event::Found(self.object.as_ref().map(observe)))
+        self.object = self.service.find_object::<T>(id, self.call).await?;
+        Ok(CreationEvent::Found(self.object.as_ref().map(observe)))
     }
 
-    async fn poll(&mut self, id: &str, pauses: &mut Pauses<'_>) -> Result<Event<'_>, Status> {
-        pauses.wait(format!("{} {id} is not yet created", T::KIND)).await?;
-        self.object = self.service.find_with_retries(id, self.call, "created", pauses).await?;
-        Ok(Event::Found(self.object.as_ref().map(observe)))
+    async fn poll(
+        &mut self,
+        id: &str,
+        backoff: &mut PollBackoff<'_>,
+    ) -> Result<CreationEvent<'_>, Status> {
+        backoff.wait(format!("{} {id} is not yet created", T::KIND)).await?;
+        self.object = self.service.find_with_retries(id, self.call, "created", backoff).await?;
+        Ok(CreationEvent::Found(self.object.as_ref().map(observe)))
     }
 
     async fn create(
         &mut self,
         request: &mut dyn CreateRequest<T>,
         token: String,
-    ) -> Result<Event<'_>, Status> {
+    ) -> Result<CreationEvent<'_>, Status> {
         let is_resumed = self.object.is_some();
         let created = request.create(self.object.take(), token).await?;
         let id = created.id().to_owned();
         self.service.names.release(T::KIND, &id);
-        self.service.recent.add(T::KIND, &id, Effect::Exists, Instant::now());
+        self.service.recent.add(T::KIND, &id, ChangeEffect::Exists, Instant::now());
         if is_resumed {
             // Until the lag is over, a lookup may show the state before this step.
             drop(self.service.unconfirmed.begin(&id));
         }
-        Ok(Event::Created(id, observe(self.object.insert(created))))
+        Ok(CreationEvent::Created(id, observe(self.object.insert(created))))
     }
 
     fn object(&mut self) -> &mut T {
@@ -167,7 +185,7 @@ impl<V: Volumes, T: Object> Attempt<'_, V, T> {
     }
 }
 
-fn observe(object: &impl Object) -> Observation<'_> {
+fn observe(object: &impl StorageObject) -> Observation<'_> {
     Observation { state: object.state(), is_busy: object.is_busy() }
 }
 

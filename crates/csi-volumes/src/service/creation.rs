@@ -8,31 +8,31 @@ use csi_identity::proto::csi::v1::{
 use tonic::{Code, Status};
 
 use super::attempt::{CreateRequest, hash};
-use super::error_codes::transient;
-use super::state_machine::{Fingerprint, Provenance};
-use super::{ControllerService, implemented};
-use crate::kind::{Range, smallest};
+use super::error_codes::to_transient;
+use super::state_machine::{Provenance, RequestFingerprint};
+use super::{ControllerService, require_capability};
+use crate::kind::{SizeRange, min_filesystem_size};
 use crate::{Access, Call, NewVolume, Origin, Snapshot, Volume, Volumes};
 
 struct VolumeRequest<'a, V: Volumes> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     new: NewVolume<V::Parameters>,
-    range: Range,
+    range: SizeRange,
     /// Where the volume has to be accessible. Empty for anywhere.
     requisite: Vec<Topology>,
-    fingerprint: Fingerprint,
+    fingerprint: RequestFingerprint,
     /// Set by `prepare` for a clone or restore.
-    source: Option<Source>,
+    source: Option<ContentSource>,
 }
 
-enum Source {
+enum ContentSource {
     Volume(Volume),
     Snapshot(Snapshot),
 }
 
 impl<V: Volumes> ControllerService<V> {
-    pub(super) async fn create(
+    pub(super) async fn handle_create_volume(
         &self,
         request: CreateVolumeRequest,
         call: &Call,
@@ -55,17 +55,22 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         call: &'a Call,
     ) -> Result<Self, Status> {
         let fingerprint = fingerprint(&request);
-        let mut new = NewVolume::new(request.name, 0, service.parameters(&request.parameters)?);
-        new.access = service.access(&request.volume_capabilities, &request.parameters)?;
-        new.fs_type = file_system(&new.access)?;
+        let mut new =
+            NewVolume::new(request.name, 0, service.parse_parameters(&request.parameters)?);
+        new.access =
+            service.parse_capabilities(&request.volume_capabilities, &request.parameters)?;
+        new.fs_type = common_fs_type(&new.access)?;
         new.origin = Origin::from_message(request.volume_content_source)
             .filter(|origin| origin.id() != Some(""))
             .ok_or_else(|| {
                 Status::invalid_argument("volume_content_source has no volume ID or snapshot ID")
             })?;
-        let range = Range::read(request.capacity_range)?;
+        let range = SizeRange::parse(request.capacity_range)?;
         // A size that does not fit is an error only if the volume does not exist.
-        new.size = service.kind.size(range, smallest(new.fs_type.as_deref())).unwrap_or_default();
+        new.size = service
+            .kind
+            .choose_size(range, min_filesystem_size(new.fs_type.as_deref()))
+            .unwrap_or_default();
         let TopologyRequirement { requisite, preferred } =
             request.accessibility_requirements.unwrap_or_default();
         new.topologies = match &service.declared.local_topology {
@@ -101,29 +106,34 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
             Err(error) if error.code() == Code::FailedPrecondition => return Ok(()),
             checked => checked?,
         }
-        volume.size = service.grow(volume, service.kind.size(*range, volume.size)?, call).await?;
+        volume.size =
+            service.grow(volume, service.kind.choose_size(*range, volume.size)?, call).await?;
         Ok(())
     }
 
     /// A backend may choose the zone itself, mostly for a clone or restore. Such a volume would leak
     /// if we refused it, and the next volume would be in the same zone.
     fn accepts_topology(&self, volume: &Volume, provenance: Provenance) -> bool {
-        !self.is_elsewhere(volume)
+        !self.is_outside_requested_topology(volume)
             || match provenance.creator {
                 Some(creator) => creator.requisite_topology == self.fingerprint.requisite_topology,
                 None => self.new.origin != Origin::Empty,
             }
     }
 
-    fn is_elsewhere(&self, volume: &Volume) -> bool {
-        let is_wanted = |has| self.requisite.iter().any(|needs| overlap(has, needs));
+    fn is_outside_requested_topology(&self, volume: &Volume) -> bool {
+        let is_wanted = |has| self.requisite.iter().any(|needs| topologies_overlap(has, needs));
         !(self.requisite.is_empty()
             || volume.topologies.is_empty()
             || volume.topologies.iter().any(is_wanted))
     }
 
     /// Fails with ALREADY_EXISTS unless this is a repeated call.
-    async fn check_same(&self, volume: &Volume, provenance: Provenance) -> Result<(), Status> {
+    async fn check_matches_request(
+        &self,
+        volume: &Volume,
+        provenance: Provenance,
+    ) -> Result<(), Status> {
         let Self { service, call, new, range, .. } = self;
         let difference = match service.check_access(&new.access, Some(volume), call).await {
             _ if !range.allows(volume.size) => format!("another size: {} bytes", volume.size),
@@ -136,7 +146,7 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
             Err(refusal) if refusal.code() == Code::InvalidArgument => {
                 format!("other capabilities: {}", refusal.message())
             }
-            checked => return checked.map_err(|error| transient(error, None)),
+            checked => return checked.map_err(|error| to_transient(error, None)),
         };
         Err(Status::already_exists(format!("{} already exists with {difference}", volume.id)))
     }
@@ -144,14 +154,14 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
 
 #[tonic::async_trait]
 impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
-    fn fingerprint(&self) -> Fingerprint {
+    fn fingerprint(&self) -> RequestFingerprint {
         self.fingerprint
     }
 
     async fn search(&self) -> Result<Option<String>, Status> {
         let Self { service, call, new, .. } = self;
         let search = service.driver.volume_id_for(new, call);
-        service.supervisor.lookup("volume_id", &new.name, call, search).await
+        service.supervisor.run_lookup("volume_id", &new.name, call, search).await
     }
 
     async fn prepare(&mut self) -> Result<(), Status> {
@@ -166,20 +176,22 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
         *source = match &new.origin {
             Origin::Empty => None,
             Origin::Volume(_) if service.clones.is_none() => return cannot("clone volumes"),
-            Origin::Volume(id) => Some(Source::Volume(service.volume(id, call).await?)),
+            Origin::Volume(id) => {
+                Some(ContentSource::Volume(service.find_usable_volume(id, call).await?))
+            }
             Origin::Snapshot(_) if service.snapshots.is_none() => {
                 return cannot("restore snapshots");
             }
             Origin::Snapshot(id) => {
-                Some(Source::Snapshot(service.restorable_snapshot(id, call).await?))
+                Some(ContentSource::Snapshot(service.restorable_snapshot(id, call).await?))
             }
         };
         let content = match source {
-            None => smallest(new.fs_type.as_deref()),
-            Some(Source::Volume(volume)) => volume.size,
-            Some(Source::Snapshot(snapshot)) => snapshot.size,
+            None => min_filesystem_size(new.fs_type.as_deref()),
+            Some(ContentSource::Volume(volume)) => volume.size,
+            Some(ContentSource::Snapshot(snapshot)) => snapshot.size,
         };
-        new.size = service.kind.size(*range, content)?;
+        new.size = service.kind.choose_size(*range, content)?;
         Ok(())
     }
 
@@ -193,23 +205,25 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
         new.idempotency_token = token;
         let (method, work) = match source {
             None => ("create_volume", service.driver.create_volume(new, call)),
-            Some(Source::Volume(volume)) => {
-                ("clone_volume", implemented(&service.clones)?.clone_volume(new, volume, call))
-            }
-            Some(Source::Snapshot(snapshot)) => {
-                ("restore_snapshot", implemented(&service.snapshots)?.restore(new, snapshot, call))
-            }
+            Some(ContentSource::Volume(volume)) => (
+                "clone_volume",
+                require_capability(&service.clones)?.clone_volume(new, volume, call),
+            ),
+            Some(ContentSource::Snapshot(snapshot)) => (
+                "restore_snapshot",
+                require_capability(&service.snapshots)?.restore(new, snapshot, call),
+            ),
         };
-        service.creation(method, &new.name, call, work).await
+        service.run_creation(method, &new.name, call, work).await
     }
 
     async fn finish(&self, volume: &mut Volume, provenance: Provenance) -> Result<(), Status> {
         self.grow_to_request(volume, provenance).await?;
         // For a known idempotency token, a backend returns the volume of an earlier request.
         if !provenance.is_new || self.service.remote.is_some() {
-            self.check_same(volume, provenance).await?;
+            self.check_matches_request(volume, provenance).await?;
         }
-        if self.is_elsewhere(volume) {
+        if self.is_outside_requested_topology(volume) {
             let topology = &volume.topologies[0].segments;
             tracing::warn!(
                 id = volume.id,
@@ -226,7 +240,7 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
 }
 
 /// The order of the requisite topologies has no meaning, and can change in a retry.
-fn fingerprint(request: &CreateVolumeRequest) -> Fingerprint {
+fn fingerprint(request: &CreateVolumeRequest) -> RequestFingerprint {
     let TopologyRequirement { requisite, preferred } =
         request.accessibility_requirements.clone().unwrap_or_default();
     let requisite: BTreeSet<_> = requisite.iter().map(|topology| &topology.segments).collect();
@@ -237,11 +251,14 @@ fn fingerprint(request: &CreateVolumeRequest) -> Fingerprint {
         &request.volume_content_source,
     );
     let maps = [&request.parameters, &request.mutable_parameters, &request.secrets];
-    Fingerprint { requisite_topology: hash(requisite, &[]), other_fields: hash(fields, &maps) }
+    RequestFingerprint {
+        requisite_topology: hash(requisite, &[]),
+        other_fields: hash(fields, &maps),
+    }
 }
 
 /// Whether a node can be in both topologies. A topology may have fewer segments, such as only a region.
-fn overlap(first: &Topology, second: &Topology) -> bool {
+fn topologies_overlap(first: &Topology, second: &Topology) -> bool {
     first
         .segments
         .iter()
@@ -249,7 +266,7 @@ fn overlap(first: &Topology, second: &Topology) -> bool {
 }
 
 /// The one filesystem that all uses need, if any needs one.
-fn file_system(access: &[Access]) -> Result<Option<String>, Status> {
+fn common_fs_type(access: &[Access]) -> Result<Option<String>, Status> {
     let mut types = access.iter().filter_map(|access| access.fs_type.as_ref());
     let Some(first) = types.next() else { return Ok(None) };
     match types.find(|other| *other != first) {

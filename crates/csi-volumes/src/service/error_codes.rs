@@ -16,7 +16,7 @@ pub(super) fn is_refusal(error: &Status) -> bool {
 }
 
 /// Makes an error transient, because the creation may have left something. `cause` says why.
-pub(super) fn transient(error: Status, cause: Option<Status>) -> Status {
+pub(super) fn to_transient(error: Status, cause: Option<Status>) -> Status {
     match cause.filter(|cause| cause.message() != error.message()) {
         Some(cause) => Status::unavailable(format!("{}; {}", error.message(), cause.message())),
         None => Status::unavailable(error.message()),

@@ -4,21 +4,21 @@ use csi_identity::proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpa
 use csi_identity::{NodeCapability, VolumeExpansion};
 use tonic::{Code, Status};
 
-use super::objects::{Object, usable};
-use super::recent_effects::Effect;
-use super::{ControllerService, implemented};
-use crate::volume::bytes;
+use super::objects::{StorageObject, require_usable};
+use super::recent_effects::ChangeEffect;
+use super::{ControllerService, require_capability};
+use crate::volume::to_csi_size;
 use crate::{Call, Volume, Volumes};
 
 impl<V: Volumes> ControllerService<V> {
-    pub(super) async fn expand(
+    pub(super) async fn handle_expand_volume(
         &self,
         request: ControllerExpandVolumeRequest,
         call: &Call,
     ) -> Result<ControllerExpandVolumeResponse, Status> {
-        implemented(&self.expansion)?;
+        require_capability(&self.expansion)?;
         let _lock = self.declared.locks.try_lock(&request.volume_id)?;
-        let volume = self.volume(&request.volume_id, call).await?;
+        let volume = self.find_usable_volume(&request.volume_id, call).await?;
         let size = self.kind.grown_size(volume.size, request.capacity_range.unwrap_or_default())?;
         if size > volume.size && self.declared.expansion == Some(VolumeExpansion::Offline) {
             self.check_detached(&volume, call).await?;
@@ -33,9 +33,10 @@ impl<V: Volumes> ControllerService<V> {
                 grown => grown?,
             }
         };
-        let has_node_part = self.kind.is_disk() && self.node_may_have(NodeCapability::ExpandVolume);
+        let has_node_part =
+            self.kind.is_disk() && self.node_service_supports(NodeCapability::ExpandVolume);
         Ok(ControllerExpandVolumeResponse {
-            capacity_bytes: bytes(grown),
+            capacity_bytes: to_csi_size(grown),
             node_expansion_required: has_node_part,
         })
     }
@@ -48,16 +49,17 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<u64, Status> {
         let (id, mut shown) = (&volume.id, 0);
-        let work = implemented(&self.expansion)?.expand_volume(volume, size, call);
+        let work = require_capability(&self.expansion)?.expand_volume(volume, size, call);
         let confirm = async {
             // A size of 0 is unknown.
             let is_small = |it: &Volume| it.is_finished && (1..size).contains(&it.size);
             let found =
                 self.wait_until(id, call, "expanded", |it| !it.is_some_and(is_small)).await?;
-            shown = usable(id, found)?.size;
-            Ok(Some((Volume::KIND, Effect::Expanded(size))))
+            shown = require_usable(id, found)?.size;
+            Ok(Some((Volume::KIND, ChangeEffect::Expanded(size))))
         };
-        let grown = self.change("expand_volume", id, call, work, confirm).await?.max(shown);
+        let grown =
+            self.change_and_confirm("expand_volume", id, call, work, confirm).await?.max(shown);
         if grown < size {
             let reason = format!("{id} has not grown: expected {size} bytes, got {grown}");
             return Err(Status::internal(reason));

@@ -30,7 +30,7 @@ macro_rules! calls {
                 request: Request<GetCapacityRequest>,
             ) -> Result<Response<GetCapacityResponse>, Status> {
                 let call = Call::new(request.metadata(), HashMap::new());
-                self.space(request.into_inner(), &call).await
+                self.handle_get_capacity(request.into_inner(), &call).await
             }
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
@@ -43,16 +43,16 @@ macro_rules! calls {
 }
 
 calls! {
-    create_volume(CreateVolumeRequest) -> CreateVolumeResponse = create with secrets;
-    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse = delete with secrets;
-    validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse = validate with secrets;
-    controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse = expand with secrets;
-    controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse = modify with secrets;
-    controller_publish_volume(ControllerPublishVolumeRequest) -> ControllerPublishVolumeResponse = attach with secrets;
-    controller_unpublish_volume(ControllerUnpublishVolumeRequest) -> ControllerUnpublishVolumeResponse = detach with secrets;
-    list_volumes(ListVolumesRequest) -> ListVolumesResponse = list;
-    create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse = take_snapshot with secrets;
-    delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse = remove_snapshot with secrets;
-    get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = show_snapshot with secrets;
-    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse = show_snapshots with secrets;
+    create_volume(CreateVolumeRequest) -> CreateVolumeResponse = handle_create_volume with secrets;
+    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse = handle_delete_volume with secrets;
+    validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse = handle_validate_capabilities with secrets;
+    controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse = handle_expand_volume with secrets;
+    controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse = handle_modify_volume with secrets;
+    controller_publish_volume(ControllerPublishVolumeRequest) -> ControllerPublishVolumeResponse = handle_publish_volume with secrets;
+    controller_unpublish_volume(ControllerUnpublishVolumeRequest) -> ControllerUnpublishVolumeResponse = handle_unpublish_volume with secrets;
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse = handle_list_volumes;
+    create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse = handle_create_snapshot with secrets;
+    delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse = handle_delete_snapshot with secrets;
+    get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = handle_get_snapshot with secrets;
+    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse = handle_list_snapshots with secrets;
 }

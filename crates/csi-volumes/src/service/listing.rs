@@ -8,44 +8,46 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{ControllerService, implemented};
-use crate::pagination::page;
+use super::{ControllerService, require_capability};
+use crate::pagination::select_page;
 use crate::{Call, Volume, Volumes};
 
 /// How long the pages of one list may come from the same volumes.
-const LIFETIME: Duration = Duration::from_secs(30);
+const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The remote volumes for the next pages. Otherwise each page would cost all pages of the backend.
 #[derive(Default)]
-pub(super) struct Listing(Mutex<Option<(Instant, Vec<Volume>)>>);
+pub(super) struct VolumeListCache(Mutex<Option<(Instant, Vec<Volume>)>>);
 
-impl Listing {
+impl VolumeListCache {
     pub(super) fn clear(&self) {
         *self.0.lock() = None;
     }
 }
 
 impl<V: Volumes> ControllerService<V> {
-    pub(super) async fn list(
+    pub(super) async fn handle_list_volumes(
         &self,
         request: ListVolumesRequest,
         call: &Call,
     ) -> Result<ListVolumesResponse, Status> {
-        let (driver, token) = (implemented(&self.volume_list)?, &request.starting_token);
-        let kept = self.listing.0.lock().take();
-        let (time, all) = match kept.filter(|it| !token.is_empty() && it.0.elapsed() < LIFETIME) {
+        let (driver, token) = (require_capability(&self.volume_list)?, &request.starting_token);
+        let kept = self.list_cache.0.lock().take();
+        let (time, all) = match kept
+            .filter(|it| !token.is_empty() && it.0.elapsed() < CACHE_LIFETIME)
+        {
             Some(kept) => kept,
             None => {
                 let list =
-                    self.supervisor.lookup("list_volumes", "", call, driver.list_volumes(call));
+                    self.supervisor.run_lookup("list_volumes", "", call, driver.list_volumes(call));
                 (Instant::now(), list.await?)
             }
         };
         let finished = all.iter().filter(|volume| volume.is_finished).collect();
-        let (volumes, next_token) = page(finished, |it| &it.id, token, request.max_entries)?;
+        let (volumes, next_token) = select_page(finished, |it| &it.id, token, request.max_entries)?;
         let volumes: Vec<Volume> = volumes.into_iter().cloned().collect();
         if self.remote.is_some() && !next_token.is_empty() {
-            *self.listing.0.lock() = Some((time, all));
+            *self.list_cache.0.lock() = Some((time, all));
         }
         let mut entries = Vec::new();
         for volume in volumes {
@@ -56,7 +58,7 @@ impl<V: Volumes> ControllerService<V> {
                                   Volume::nodes in list_volumes";
                     return Err(Status::deadline_exceeded(reason));
                 }
-                let published_node_ids = match self.nodes(&volume, call).await {
+                let published_node_ids = match self.find_nodes(&volume, call).await {
                     // It has just been deleted.
                     Err(error) if error.code() == Code::NotFound => continue,
                     nodes => nodes?,

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::state_machine::{ID_LIFETIME, Record};
+use super::state_machine::{ID_LIFETIME, NameRecord};
 
 /// How long we expect a retry. It has to exceed any `--retry-interval-max` of the sidecars.
 const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -19,42 +19,42 @@ const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 type Key = (&'static str, String);
 
 #[derive(Default)]
-pub(super) struct Names(Mutex<State>);
+pub(super) struct NameRecords(Mutex<RecordTable>);
 
 #[derive(Default)]
-struct State {
-    records: HashMap<Key, Stored>,
+struct RecordTable {
+    records: HashMap<Key, StoredRecord>,
     /// The names in `records`, by the kind and the last ID of their object.
     by_id: HashMap<Key, Vec<String>>,
 }
 
-struct Stored {
-    record: Record,
+struct StoredRecord {
+    record: NameRecord,
     salt: u64,
     expires: Instant,
 }
 
 /// A name that a call works on. Dropping the entry stores its record, also after a panic.
-pub(super) struct Entry<'a> {
-    names: &'a Names,
-    pub(super) record: Record,
-    pub(super) tokens: Tokens,
+pub(super) struct NameEntry<'a> {
+    names: &'a NameRecords,
+    pub(super) record: NameRecord,
+    pub(super) tokens: IdempotencyTokens,
 }
 
-pub(super) struct Tokens {
+pub(super) struct IdempotencyTokens {
     key: Key,
     salt: u64,
 }
 
-impl Names {
+impl NameRecords {
     /// The caller has to hold the lock on the name until it drops the entry.
-    pub(super) fn entry(&self, kind: &'static str, name: &str) -> Entry<'_> {
+    pub(super) fn entry(&self, kind: &'static str, name: &str) -> NameEntry<'_> {
         let key = (kind, name.to_owned());
         let (record, salt) = match self.0.lock().remove(&key) {
             Some(stored) if Instant::now() < stored.expires => (stored.record, stored.salt),
-            _ => (Record::default(), RandomState::new().hash_one(name)),
+            _ => (NameRecord::default(), RandomState::new().hash_one(name)),
         };
-        Entry { names: self, record, tokens: Tokens { key, salt } }
+        NameEntry { names: self, record, tokens: IdempotencyTokens { key, salt } }
     }
 
     /// The ID no longer belongs to any remembered name. Some backends give it to the next object.
@@ -66,15 +66,15 @@ impl Names {
     }
 }
 
-impl State {
-    fn insert(&mut self, key: Key, stored: Stored) {
+impl RecordTable {
+    fn insert(&mut self, key: Key, stored: StoredRecord) {
         if let Some(id) = stored.record.last_id() {
             self.by_id.entry((key.0, id.to_owned())).or_default().push(key.1.clone());
         }
         self.records.insert(key, stored);
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Stored> {
+    fn remove(&mut self, key: &Key) -> Option<StoredRecord> {
         let stored = self.records.remove(key)?;
         if let Some(id) = stored.record.last_id()
             && let Occupied(mut names) = self.by_id.entry((key.0, id.to_owned()))
@@ -96,11 +96,12 @@ impl State {
     }
 }
 
-impl Drop for Entry<'_> {
+impl Drop for NameEntry<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         let expires = now + if self.record.is_done() { ID_LIFETIME } else { RETRY_LIFETIME };
-        let stored = Stored { record: take(&mut self.record), salt: self.tokens.salt, expires };
+        let stored =
+            StoredRecord { record: take(&mut self.record), salt: self.tokens.salt, expires };
         let mut state = self.names.0.lock();
         if state.records.len() == state.records.capacity() {
             state.remove_expired(now);
@@ -109,7 +110,7 @@ impl Drop for Entry<'_> {
     }
 }
 
-impl Tokens {
+impl IdempotencyTokens {
     /// The first token is the same in every process. Later tokens are random, because a new process
     /// would otherwise have to try each spent token again.
     pub(super) fn get(&self, spent_tokens: u32) -> String {
@@ -131,33 +132,33 @@ mod tests {
 
     use super::*;
 
-    fn token(names: &Names, spent_tokens: u32) -> String {
+    fn token(names: &NameRecords, spent_tokens: u32) -> String {
         names.entry("volume", "pvc-1").tokens.get(spent_tokens)
     }
 
-    fn store(names: &Names, kind: &'static str, name: &str, id: &str) {
-        names.entry(kind, name).record = Record::with_id(id);
+    fn store(names: &NameRecords, kind: &'static str, name: &str, id: &str) {
+        names.entry(kind, name).record = NameRecord::with_id(id);
     }
 
     /// Two versions of a driver have to agree on the token during a rolling update.
     #[test]
-    fn the_first_token_never_changes() {
-        assert_eq!(token(&Names::default(), 0), "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
+    fn the_first_idempotency_token_of_a_name_is_the_same_in_every_version() {
+        assert_eq!(token(&NameRecords::default(), 0), "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_later_token_survives_a_long_backoff_but_no_restart() {
-        let names = Names::default();
+    async fn a_later_idempotency_token_stays_the_same_for_an_hour_but_changes_after_a_restart() {
+        let names = NameRecords::default();
         let second = token(&names, 1);
         advance(Duration::from_secs(3600)).await;
         assert_eq!(token(&names, 1), second);
         assert_ne!(token(&names, 2), second);
-        assert_ne!(token(&Names::default(), 1), second);
+        assert_ne!(token(&NameRecords::default(), 1), second);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn old_names_do_not_pile_up() {
-        let names = Names::default();
+    async fn expired_name_records_are_removed_so_memory_stays_bounded() {
+        let names = NameRecords::default();
         for number in 0..10_000 {
             store(&names, "volume", &number.to_string(), &format!("vol-{number}"));
             advance(RETRY_LIFETIME / 100).await;
@@ -167,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn a_release_affects_only_the_names_that_have_this_id_now() {
-        let names = Names::default();
+    fn releasing_an_id_clears_only_the_names_that_currently_have_this_id() {
+        let names = NameRecords::default();
         store(&names, "volume", "replaced", "1");
         let cases = [
             ("volume", "a", "1", None),
@@ -185,8 +186,8 @@ mod tests {
 
     /// This takes under a second, and minutes if each release looks at all names.
     #[test]
-    fn a_burst_of_volumes_does_not_slow_down_each_call() {
-        let (names, start) = (Names::default(), Instant::now());
+    fn storing_and_releasing_50000_names_stays_fast() {
+        let (names, start) = (NameRecords::default(), Instant::now());
         for number in 0..50_000 {
             let id = format!("vol-{number}");
             names.release("volume", &id);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// What a change has made true for a volume or snapshot.
 #[derive(Clone, Debug)]
-pub(super) enum Effect {
+pub(super) enum ChangeEffect {
     Exists,
     Deleted,
     AttachedTo(String),
@@ -30,7 +30,7 @@ type Key = (&'static str, String);
 pub(super) struct RecentEffects {
     lag: Duration,
     /// Each effect with the time from which all lookups show it.
-    effects: Mutex<HashMap<Key, Vec<(Effect, Instant)>>>,
+    effects: Mutex<HashMap<Key, Vec<(ChangeEffect, Instant)>>>,
 }
 
 impl RecentEffects {
@@ -39,7 +39,13 @@ impl RecentEffects {
     }
 
     /// Records the effect of a change that the backend has `accepted` at that time.
-    pub(super) fn add(&self, kind: &'static str, id: &str, effect: Effect, accepted: Instant) {
+    pub(super) fn add(
+        &self,
+        kind: &'static str,
+        id: &str,
+        effect: ChangeEffect,
+        accepted: Instant,
+    ) {
         let now = Instant::now();
         let visible_at = accepted + self.lag;
         if visible_at <= now {
@@ -58,7 +64,7 @@ impl RecentEffects {
     }
 
     /// Returns the effects that a lookup may miss if it starts now.
-    pub(super) fn of(&self, kind: &'static str, id: &str) -> Vec<Effect> {
+    pub(super) fn unsettled_effects(&self, kind: &'static str, id: &str) -> Vec<ChangeEffect> {
         let effects = self.effects.lock();
         let of_object = effects.get(&(kind, id.to_owned())).into_iter().flatten();
         let recent = of_object.filter(|(_, visible_at)| Instant::now() < *visible_at);
@@ -66,7 +72,7 @@ impl RecentEffects {
     }
 }
 
-impl Effect {
+impl ChangeEffect {
     pub(super) fn contradicts_nodes(&self, nodes: &[String]) -> bool {
         match self {
             Self::AttachedTo(node) => !nodes.contains(node),

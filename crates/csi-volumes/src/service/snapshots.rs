@@ -10,21 +10,21 @@ use csi_identity::proto::csi::v1::{
 use tonic::{Code, Status};
 
 use super::attempt::{CreateRequest, hash};
-use super::objects::usable;
-use super::state_machine::{Fingerprint, Provenance};
-use super::{ControllerService, implemented};
-use crate::pagination::page;
+use super::objects::require_usable;
+use super::state_machine::{Provenance, RequestFingerprint};
+use super::{ControllerService, require_capability};
+use crate::pagination::select_page;
 use crate::parameters::parse;
 use crate::{Call, NewSnapshot, NewVolume, Snapshot, SnapshotList, Snapshots, Volume, Volumes};
 
 impl<V: Volumes> ControllerService<V> {
-    pub(super) async fn take_snapshot(
+    pub(super) async fn handle_create_snapshot(
         &self,
         request: CreateSnapshotRequest,
         call: &Call,
     ) -> Result<CreateSnapshotResponse, Status> {
         let CreateSnapshotRequest { name, source_volume_id: source, .. } = &request;
-        let mut request = implemented(&self.snapshots)?.read(self, &request, call)?;
+        let mut request = require_capability(&self.snapshots)?.read(self, &request, call)?;
         let mut snapshot = self.find_or_create(name, Some(source), &mut *request, call).await?;
         // The caller gets the ID of a failed snapshot now, and the error in its retry.
         if !snapshot.is_cut() {
@@ -33,7 +33,7 @@ impl<V: Volumes> ControllerService<V> {
         Ok(CreateSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
-    pub(super) async fn remove_snapshot(
+    pub(super) async fn handle_delete_snapshot(
         &self,
         request: DeleteSnapshotRequest,
         call: &Call,
@@ -42,31 +42,33 @@ impl<V: Volumes> ControllerService<V> {
         Ok(DeleteSnapshotResponse {})
     }
 
-    pub(super) async fn show_snapshot(
+    pub(super) async fn handle_get_snapshot(
         &self,
         request: GetSnapshotRequest,
         call: &Call,
     ) -> Result<GetSnapshotResponse, Status> {
         let id = &request.snapshot_id;
-        let snapshot = usable(id, self.find::<Snapshot>(id, call).await?)?;
+        let snapshot = require_usable(id, self.find_object::<Snapshot>(id, call).await?)?;
         Ok(GetSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
-    pub(super) async fn show_snapshots(
+    pub(super) async fn handle_list_snapshots(
         &self,
         request: ListSnapshotsRequest,
         call: &Call,
     ) -> Result<ListSnapshotsResponse, Status> {
-        let list = implemented(&self.snapshot_list)?;
+        let list = require_capability(&self.snapshot_list)?;
         // A local driver returns RESOURCE_EXHAUSTED for what is on another node.
         let is_local = self.declared.local_topology.is_some();
         let is_not_ours = |error: &Status| is_local && error.code() == Code::ResourceExhausted;
         let source = Some(&*request.source_volume_id).filter(|id| !id.is_empty());
         let mut snapshots = match &*request.snapshot_id {
             "" => {
-                self.supervisor.lookup("list_snapshots", "", call, list.list(source, call)).await?
+                self.supervisor
+                    .run_lookup("list_snapshots", "", call, list.list(source, call))
+                    .await?
             }
-            id => match self.find::<Snapshot>(id, call).await {
+            id => match self.find_object::<Snapshot>(id, call).await {
                 Err(error) if is_not_ours(&error) => Vec::new(),
                 found => Vec::from_iter(found?),
             },
@@ -74,8 +76,12 @@ impl<V: Volumes> ControllerService<V> {
         snapshots.retain(|snapshot| {
             snapshot.is_cut() && source.is_none_or(|id| snapshot.volume_id == id)
         });
-        let (snapshots, next_token) =
-            page(snapshots, |snapshot| &snapshot.id, &request.starting_token, request.max_entries)?;
+        let (snapshots, next_token) = select_page(
+            snapshots,
+            |snapshot| &snapshot.id,
+            &request.starting_token,
+            request.max_entries,
+        )?;
         let snapshots = snapshots.into_iter().map(|snapshot| Some(snapshot.into_message()));
         let entries = snapshots.map(|snapshot| list_snapshots_response::Entry { snapshot });
         Ok(ListSnapshotsResponse { entries: entries.collect(), next_token })
@@ -87,14 +93,14 @@ impl<V: Volumes> ControllerService<V> {
         id: &str,
         call: &Call,
     ) -> Result<Snapshot, Status> {
-        let snapshot: Snapshot = usable(id, self.current(id, call).await?)?;
+        let snapshot: Snapshot = require_usable(id, self.find_idle(id, call).await?)?;
         if snapshot.is_finished {
             return Ok(snapshot);
         }
         let is_uploaded = |found: Option<&Snapshot>| {
             found.is_none_or(|found| found.is_finished || !found.is_cut())
         };
-        usable(id, self.wait_until(id, call, "ready", is_uploaded).await?)
+        require_usable(id, self.wait_until(id, call, "ready", is_uploaded).await?)
     }
 }
 
@@ -109,9 +115,9 @@ struct SnapshotRequest<'a, V: Snapshots> {
 
 #[tonic::async_trait]
 impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
-    fn fingerprint(&self) -> Fingerprint {
+    fn fingerprint(&self) -> RequestFingerprint {
         let CreateSnapshotRequest { source_volume_id, parameters, secrets, .. } = self.message;
-        Fingerprint {
+        RequestFingerprint {
             requisite_topology: 0,
             other_fields: hash(source_volume_id, &[parameters, secrets]),
         }
@@ -120,11 +126,12 @@ impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
     async fn search(&self) -> Result<Option<String>, Status> {
         let Self { service, call, new, message, .. } = self;
         let search = service.driver.snapshot_id_for(new, &message.source_volume_id, call);
-        service.supervisor.lookup("snapshot_id", &new.name, call, search).await
+        service.supervisor.run_lookup("snapshot_id", &new.name, call, search).await
     }
 
     async fn prepare(&mut self) -> Result<(), Status> {
-        self.source = Some(self.service.volume(&self.message.source_volume_id, self.call).await?);
+        self.source =
+            Some(self.service.find_usable_volume(&self.message.source_volume_id, self.call).await?);
         Ok(())
     }
 
@@ -138,7 +145,7 @@ impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
         new.idempotency_token = token;
         let source = source.as_ref().expect("the machine prepares each creation");
         let work = service.driver.create_snapshot(new, source, call);
-        service.creation("create_snapshot", &new.name, call, work).await
+        service.run_creation("create_snapshot", &new.name, call, work).await
     }
 
     async fn finish(&self, snapshot: &mut Snapshot, provenance: Provenance) -> Result<(), Status> {
@@ -151,7 +158,7 @@ impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
 
 /// [`Snapshots`] without the driver's type for their parameters.
 #[tonic::async_trait]
-pub(super) trait AnySnapshots<V: Volumes>: Send + Sync {
+pub(super) trait DynSnapshots<V: Volumes>: Send + Sync {
     fn read<'a>(
         &self,
         service: &'a ControllerService<V>,
@@ -169,7 +176,7 @@ pub(super) trait AnySnapshots<V: Volumes>: Send + Sync {
 }
 
 #[tonic::async_trait]
-impl<V: Snapshots> AnySnapshots<V> for V {
+impl<V: Snapshots> DynSnapshots<V> for V {
     fn read<'a>(
         &self,
         service: &'a ControllerService<V>,
@@ -200,12 +207,12 @@ impl<V: Snapshots> AnySnapshots<V> for V {
 
 /// [`SnapshotList`] without the driver's types.
 #[tonic::async_trait]
-pub(super) trait AnyList: Send + Sync {
+pub(super) trait DynSnapshotList: Send + Sync {
     async fn list(&self, source: Option<&str>, call: &Call) -> Result<Vec<Snapshot>, Status>;
 }
 
 #[tonic::async_trait]
-impl<V: SnapshotList> AnyList for V {
+impl<V: SnapshotList> DynSnapshotList for V {
     async fn list(&self, source: Option<&str>, call: &Call) -> Result<Vec<Snapshot>, Status> {
         self.list_snapshots(source, call).await
     }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::error_codes::{is_final, is_refusal, transient};
-use super::objects::{State, failure};
+use super::error_codes::{is_final, is_refusal, to_transient};
+use super::objects::{ObjectState, failed_object_error};
 
 /// How long we trust that a remembered ID belongs to its name. Some backends reuse IDs.
 pub(super) const ID_LIFETIME: Duration = Duration::from_secs(600);
@@ -24,10 +24,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What this process knows about one name.
 #[derive(Debug, Default)]
-pub(super) struct Record {
-    progress: Progress,
+pub(super) struct NameRecord {
+    progress: KnownObject,
     /// The last request that the driver got for a new object. None if it has left nothing.
-    creator: Option<Fingerprint>,
+    creator: Option<RequestFingerprint>,
     /// A final error, which its request gets as soon as nothing is left.
     deferred_error: Option<DeferredError>,
     /// The number of objects that had this name and no longer exist.
@@ -36,13 +36,13 @@ pub(super) struct Record {
 }
 
 #[derive(Debug, Default)]
-enum Progress {
+enum KnownObject {
     /// We know of no object.
     #[default]
     Absent,
     Exists {
         id: String,
-        stage: Stage,
+        stage: ObjectStage,
         last_seen: Instant,
     },
     /// A snapshot disappeared while a caller waited for it. Another snapshot would have other data.
@@ -52,7 +52,7 @@ enum Progress {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum ObjectStage {
     /// The driver has returned the ID, but no lookup has shown the object.
     Invisible,
     Incomplete,
@@ -70,30 +70,30 @@ enum Stage {
 
 #[derive(Debug)]
 struct DeferredError {
-    request: Fingerprint,
+    request: RequestFingerprint,
     error: Status,
     spends_token: bool,
 }
 
 /// Hashes that tell a retry from another request for the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fingerprint {
+pub(super) struct RequestFingerprint {
     pub(super) requisite_topology: u64,
     pub(super) other_fields: u64,
 }
 
 /// What does not change during a call.
-pub(super) struct Context {
+pub(super) struct CallContext {
     pub(super) kind: &'static str,
     /// A failed volume was never usable. A snapshot can fail after a caller has got its ID.
     pub(super) is_snapshot: bool,
     /// The lag of remote storage. None for other storage.
     pub(super) lag: Option<Duration>,
-    pub(super) request: Fingerprint,
+    pub(super) request: RequestFingerprint,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Action {
+pub(super) enum CreationAction {
     /// Ask the driver for the ID of the name.
     Search,
     /// Lock the ID until the call ends, and look it up.
@@ -122,7 +122,7 @@ pub(super) enum Action {
 }
 
 #[derive(Debug)]
-pub(super) enum Event<'a> {
+pub(super) enum CreationEvent<'a> {
     Searched(Option<String>),
     Found(Option<Observation<'a>>),
     Created(String, Observation<'a>),
@@ -132,7 +132,7 @@ pub(super) enum Event<'a> {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation<'a> {
-    pub(super) state: State<'a>,
+    pub(super) state: ObjectState<'a>,
     pub(super) is_busy: bool,
 }
 
@@ -146,115 +146,123 @@ pub(super) struct Provenance {
     /// Whether an earlier call has returned the object.
     pub(super) was_returned: bool,
     /// The request for which this process has created the object.
-    pub(super) creator: Option<Fingerprint>,
+    pub(super) creator: Option<RequestFingerprint>,
 }
 
-pub(super) struct Machine<'a> {
-    record: &'a mut Record,
-    context: Context,
-    phase: Phase,
+pub(super) struct CreationMachine<'a> {
+    record: &'a mut NameRecord,
+    context: CallContext,
+    phase: CallPhase,
     /// The result of the search in this phase, after it has run.
     search: Option<Option<String>>,
     /// The IDs that cannot have data: a lookup in this call has shown them as missing or incomplete,
     /// and the call has held their locks since.
-    unused: Vec<String>,
+    unused_ids: Vec<String>,
     /// Whether an earlier request with the current token may have succeeded.
     is_token_in_use: bool,
 }
 
 /// Why the call looks the object up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum CallPhase {
     BeforeCreation,
     AfterCreation,
     AfterError,
 }
 
-impl Record {
+impl NameRecord {
     /// Whether a caller has the complete object, so that no retry is expected.
     pub(super) fn is_done(&self) -> bool {
-        self.stage() == Some(Stage::Returned { is_ready: true })
+        self.stage() == Some(ObjectStage::Returned { is_ready: true })
     }
 
     /// A response with the ID is on its way to a caller who is still waiting.
     pub(super) fn mark_returned(&mut self, is_ready: bool) {
-        if let Progress::Exists { stage, .. } = &mut self.progress {
-            *stage = Stage::Returned { is_ready };
+        if let KnownObject::Exists { stage, .. } = &mut self.progress {
+            *stage = ObjectStage::Returned { is_ready };
         }
     }
 
     /// The ID of the object, also if it is lost.
     pub(super) fn last_id(&self) -> Option<&str> {
         match &self.progress {
-            Progress::Exists { id, .. } | Progress::Lost { id } => Some(id),
-            Progress::Absent => None,
+            KnownObject::Exists { id, .. } | KnownObject::Lost { id } => Some(id),
+            KnownObject::Absent => None,
         }
     }
 
     #[cfg(test)]
     pub(super) fn with_id(id: &str) -> Self {
-        Self { progress: Progress::Lost { id: id.to_owned() }, ..Self::default() }
+        Self { progress: KnownObject::Lost { id: id.to_owned() }, ..Self::default() }
     }
 
     /// The object no longer exists, but its token would still return it.
     pub(super) fn forget(&mut self) {
-        self.progress = Progress::Absent;
+        self.progress = KnownObject::Absent;
         self.creator = None;
         self.predecessors += 1;
         self.spent_tokens += 1;
     }
 
-    fn remember(&mut self, id: &str, stage: Stage, now: Instant) {
-        self.progress = Progress::Exists { id: id.to_owned(), stage, last_seen: now };
+    fn remember(&mut self, id: &str, stage: ObjectStage, now: Instant) {
+        self.progress = KnownObject::Exists { id: id.to_owned(), stage, last_seen: now };
     }
 
     fn id(&self) -> Option<String> {
-        let Progress::Exists { id, .. } = &self.progress else { return None };
+        let KnownObject::Exists { id, .. } = &self.progress else { return None };
         Some(id.clone())
     }
 
-    fn stage(&self) -> Option<Stage> {
-        let Progress::Exists { stage, .. } = self.progress else { return None };
+    fn stage(&self) -> Option<ObjectStage> {
+        let KnownObject::Exists { stage, .. } = self.progress else { return None };
         Some(stage)
     }
 
     fn is_older_than(&self, age: Duration, now: Instant) -> bool {
-        matches!(self.progress, Progress::Exists { last_seen, .. } if now - last_seen > age)
+        matches!(self.progress, KnownObject::Exists { last_seen, .. } if now - last_seen > age)
     }
 
     /// Whether this process has requested or seen the object.
-    fn has_begun(&self) -> bool {
+    fn has_begun_creation(&self) -> bool {
         self.stage().is_some() || self.creator.is_some()
     }
 
     fn was_complete(&self) -> bool {
-        self.stage() == Some(Stage::Complete) || self.was_returned()
+        self.stage() == Some(ObjectStage::Complete) || self.was_returned()
     }
 
     fn was_returned(&self) -> bool {
-        matches!(self.stage(), Some(Stage::Returned { .. }))
+        matches!(self.stage(), Some(ObjectStage::Returned { .. }))
     }
 }
 
-impl<'a> Machine<'a> {
+impl<'a> CreationMachine<'a> {
     /// Also returns the first action.
-    pub(super) fn start(record: &'a mut Record, context: Context) -> (Self, Action) {
+    pub(super) fn start(
+        record: &'a mut NameRecord,
+        context: CallContext,
+    ) -> (Self, CreationAction) {
         let machine = Self {
             record,
             context,
-            phase: Phase::BeforeCreation,
+            phase: CallPhase::BeforeCreation,
             search: None,
             is_token_in_use: false,
-            unused: Vec::new(),
+            unused_ids: Vec::new(),
         };
-        let action = machine.look_up();
+        let action = machine.lookup_action();
         (machine, action)
     }
 
     /// Returns the next action, after `action` has ended with `event`.
-    pub(super) fn next(&mut self, action: Action, event: Event<'_>, now: Instant) -> Action {
-        use Action::*;
-        use Event::*;
+    pub(super) fn next(
+        &mut self,
+        action: CreationAction,
+        event: CreationEvent<'_>,
+        now: Instant,
+    ) -> CreationAction {
+        use CreationAction::*;
+        use CreationEvent::*;
         match (action, event) {
             (Search, Searched(id)) => self.on_searched(id),
             (Find(id) | Poll(id), Found(None)) => self.on_missing(id, now),
@@ -262,7 +270,7 @@ impl<'a> Machine<'a> {
             (Search | Find(_) | Poll(_), Error(error)) => self.on_lookup_error(error),
 
             (Prepare, Done) => {
-                self.is_token_in_use = self.record.has_begun();
+                self.is_token_in_use = self.record.has_begun_creation();
                 if self.record.id().is_none() || self.record.creator.is_none() {
                     self.record.creator = Some(self.context.request);
                 }
@@ -273,7 +281,7 @@ impl<'a> Machine<'a> {
             (Prepare | Create { .. } | Finish(..), Error(error)) if !is_final(&error) => {
                 Fail(error)
             }
-            (Prepare, Error(error)) => self.clean_up(error, false),
+            (Prepare, Error(error)) => self.start_cleanup(error, false),
             (Create { .. }, Error(error)) => {
                 // Some backends repeat a refusal for the same token.
                 let spends_token = match error.code() {
@@ -281,7 +289,7 @@ impl<'a> Machine<'a> {
                     Code::Unauthenticated => false,
                     _ => is_refusal(&error) && !self.is_token_in_use,
                 };
-                self.clean_up(error, spends_token)
+                self.start_cleanup(error, spends_token)
             }
             (Finish(id, _), Error(error)) => self.on_finish_error(id, error),
 
@@ -290,136 +298,143 @@ impl<'a> Machine<'a> {
                 Fail(error)
             }
             (Delete(_, error), Error(cause)) => {
-                self.defer(error.clone(), false);
-                Fail(transient(error, Some(cause)))
+                self.defer_error(error.clone(), false);
+                Fail(to_transient(error, Some(cause)))
             }
 
             (FindDuplicate(id), Found(Some(object)))
-                if self.unused.contains(&id) || self.is_unusable(object) =>
+                if self.unused_ids.contains(&id) || self.is_unusable(object) =>
             {
                 DeleteDuplicate(id)
             }
-            (FindDuplicate(_), Found(None)) | (DeleteDuplicate(_), Done) => self.look_up(),
+            (FindDuplicate(_), Found(None)) | (DeleteDuplicate(_), Done) => self.lookup_action(),
             (FindDuplicate(id) | DeleteDuplicate(id), event) => {
                 let cause = if let Error(cause) = event { Some(cause) } else { None };
                 let reason =
                     format!("the driver has created two {}s for one name", self.context.kind);
-                ReportLeak(id, transient(Status::aborted(reason), cause))
+                ReportLeak(id, to_transient(Status::aborted(reason), cause))
             }
             (action, event) => unreachable!("{action:?} cannot end with {event:?}"),
         }
     }
 
     /// A remembered ID comes first, because the search may use a stale list.
-    fn look_up(&self) -> Action {
-        self.record.id().map_or(Action::Search, Action::Find)
+    fn lookup_action(&self) -> CreationAction {
+        self.record.id().map_or(CreationAction::Search, CreationAction::Find)
     }
 
-    fn on_searched(&mut self, id: Option<String>) -> Action {
+    fn on_searched(&mut self, id: Option<String>) -> CreationAction {
         if self.record.id().is_some() && self.record.id() != id {
-            self.record.progress = Progress::Absent;
+            self.record.progress = KnownObject::Absent;
         }
         self.search = Some(id.clone());
-        id.map_or_else(|| self.on_absent(), Action::Find)
+        id.map_or_else(|| self.on_absent(), CreationAction::Find)
     }
 
-    fn on_missing(&mut self, id: String, now: Instant) -> Action {
+    fn on_missing(&mut self, id: String, now: Instant) -> CreationAction {
         let delay = self.context.lag.unwrap_or_default().max(MIN_VISIBILITY_DELAY);
         match self.record.stage() {
-            Some(Stage::Invisible) if !self.record.is_older_than(delay, now) => {
-                return Action::Poll(id);
+            Some(ObjectStage::Invisible) if !self.record.is_older_than(delay, now) => {
+                return CreationAction::Poll(id);
             }
-            Some(Stage::Returned { is_ready: false }) => {
-                self.record.progress = Progress::Lost { id: id.clone() }
+            Some(ObjectStage::Returned { is_ready: false }) => {
+                self.record.progress = KnownObject::Lost { id: id.clone() }
             }
             Some(_) => self.record.forget(),
             // An API can return a spurious 404, and then the old object for its token.
             None if self.context.lag.is_some() => {}
-            None => self.unused.push(id.clone()),
+            None => self.unused_ids.push(id.clone()),
         }
-        if self.phase == Phase::AfterCreation {
+        if self.phase == CallPhase::AfterCreation {
             let reason = format!("{} {id} was deleted during its creation", self.context.kind);
-            return Action::Fail(Status::aborted(reason));
+            return CreationAction::Fail(Status::aborted(reason));
         }
-        if self.search.is_none() { Action::Search } else { self.on_absent() }
+        if self.search.is_none() { CreationAction::Search } else { self.on_absent() }
     }
 
     /// Neither the remembered ID nor the name has an object.
-    fn on_absent(&mut self) -> Action {
+    fn on_absent(&mut self) -> CreationAction {
         if let Some(deferred) = &self.record.deferred_error {
             self.record.spent_tokens += u32::from(deferred.spends_token);
             self.record.creator = None;
         }
-        match (self.take_error(), &self.record.progress) {
-            (Some(error), _) => Action::Fail(error),
-            (None, Progress::Lost { id }) => {
-                Action::Fail(failure(self.context.kind, id, "it disappeared before it was ready"))
-            }
-            (None, _) => Action::Prepare,
+        match (self.take_deferred_error(), &self.record.progress) {
+            (Some(error), _) => CreationAction::Fail(error),
+            (None, KnownObject::Lost { id }) => CreationAction::Fail(failed_object_error(
+                self.context.kind,
+                id,
+                "it disappeared before it was ready",
+            )),
+            (None, _) => CreationAction::Prepare,
         }
     }
 
-    fn on_found(&mut self, id: String, object: Observation<'_>, now: Instant) -> Action {
-        if self.phase == Phase::BeforeCreation
+    fn on_found(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
+        if self.phase == CallPhase::BeforeCreation
             && self.search.is_none()
             && self.record.is_older_than(ID_LIFETIME, now)
         {
-            return Action::Search;
+            return CreationAction::Search;
         }
         // Many clouds have one error state for failed creations and for damaged volumes.
-        let has_failed = matches!(object.state, State::Failed(_));
-        if has_failed && self.context.lag.is_some() && !self.record.has_begun() {
-            self.record.remember(&id, Stage::Complete, now);
+        let has_failed = matches!(object.state, ObjectState::Failed(_));
+        if has_failed && self.context.lag.is_some() && !self.record.has_begun_creation() {
+            self.record.remember(&id, ObjectStage::Complete, now);
         }
-        if self.is_unusable(object) && !self.record.was_complete() && !self.unused.contains(&id) {
-            self.unused.push(id.clone());
+        if self.is_unusable(object) && !self.record.was_complete() && !self.unused_ids.contains(&id)
+        {
+            self.unused_ids.push(id.clone());
         }
-        let stage = self.advance(&id, object, now);
-        let is_waiting = matches!(stage, Stage::Stalled { until } if now < until);
-        if object.is_busy || is_waiting && object.state == State::Unfinished {
-            return Action::Poll(id);
+        let stage = self.update_stage(&id, object, now);
+        let is_waiting = matches!(stage, ObjectStage::Stalled { until } if now < until);
+        if object.is_busy || is_waiting && object.state == ObjectState::Unfinished {
+            return CreationAction::Poll(id);
         }
         let kind = self.context.kind;
-        let is_unused = self.unused.contains(&id);
-        match (object.state, self.phase, self.take_error()) {
-            (State::Failed(reason), _, error) => {
-                self.on_failed(error.unwrap_or_else(|| failure(kind, &id, reason)), id)
+        let is_unused = self.unused_ids.contains(&id);
+        match (object.state, self.phase, self.take_deferred_error()) {
+            (ObjectState::Failed(reason), _, error) => {
+                self.on_failed(error.unwrap_or_else(|| failed_object_error(kind, &id, reason)), id)
             }
-            (State::Unfinished, Phase::AfterError, Some(error)) if is_unused => {
-                Action::Delete(id, error)
+            (ObjectState::Unfinished, CallPhase::AfterError, Some(error)) if is_unused => {
+                CreationAction::Delete(id, error)
             }
             // The object stays for the retry.
-            (_, Phase::AfterError, Some(error)) => Action::Fail(transient(error, None)),
-            (State::Created, ..) => self.finish(id),
-            (State::Unfinished, ..) if is_unused && matches!(stage, Stage::Stalled { .. }) => {
-                let error = Status::aborted(format!("{kind} {id} was not finished in time"));
-                Action::Delete(id, error)
+            (_, CallPhase::AfterError, Some(error)) => {
+                CreationAction::Fail(to_transient(error, None))
             }
-            (State::Unfinished, Phase::BeforeCreation, _) => Action::Prepare,
-            (State::Unfinished, ..) => self.still_unfinished(&id),
+            (ObjectState::Created, ..) => self.finish_action(id),
+            (ObjectState::Unfinished, ..)
+                if is_unused && matches!(stage, ObjectStage::Stalled { .. }) =>
+            {
+                let error = Status::aborted(format!("{kind} {id} was not finished in time"));
+                CreationAction::Delete(id, error)
+            }
+            (ObjectState::Unfinished, CallPhase::BeforeCreation, _) => CreationAction::Prepare,
+            (ObjectState::Unfinished, ..) => self.still_unfinished_action(&id),
         }
     }
 
-    fn on_failed(&self, error: Status, id: String) -> Action {
-        if self.unused.contains(&id) {
-            Action::Delete(id, error)
+    fn on_failed(&self, error: Status, id: String) -> CreationAction {
+        if self.unused_ids.contains(&id) {
+            CreationAction::Delete(id, error)
         } else if self.record.was_returned() {
-            Action::Fail(error)
+            CreationAction::Fail(error)
         } else if self.context.is_snapshot {
-            Action::ReturnNotReady
+            CreationAction::ReturnNotReady
         } else {
-            Action::ReportLeak(id, error)
+            CreationAction::ReportLeak(id, error)
         }
     }
 
     /// A final error would tell Kubernetes that no object exists, which we do not know.
-    fn on_lookup_error(&self, error: Status) -> Action {
+    fn on_lookup_error(&self, error: Status) -> CreationAction {
         use Code::*;
-        if let (Phase::AfterError, Some(deferred)) = (self.phase, &self.record.deferred_error) {
-            return Action::Fail(transient(deferred.error.clone(), Some(error)));
+        if let (CallPhase::AfterError, Some(deferred)) = (self.phase, &self.record.deferred_error) {
+            return CreationAction::Fail(to_transient(deferred.error.clone(), Some(error)));
         }
-        let has_begun = self.record.has_begun();
-        Action::Fail(match error.code() {
+        let has_begun = self.record.has_begun_creation();
+        CreationAction::Fail(match error.code() {
             // Such a request has most likely never worked, and a transient error would block the
             // deletion of its VolumeSnapshot.
             InvalidArgument | FailedPrecondition | Unauthenticated | PermissionDenied
@@ -427,44 +442,46 @@ impl<'a> Machine<'a> {
             {
                 error
             }
-            _ if is_final(&error) => transient(error, None),
+            _ if is_final(&error) => to_transient(error, None),
             _ => error,
         })
     }
 
-    fn on_created(&mut self, id: String, object: Observation<'_>, now: Instant) -> Action {
+    fn on_created(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
         let kind = self.context.kind;
         if id.is_empty() {
-            return Action::Fail(Status::internal(format!(
+            return CreationAction::Fail(Status::internal(format!(
                 "the driver has created a {kind} without an ID"
             )));
         }
-        self.phase = Phase::AfterCreation;
+        self.phase = CallPhase::AfterCreation;
         let is_remote = self.context.lag.is_some();
         match (self.record.id(), self.search.clone().flatten()) {
             (Some(earlier), _) if earlier != id => {
                 return self.on_duplicate(earlier, id, object, now);
             }
-            (None, _) if is_remote => self.record.remember(&id, Stage::Invisible, now),
-            (None, None) if object.state != State::Created => {
-                self.record.remember(&id, Stage::Invisible, now);
+            (None, _) if is_remote => self.record.remember(&id, ObjectStage::Invisible, now),
+            (None, None) if object.state != ObjectState::Created => {
+                self.record.remember(&id, ObjectStage::Invisible, now);
             }
             // A stale list may also show a predecessor.
             (None, Some(expected)) if expected != id && self.record.predecessors == 0 => {
-                self.advance(&id, object, now);
+                self.update_stage(&id, object, now);
                 let reason = format!(
                     "the driver has created {kind} {id}, but would look for it as {expected}; its \
                      method {kind}_id has to return the same ID"
                 );
-                return Action::ReportLeak(id, Status::internal(reason));
+                return CreationAction::ReportLeak(id, Status::internal(reason));
             }
-            _ => _ = self.advance(&id, object, now),
+            _ => _ = self.update_stage(&id, object, now),
         }
         match object.state {
-            _ if is_remote || object.is_busy => Action::Find(id),
-            State::Created => self.finish(id),
-            State::Unfinished => self.still_unfinished(&id),
-            State::Failed(reason) => self.clean_up(failure(kind, &id, reason), false),
+            _ if is_remote || object.is_busy => CreationAction::Find(id),
+            ObjectState::Created => self.finish_action(id),
+            ObjectState::Unfinished => self.still_unfinished_action(&id),
+            ObjectState::Failed(reason) => {
+                self.start_cleanup(failed_object_error(kind, &id, reason), false)
+            }
         }
     }
 
@@ -475,23 +492,23 @@ impl<'a> Machine<'a> {
         later: String,
         object: Observation<'_>,
         now: Instant,
-    ) -> Action {
+    ) -> CreationAction {
         if self.record.was_complete() {
-            return Action::FindDuplicate(later);
+            return CreationAction::FindDuplicate(later);
         }
-        if object.state == State::Created {
-            self.record.remember(&later, Stage::Complete, now);
-            return Action::FindDuplicate(earlier);
+        if object.state == ObjectState::Created {
+            self.record.remember(&later, ObjectStage::Complete, now);
+            return CreationAction::FindDuplicate(earlier);
         }
         let until = now + STALL_TIMEOUT * (1 << self.record.predecessors.min(10));
-        self.record.remember(&earlier, Stage::Stalled { until }, now);
-        Action::FindDuplicate(later)
+        self.record.remember(&earlier, ObjectStage::Stalled { until }, now);
+        CreationAction::FindDuplicate(later)
     }
 
-    fn on_finish_error(&self, id: String, error: Status) -> Action {
-        let is_unused = self.unused.contains(&id);
+    fn on_finish_error(&self, id: String, error: Status) -> CreationAction {
+        let is_unused = self.unused_ids.contains(&id);
         match error.code() {
-            Code::AlreadyExists if self.record.was_returned() => Action::Fail(error),
+            Code::AlreadyExists if self.record.was_returned() => CreationAction::Fail(error),
             Code::AlreadyExists
                 if is_unused && self.record.creator == Some(self.context.request) =>
             {
@@ -500,43 +517,43 @@ impl<'a> Machine<'a> {
                     self.context.kind,
                     error.message()
                 );
-                Action::Delete(id, Status::internal(reason))
+                CreationAction::Delete(id, Status::internal(reason))
             }
-            Code::AlreadyExists => Action::ReportLeak(id, error),
-            _ if is_unused => Action::Delete(id, error),
-            _ if self.record.was_returned() => Action::Fail(transient(error, None)),
+            Code::AlreadyExists => CreationAction::ReportLeak(id, error),
+            _ if is_unused => CreationAction::Delete(id, error),
+            _ if self.record.was_returned() => CreationAction::Fail(to_transient(error, None)),
             // No retry can succeed, and Kubernetes would retry a transient error forever.
-            Code::InvalidArgument | Code::OutOfRange => Action::ReportLeak(id, error),
-            _ => Action::ReportLeak(id, transient(error, None)),
+            Code::InvalidArgument | Code::OutOfRange => CreationAction::ReportLeak(id, error),
+            _ => CreationAction::ReportLeak(id, to_transient(error, None)),
         }
     }
 
     /// Looks for what a failed creation has left.
-    fn clean_up(&mut self, error: Status, spends_token: bool) -> Action {
-        self.defer(error, spends_token);
-        self.phase = Phase::AfterError;
+    fn start_cleanup(&mut self, error: Status, spends_token: bool) -> CreationAction {
+        self.defer_error(error, spends_token);
+        self.phase = CallPhase::AfterError;
         self.search = None;
-        self.look_up()
+        self.lookup_action()
     }
 
-    fn defer(&mut self, error: Status, spends_token: bool) {
+    fn defer_error(&mut self, error: Status, spends_token: bool) {
         self.record.deferred_error =
             Some(DeferredError { request: self.context.request, error, spends_token });
     }
 
     /// Only remote storage needs a later call to return an error. Other storage tries again instead.
-    fn take_error(&mut self) -> Option<Status> {
+    fn take_deferred_error(&mut self) -> Option<Status> {
         let DeferredError { request, error, .. } = self.record.deferred_error.take()?;
         let is_remote_retry = self.context.lag.is_some() && request == self.context.request;
-        (self.phase == Phase::AfterError || is_remote_retry).then_some(error)
+        (self.phase == CallPhase::AfterError || is_remote_retry).then_some(error)
     }
 
     /// Records the stage of the object. A complete object never becomes incomplete again.
-    fn advance(&mut self, id: &str, object: Observation<'_>, now: Instant) -> Stage {
+    fn update_stage(&mut self, id: &str, object: Observation<'_>, now: Instant) -> ObjectStage {
         let stage = match (self.record.stage(), object.state) {
-            (Some(stage @ Stage::Returned { .. }), _) => stage,
-            (_, State::Created) => Stage::Complete,
-            (None | Some(Stage::Invisible), _) => Stage::Incomplete,
+            (Some(stage @ ObjectStage::Returned { .. }), _) => stage,
+            (_, ObjectState::Created) => ObjectStage::Complete,
+            (None | Some(ObjectStage::Invisible), _) => ObjectStage::Incomplete,
             (Some(stage), _) => stage,
         };
         self.record.remember(id, stage, now);
@@ -546,16 +563,16 @@ impl<'a> Machine<'a> {
     /// Whether the driver says that the object has never been complete.
     fn is_unusable(&self, object: Observation<'_>) -> bool {
         match object.state {
-            State::Created => false,
-            State::Unfinished => true,
-            State::Failed(_) => !self.context.is_snapshot,
+            ObjectState::Created => false,
+            ObjectState::Unfinished => true,
+            ObjectState::Failed(_) => !self.context.is_snapshot,
         }
     }
 
-    fn finish(&self, id: String) -> Action {
-        let is_new = self.phase == Phase::AfterCreation;
-        let is_unused = self.unused.contains(&id);
-        Action::Finish(
+    fn finish_action(&self, id: String) -> CreationAction {
+        let is_new = self.phase == CallPhase::AfterCreation;
+        let is_unused = self.unused_ids.contains(&id);
+        CreationAction::Finish(
             id,
             Provenance {
                 is_new,
@@ -566,8 +583,11 @@ impl<'a> Machine<'a> {
         )
     }
 
-    fn still_unfinished(&self, id: &str) -> Action {
-        Action::Fail(Status::aborted(format!("{} {id} is still being created", self.context.kind)))
+    fn still_unfinished_action(&self, id: &str) -> CreationAction {
+        CreationAction::Fail(Status::aborted(format!(
+            "{} {id} is still being created",
+            self.context.kind
+        )))
     }
 }
 

@@ -15,28 +15,28 @@ use tonic::Status;
 
 use crate::Call;
 
-const STUCK_AFTER: Duration = Duration::from_secs(120);
+const MIN_STUCK_TIMEOUT: Duration = Duration::from_secs(120);
 /// A lookup can begin after the deadline, such as in the cleanup of a failed creation.
 const MIN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The name of our part in the readiness of the plugin.
-const PART: &str = "controller calls";
+const READINESS_COMPONENT: &str = "controller calls";
 
 #[derive(Default)]
-pub(super) struct Supervisor {
+pub(super) struct MethodSupervisor {
     /// For methods that change something. None if they must not be cancelled.
     pub(super) time_limit: Option<Duration>,
-    reports: Arc<Reports>,
+    reports: Arc<SupervisorReports>,
 }
 
 #[derive(Default)]
-struct Reports {
+struct SupervisorReports {
     readiness: OnceLock<ReadinessHandle>,
     /// A description of each stuck method, the oldest first.
     stuck: Mutex<Vec<String>>,
     cancelled: AtomicU64,
 }
 
-impl Supervisor {
+impl MethodSupervisor {
     pub(super) fn report_to(&self, plugin: &Plugin) {
         let reports = Arc::clone(&self.reports);
         reports.readiness.get_or_init(|| plugin.readiness());
@@ -56,7 +56,7 @@ impl Supervisor {
     }
 
     /// Runs a method that changes nothing, and so can be cancelled at any time.
-    pub(super) async fn lookup<T>(
+    pub(super) async fn run_lookup<T>(
         &self,
         method: &str,
         subject: &str,
@@ -66,7 +66,7 @@ impl Supervisor {
         self.run(method, subject, call, Some(call.time_left().max(MIN_LOOKUP_TIMEOUT)), work).await
     }
 
-    pub(super) async fn change<T>(
+    pub(super) async fn run_change<T>(
         &self,
         method: &str,
         subject: &str,
@@ -87,12 +87,12 @@ impl Supervisor {
         let (start, what) = (Instant::now(), format!("{method}({subject})"));
         // A method that blocks its thread can only be watched from another task.
         let mut watchdog = JoinSet::new();
-        watchdog.spawn(self.watch(what.clone(), call.clone(), start));
+        watchdog.spawn(self.watch_for_stuck_method(what.clone(), call.clone(), start));
         let Some(limit) = limit else { return work.await };
         tokio::select! {
             biased;
             result = work => result,
-            () = call.overdue(start, limit) => {
+            () = call.sleep_until_overdue(start, limit) => {
                 self.reports.cancelled.fetch_add(1, Ordering::Relaxed);
                 let seconds = start.elapsed().as_secs();
                 tracing::warn!(method, subject, seconds, "cancelled a method of the driver");
@@ -102,30 +102,35 @@ impl Supervisor {
     }
 
     /// Reports a method as stuck from some time on, until this future is dropped.
-    fn watch(&self, what: String, call: Call, start: Instant) -> impl Future<Output = ()> + use<> {
+    fn watch_for_stuck_method(
+        &self,
+        what: String,
+        call: Call,
+        start: Instant,
+    ) -> impl Future<Output = ()> + use<> {
         let reports = Arc::clone(&self.reports);
-        let limit = self.time_limit.unwrap_or_default().saturating_mul(2).max(STUCK_AFTER);
+        let limit = self.time_limit.unwrap_or_default().saturating_mul(2).max(MIN_STUCK_TIMEOUT);
         // Without a time limit, the method may be a long copy, which a restart would only repeat.
         let needs_restart = self.time_limit.is_some();
         async move {
-            call.overdue(start, limit).await;
+            call.sleep_until_overdue(start, limit).await;
             let text = format!("{what} has not returned for more than {}", format_duration(limit));
             tracing::warn!("a call is stuck: {text}");
-            let _stuck = Stuck::report(reports, text, needs_restart);
+            let _stuck = StuckReport::report(reports, text, needs_restart);
             pending::<()>().await;
         }
     }
 }
 
 /// Withdraws its report when it is dropped.
-struct Stuck {
-    reports: Arc<Reports>,
+struct StuckReport {
+    reports: Arc<SupervisorReports>,
     text: String,
     needs_restart: bool,
 }
 
-impl Stuck {
-    fn report(reports: Arc<Reports>, text: String, needs_restart: bool) -> Self {
+impl StuckReport {
+    fn report(reports: Arc<SupervisorReports>, text: String, needs_restart: bool) -> Self {
         let stuck = Self { reports, text, needs_restart };
         stuck.update(|all| all.push(stuck.text.clone()));
         stuck
@@ -138,14 +143,14 @@ impl Stuck {
             return;
         };
         if self.needs_restart {
-            readiness.set(PART, oldest.map_or(Readiness::Ready, Readiness::broken));
+            readiness.set(READINESS_COMPONENT, oldest.map_or(Readiness::Ready, Readiness::broken));
         } else {
-            readiness.set_fault(PART, oldest.map(Fault::Degraded));
+            readiness.set_fault(READINESS_COMPONENT, oldest.map(Fault::Degraded));
         }
     }
 }
 
-impl Drop for Stuck {
+impl Drop for StuckReport {
     fn drop(&mut self) {
         self.update(|all| {
             if let Some(index) = all.iter().position(|text| *text == self.text) {
@@ -163,18 +168,21 @@ mod tests {
 
     /// The watchdog alone, as if the method blocked its thread.
     #[tokio::test(start_paused = true)]
-    async fn a_stuck_method_needs_a_restart_only_if_it_has_a_time_limit() {
+    async fn a_stuck_driver_method_makes_the_plugin_not_ready_only_if_it_has_a_time_limit() {
         let reason = "controller calls: attach_volume(a) has not returned for more than 2m";
         let time_limit = Some(Duration::from_secs(60));
         for (time_limit, expected) in
             [(None, Readiness::Ready), (time_limit, Readiness::broken(reason))]
         {
-            let supervisor = Supervisor { time_limit, ..Supervisor::default() };
+            let supervisor = MethodSupervisor { time_limit, ..MethodSupervisor::default() };
             let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap();
             supervisor.report_to(&plugin);
             let state = || (supervisor.reports.stuck.lock().len(), plugin.readiness().get());
-            let watch =
-                supervisor.watch("attach_volume(a)".into(), Call::default(), Instant::now());
+            let watch = supervisor.watch_for_stuck_method(
+                "attach_volume(a)".into(),
+                Call::default(),
+                Instant::now(),
+            );
             let watchdog = tokio::spawn(watch);
             sleep(Duration::from_secs(119)).await;
             assert_eq!(state(), (0, Readiness::Ready));

@@ -18,7 +18,7 @@ pub(super) struct UnconfirmedChanges {
 }
 
 /// A change in progress. Its outcome is unknown if it is dropped, which includes a panic.
-pub(super) struct Change<'a> {
+pub(super) struct ChangeGuard<'a> {
     unconfirmed: &'a UnconfirmedChanges,
     subject: Option<&'a str>,
     /// When the backend has accepted the change.
@@ -30,8 +30,8 @@ impl UnconfirmedChanges {
         Self { lag, first_call: OnceLock::new(), changes: Mutex::default() }
     }
 
-    pub(super) fn begin<'a>(&'a self, subject: &'a str) -> Change<'a> {
-        Change { unconfirmed: self, subject: Some(subject), accepted: None }
+    pub(super) fn begin<'a>(&'a self, subject: &'a str) -> ChangeGuard<'a> {
+        ChangeGuard { unconfirmed: self, subject: Some(subject), accepted: None }
     }
 
     /// How long lookups of this name or ID may still be stale.
@@ -59,14 +59,14 @@ impl UnconfirmedChanges {
     }
 }
 
-impl Change<'_> {
+impl ChangeGuard<'_> {
     /// The outcome is known.
     pub(super) fn confirm(mut self) {
         self.subject = None;
     }
 }
 
-impl Drop for Change<'_> {
+impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
         let Some(subject) = self.subject else { return };
         let mut changes = self.unconfirmed.changes.lock();

@@ -8,13 +8,13 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::backend::Backend;
+use super::backend::SimulatedCloud;
 
 pub(crate) type Result<T> = std::result::Result<T, Status>;
 pub(crate) type Map = std::collections::HashMap<String, String>;
 
 pub(crate) struct Cloud {
-    pub(crate) backend: Backend,
+    pub(crate) backend: SimulatedCloud,
     pub(crate) zone: String,
 }
 
@@ -36,7 +36,12 @@ impl Cloud {
     }
 }
 
-async fn deliver(backend: Backend, method: Method, path: String, data: Value) -> Result<Value> {
+async fn deliver(
+    backend: SimulatedCloud,
+    method: Method,
+    path: String,
+    data: Value,
+) -> Result<Value> {
     let plan = backend.plan();
     let (hanging, lost) = match method {
         Method::GET => (plan.hanging_lookup, plan.lost_response),
@@ -44,12 +49,12 @@ async fn deliver(backend: Backend, method: Method, path: String, data: Value) ->
         _ => (plan.hanging_change, plan.lost_response),
     };
     let request = format!("{method} {path} {data}");
-    sleep(backend.up_to(plan.latency)).await;
-    if backend.fails(plan.rate_limit) {
+    sleep(backend.random_duration(plan.latency)).await;
+    if backend.fault_happens(plan.rate_limit) {
         backend.log(format!("    {request}: 429"));
         return Err(http_error(429, "too many requests"));
     }
-    if backend.fails(hanging / 2.0) {
+    if backend.fault_happens(hanging / 2.0) {
         backend.log(format!("    {request}: never arrives"));
         pending::<()>().await;
     }
@@ -58,12 +63,12 @@ async fn deliver(backend: Backend, method: Method, path: String, data: Value) ->
         Ok(body) => backend.log(format!("    {request}: {body}")),
         Err(error) => backend.log(format!("    {request}: {error:?}")),
     }
-    if backend.fails(hanging / 2.0) {
+    if backend.fault_happens(hanging / 2.0) {
         backend.log(format!("    {request}: the response never arrives"));
         pending::<()>().await;
     }
-    sleep(backend.up_to(plan.latency)).await;
-    if backend.fails(lost) {
+    sleep(backend.random_duration(plan.latency)).await;
+    if backend.fault_happens(lost) {
         backend.log(format!("    {request}: the response is lost"));
         return Err(http_error(502, "bad gateway"));
     }

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::api::Method;
-use super::plan::Plan;
-use super::sidecars::STUCK;
+use super::plan::FaultPlan;
+use super::sidecars::STUCK_STATUS;
 
 type Response = Result<Value, (u16, &'static str)>;
 
@@ -20,25 +20,25 @@ type Response = Result<Value, (u16, &'static str)>;
 pub(super) const FULL_ZONE: &str = "c";
 pub(super) const ZONE_IS_FULL: &str = "zone c is full";
 
-const PAGE: usize = 50;
+const PAGE_SIZE: usize = 50;
 const ATTACH_LIMIT: usize = 3;
 
 #[derive(Clone)]
-pub(crate) struct Backend(Arc<Shared>);
+pub(crate) struct SimulatedCloud(Arc<CloudInner>);
 
-struct Shared {
-    plan: Plan,
+struct CloudInner {
+    plan: FaultPlan,
     start: Instant,
     rng: Mutex<Rng>,
-    state: Mutex<State>,
+    state: Mutex<CloudState>,
     history: Mutex<Vec<String>>,
     violation: Mutex<Option<Violation>>,
 }
 
 #[derive(Default)]
-struct State {
+struct CloudState {
     /// By ID: each version with the time at which it begins, which may be in the future.
-    items: BTreeMap<String, Vec<(Instant, Option<Item>)>>,
+    items: BTreeMap<String, Vec<(Instant, Option<CloudObject>)>>,
     /// The first response for each idempotency token.
     tokens: BTreeMap<String, Response>,
     /// By name: the token that a new process sends.
@@ -57,7 +57,7 @@ struct State {
 
 /// A volume or a snapshot.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Item {
+pub(super) struct CloudObject {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) status: &'static str,
@@ -76,28 +76,28 @@ pub(super) struct Violation {
     pub(super) history: Vec<String>,
 }
 
-impl Backend {
-    pub(super) fn new(plan: &Plan) -> Self {
+impl SimulatedCloud {
+    pub(super) fn new(plan: &FaultPlan) -> Self {
         let (state, history, violation) = Default::default();
         let (start, rng) = (Instant::now(), Mutex::new(Rng::with_seed(!plan.seed)));
-        Self(Arc::new(Shared { plan: plan.clone(), start, rng, state, history, violation }))
+        Self(Arc::new(CloudInner { plan: plan.clone(), start, rng, state, history, violation }))
     }
 
-    pub(super) fn plan(&self) -> &Plan {
+    pub(super) fn plan(&self) -> &FaultPlan {
         &self.0.plan
     }
 
-    pub(super) fn up_to(&self, longest: Duration) -> Duration {
+    pub(super) fn random_duration(&self, longest: Duration) -> Duration {
         longest.mul_f64(self.0.rng.lock().f64())
     }
 
     /// Whether a fault with this probability happens now.
-    pub(super) fn fails(&self, probability: f64) -> bool {
+    pub(super) fn fault_happens(&self, probability: f64) -> bool {
         self.0.rng.lock().f64() < probability && self.has_faults()
     }
 
     pub(super) fn has_faults(&self) -> bool {
-        self.0.start.elapsed() < self.plan().trouble
+        self.0.start.elapsed() < self.plan().fault_period
     }
 
     pub(super) fn log(&self, line: String) {
@@ -113,7 +113,7 @@ impl Backend {
         }
     }
 
-    pub(super) fn verdict(&self) -> Result<(), Violation> {
+    pub(super) fn take_violation(&self) -> Result<(), Violation> {
         self.0.violation.lock().take().map_or(Ok(()), Err)
     }
 
@@ -143,7 +143,7 @@ impl Backend {
         id: &str,
         status: &'static str,
         time: Duration,
-        change: impl FnOnce(&mut Item),
+        change: impl FnOnce(&mut CloudObject),
     ) {
         self.log(format!("{id}: {status}"));
         let mut state = self.0.state.lock();
@@ -151,8 +151,10 @@ impl Backend {
         let Some((last, Some(mut item))) = versions.last().cloned() else { return };
         let start = last.max(Instant::now());
         change(&mut item);
-        versions
-            .extend([(start, Some(Item { status, ..item.clone() })), (start + time, Some(item))]);
+        versions.extend([
+            (start, Some(CloudObject { status, ..item.clone() })),
+            (start + time, Some(item)),
+        ]);
     }
 
     pub(super) fn delete_by_hand(&self, id: &str) {
@@ -169,9 +171,14 @@ impl Backend {
 
     /// Whether a volume got the status directly after an attach or detach on the server, and still
     /// had that status at `since`. The driver then cannot see the end of its change.
-    pub(super) fn hides_change_on(&self, server: &str, status: &str, since: Instant) -> bool {
-        let is_attached = |item: &Item| item.servers.iter().any(|name| name == server);
-        let hides = |versions: &[(Instant, Option<Item>)]| match versions {
+    pub(super) fn got_stuck_right_after_change_on(
+        &self,
+        server: &str,
+        status: &str,
+        since: Instant,
+    ) -> bool {
+        let is_attached = |item: &CloudObject| item.servers.iter().any(|name| name == server);
+        let hides = |versions: &[(Instant, Option<CloudObject>)]| match versions {
             [(_, Some(before)), (done, Some(after)), later @ ..] => {
                 let mut periods = later
                     .windows(2)
@@ -188,38 +195,43 @@ impl Backend {
 
     /// Whether a volume got stuck between the driver's lookup and its request for the server, and was still
     /// stuck at `since`. The outcome of that request is unknown, because the cloud's 423 becomes UNAVAILABLE.
-    pub(super) fn has_overtaken_change_on(&self, server: &str, since: Instant) -> bool {
+    pub(super) fn got_stuck_before_request_on(&self, server: &str, since: Instant) -> bool {
         let state = self.0.state.lock();
         let is_stuck =
-            |id| state.item(id, since.elapsed()).is_some_and(|item| item.status == STUCK);
+            |id| state.item(id, since.elapsed()).is_some_and(|item| item.status == STUCK_STATUS);
         state.overtaken.iter().any(|(id, changed)| changed == server && is_stuck(id))
     }
 
     /// The item as the slowest replica shows it.
-    pub(super) fn shown(&self, id: &str) -> Option<Item> {
+    pub(super) fn object_on_slowest_replica(&self, id: &str) -> Option<CloudObject> {
         self.0.state.lock().item(id, self.plan().lookup_lag)
     }
 
     /// The items that will remain, and that the service has not reported.
-    pub(super) fn unreported(&self) -> Vec<Item> {
+    pub(super) fn unreported_objects(&self) -> Vec<CloudObject> {
         let state = self.0.state.lock();
-        state.finally().filter(|item| !state.reported.contains(&item.id)).cloned().collect()
+        state.final_objects().filter(|item| !state.reported.contains(&item.id)).cloned().collect()
     }
 
     /// Checks that the name has no item except the one that the caller knows.
-    pub(super) fn check_only(&self, name: &str, known: Option<&str>, invariant: &'static str) {
-        let is_other = |item: &Item| item.name == name && Some(&*item.id) != known;
-        self.check(!self.unreported().iter().any(is_other), invariant);
+    pub(super) fn check_no_other_object(
+        &self,
+        name: &str,
+        known: Option<&str>,
+        invariant: &'static str,
+    ) {
+        let is_other = |item: &CloudObject| item.name == name && Some(&*item.id) != known;
+        self.check(!self.unreported_objects().iter().any(is_other), invariant);
     }
 
     /// The item as it really is.
-    pub(super) fn now(&self, id: &str) -> Option<Item> {
+    pub(super) fn current_object(&self, id: &str) -> Option<CloudObject> {
         self.0.state.lock().item(id, Duration::ZERO)
     }
 
     /// The items as they will be when the cloud has finished its work.
-    pub(super) fn finally(&self) -> Vec<Item> {
-        self.0.state.lock().finally().cloned().collect()
+    pub(super) fn final_objects(&self) -> Vec<CloudObject> {
+        self.0.state.lock().final_objects().cloned().collect()
     }
 
     pub(super) fn respond(&self, method: &Method, path: &str, data: &Value) -> Response {
@@ -247,7 +259,7 @@ impl Backend {
         rng.choice([0.0, 1.0, between]).unwrap()
     }
 
-    fn create_once(&self, state: &mut State, kind: &str, data: &Value) -> Response {
+    fn create_once(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
         let token = data["token"].as_str().filter(|_| self.plan().has_tokens);
         if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
             return response.clone();
@@ -259,7 +271,7 @@ impl Backend {
         response
     }
 
-    fn create(&self, state: &mut State, kind: &str, data: &Value) -> Response {
+    fn create(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
         let (plan, is_volume) = (self.plan(), kind == "volumes");
         let name = data["name"].as_str().unwrap().to_owned();
         let first_token = state.first_tokens.entry(name.clone()).or_insert(data["token"].clone());
@@ -271,7 +283,7 @@ impl Backend {
         if plan.takes_iops_at_creation && data["iops"].as_u64() > Some(10_000) {
             return Err((400, "too many IOPS"));
         }
-        if self.fails(plan.quota) {
+        if self.fault_happens(plan.quota) {
             return Err((403, "the quota is used up"));
         }
         let mut size = data["size"].as_u64().unwrap_or_default();
@@ -283,15 +295,15 @@ impl Backend {
             size = if !is_volume || plan.ignores_restore_size { source.size } else { size };
             zone = if !is_volume || plan.restores_in_source_zone { source.zone } else { zone };
         }
-        let is_unique = state.finally().all(|item| item.name != name);
+        let is_unique = state.final_objects().all(|item| item.name != name);
         self.check(
             is_unique || plan.allows_brief_duplicates,
             "one volume or snapshot for each name",
         );
-        let item = Item {
+        let item = CloudObject {
             id: format!("{}-{:03}", &kind[..3], state.items.len()),
             name,
-            status: if self.fails(plan.failure) { "error" } else { "available" },
+            status: if self.fault_happens(plan.failure) { "error" } else { "available" },
             size,
             servers: Vec::new(),
             created: 1.0,
@@ -300,16 +312,25 @@ impl Backend {
             snapshot: data["snapshot"].clone(),
             volume: data["volume"].clone(),
         };
-        let time = self.up_to(if is_volume { plan.creation } else { plan.upload });
+        let time =
+            self.random_duration(if is_volume { plan.creation_time } else { plan.upload_time });
         Ok(state.begin(item.clone(), "creating", time, Some(item)))
     }
 
-    fn change(&self, state: &mut State, item: Item, action: &str, data: &Value) -> Response {
+    fn change(
+        &self,
+        state: &mut CloudState,
+        item: CloudObject,
+        action: &str,
+        data: &Value,
+    ) -> Response {
         let (plan, now) = (self.plan(), Instant::now());
-        let (time, mut next) = (self.up_to(plan.change), item.clone());
+        let (time, mut next) = (self.random_duration(plan.change_time), item.clone());
         let server = data["server"].as_str().unwrap_or_default().to_owned();
         let before_lookup = state.item(&item.id, plan.latency * 3);
-        if item.status == STUCK && before_lookup.is_some_and(|item| item.status != STUCK) {
+        if item.status == STUCK_STATUS
+            && before_lookup.is_some_and(|item| item.status != STUCK_STATUS)
+        {
             state.overtaken.insert((item.id.clone(), server.clone()));
         }
         match (action, item.status) {
@@ -342,7 +363,8 @@ impl Backend {
             }
             "attach" if item.servers.contains(&server) => return Err((409, "already attached")),
             "attach" => {
-                if state.finally().filter(|it| it.servers.contains(&server)).count() >= ATTACH_LIMIT
+                if state.final_objects().filter(|it| it.servers.contains(&server)).count()
+                    >= ATTACH_LIMIT
                 {
                     return Err((403, "the server has too many volumes"));
                 }
@@ -362,22 +384,23 @@ impl Backend {
         if !server.is_empty() {
             state.locked_servers.insert(server, now + time);
         }
-        let next = if !time.is_zero() && self.fails(plan.failure) { item.clone() } else { next };
+        let next =
+            if !time.is_zero() && self.fault_happens(plan.failure) { item.clone() } else { next };
         Ok(state.begin(item, status, time, Some(next)))
     }
 }
 
-impl State {
-    fn item(&self, id: &str, lag: Duration) -> Option<Item> {
+impl CloudState {
+    fn item(&self, id: &str, lag: Duration) -> Option<CloudObject> {
         let now = Instant::now();
         self.items.get(id)?.iter().rfind(|(time, _)| *time + lag <= now)?.1.clone()
     }
 
-    fn finally(&self) -> impl Iterator<Item = &Item> {
+    fn final_objects(&self) -> impl Iterator<Item = &CloudObject> {
         self.items.values().filter_map(|versions| versions.last()?.1.as_ref())
     }
 
-    fn list(&self, kind: &str, query: &Value, plan: &Plan, share_of_lag: f64) -> Value {
+    fn list(&self, kind: &str, query: &Value, plan: &FaultPlan, share_of_lag: f64) -> Value {
         // Only the first token survives a restart. For other items, the declared lag has to be true.
         let lag = |id: &str| {
             let has_first_token = self.items[id][0].1.as_ref().unwrap().has_first_token;
@@ -389,19 +412,20 @@ impl State {
         let items =
             items.filter(|item| query["name"].as_str().is_none_or(|name| item.name == name));
         let (items, page) = (Vec::from_iter(items), query["page"].as_u64().unwrap_or(1) as usize);
-        let next = (page * PAGE < items.len()).then_some(page + 1);
-        json!({"items": items.chunks(PAGE).nth(page - 1).unwrap_or_default(), "next": next})
+        let next = (page * PAGE_SIZE < items.len()).then_some(page + 1);
+        json!({"items": items.chunks(PAGE_SIZE).nth(page - 1).unwrap_or_default(), "next": next})
     }
 
     /// Gives an item a status for some time, and then replaces it. Returns what it is now.
     fn begin(
         &mut self,
-        item: Item,
+        item: CloudObject,
         status: &'static str,
         time: Duration,
-        end: Option<Item>,
+        end: Option<CloudObject>,
     ) -> Value {
-        let (now, id, meanwhile) = (Instant::now(), item.id.clone(), Item { status, ..item });
+        let (now, id, meanwhile) =
+            (Instant::now(), item.id.clone(), CloudObject { status, ..item });
         let versions = self.items.entry(id.clone()).or_default();
         versions.retain(|(time, _)| *time <= now);
         versions.extend([(now, Some(meanwhile.clone())), (now + time, end)]);

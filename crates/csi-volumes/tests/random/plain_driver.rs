@@ -9,10 +9,10 @@ use tonic::Code;
 
 use super::api::{Cloud, Map, Method, Result};
 
-pub(super) struct Plain(Cloud);
+pub(super) struct PlainDriver(Cloud);
 
 #[derive(Deserialize)]
-struct Item {
+struct CloudObject {
     id: String,
     status: String,
     size: u64,
@@ -20,31 +20,31 @@ struct Item {
     volume: Option<String>,
 }
 
-pub(super) fn service(cloud: Cloud) -> ControllerService<Plain> {
-    let service = ControllerService::new(Plain(cloud), Kind::disk(["ext4"]).multi_node());
+pub(super) fn service(cloud: Cloud) -> ControllerService<PlainDriver> {
+    let service = ControllerService::new(PlainDriver(cloud), Kind::disk(["ext4"]).multi_node());
     service.attachment().expansion().modification().snapshots()
 }
 
-fn volume(item: Item) -> Volume {
+fn to_volume(item: CloudObject) -> Volume {
     match &*item.status {
         "available" => Volume::finished(item.id, item.size),
         _ => Volume::unfinished(item.id),
     }
 }
 
-fn snapshot(item: Item) -> Snapshot {
+fn to_snapshot(item: CloudObject) -> Snapshot {
     match &*item.status {
         "available" => Snapshot::finished(item.id, item.volume.unwrap(), item.size, UNIX_EPOCH),
         _ => Snapshot::unfinished(item.id),
     }
 }
 
-impl Plain {
-    async fn send(&self, method: Method, path: &[&str], body: Value) -> Result<Item> {
+impl PlainDriver {
+    async fn send(&self, method: Method, path: &[&str], body: Value) -> Result<CloudObject> {
         self.0.send(method, path, &body, &Map::new()).await
     }
 
-    async fn get(&self, kind: &str, id: &str) -> Result<Option<Item>> {
+    async fn get(&self, kind: &str, id: &str) -> Result<Option<CloudObject>> {
         match self.send(Method::GET, &[kind, id], json!({})).await {
             Err(error) if error.code() == Code::NotFound => Ok(None),
             found => found.map(Some),
@@ -59,7 +59,7 @@ impl Plain {
 }
 
 #[tonic::async_trait]
-impl Volumes for Plain {
+impl Volumes for PlainDriver {
     type Parameters = ();
 
     async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>> {
@@ -67,13 +67,13 @@ impl Volumes for Plain {
     }
 
     async fn find_volume(&self, id: &str, _: &Call) -> Result<Option<Volume>> {
-        Ok(self.get("volumes", id).await?.map(volume))
+        Ok(self.get("volumes", id).await?.map(to_volume))
     }
 
     async fn create_volume(&self, new: &NewVolume, _: &Call) -> Result<Volume> {
         let snapshot = if let Origin::Snapshot(id) = &new.origin { Some(id) } else { None };
         let body = json!({"name": new.name, "size": new.size, "snapshot": snapshot});
-        self.send(Method::POST, &["volumes"], body).await.map(volume)
+        self.send(Method::POST, &["volumes"], body).await.map(to_volume)
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<()> {
@@ -82,7 +82,7 @@ impl Volumes for Plain {
 }
 
 #[tonic::async_trait]
-impl Attachment for Plain {
+impl Attachment for PlainDriver {
     async fn attach_volume(&self, disk: &Volume, to: &str, _: &Access, _: &Call) -> Result<Map> {
         self.send(Method::POST, &["volumes", &disk.id, "attach"], json!({"server": to})).await?;
         Ok(Map::new())
@@ -99,7 +99,7 @@ impl Attachment for Plain {
 }
 
 #[tonic::async_trait]
-impl Expansion for Plain {
+impl Expansion for PlainDriver {
     async fn expand_volume(&self, disk: &Volume, size: u64, _: &Call) -> Result<u64> {
         let path = ["volumes", &disk.id, "resize"];
         Ok(self.send(Method::POST, &path, json!({"size": size})).await?.size)
@@ -107,7 +107,7 @@ impl Expansion for Plain {
 }
 
 #[tonic::async_trait]
-impl Modification for Plain {
+impl Modification for PlainDriver {
     type Attributes = Map;
 
     async fn modify_volume(&self, disk: &Volume, speed: &Map, _: &Call) -> Result<()> {
@@ -117,7 +117,7 @@ impl Modification for Plain {
 }
 
 #[tonic::async_trait]
-impl Snapshots for Plain {
+impl Snapshots for PlainDriver {
     type SnapshotParameters = ();
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>> {
@@ -125,12 +125,12 @@ impl Snapshots for Plain {
     }
 
     async fn find_snapshot(&self, id: &str, _: &Call) -> Result<Option<Snapshot>> {
-        Ok(self.get("snapshots", id).await?.map(snapshot))
+        Ok(self.get("snapshots", id).await?.map(to_snapshot))
     }
 
     async fn create_snapshot(&self, new: &NewSnapshot, of: &Volume, _: &Call) -> Result<Snapshot> {
         let body = json!({"name": new.name, "volume": of.id});
-        self.send(Method::POST, &["snapshots"], body).await.map(snapshot)
+        self.send(Method::POST, &["snapshots"], body).await.map(to_snapshot)
     }
 
     async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<()> {

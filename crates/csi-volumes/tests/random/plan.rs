@@ -5,7 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct FaultPlan {
     pub(super) seed: u64,
     pub(super) pvcs: u64,
     /// The time limit of the sidecars.
@@ -13,14 +13,14 @@ pub(super) struct Plan {
     /// The first and the longest backoff of the sidecars.
     pub(super) backoff: [Duration; 2],
     /// Faults and restarts stop after this time.
-    pub(super) trouble: Duration,
+    pub(super) fault_period: Duration,
 
     // The longest times
     pub(super) latency: Duration,
-    pub(super) creation: Duration,
-    pub(super) upload: Duration,
+    pub(super) creation_time: Duration,
+    pub(super) upload_time: Duration,
     /// Of an attach, detach, resize or deletion after its response.
-    pub(super) change: Duration,
+    pub(super) change_time: Duration,
 
     pub(super) list_lag: Duration,
     pub(super) lookup_lag: Duration,
@@ -54,44 +54,44 @@ pub(super) struct Plan {
     pub(super) allows_brief_duplicates: bool,
 }
 
-impl Plan {
-    pub(super) fn of(seed: u64) -> Self {
+impl FaultPlan {
+    pub(super) fn from_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
-        let list_lag = seconds(rng, [0.0, 0.0, 2.0, 8.0, 40.0]);
-        let (lost, hanging) = (chance(rng), chance(rng) / 4.0);
+        let list_lag = random_seconds(rng, [0.0, 0.0, 2.0, 8.0, 40.0]);
+        let (lost, hanging) = (random_probability(rng), random_probability(rng) / 4.0);
         let plan = Self {
             seed,
             pvcs: rng.u64(1..=4),
-            timeout: seconds(rng, [10.0, 15.0, 15.0, 60.0]),
-            trouble: seconds(rng, [60.0, 300.0, 1200.0]),
-            latency: seconds(rng, [0.01, 0.1, 0.5]),
-            creation: seconds(rng, [0.0, 1.0, 8.0, 90.0]),
-            upload: seconds(rng, [0.0, 5.0, 600.0]),
-            change: seconds(rng, [0.0, 2.0, 30.0]),
+            timeout: random_seconds(rng, [10.0, 15.0, 15.0, 60.0]),
+            fault_period: random_seconds(rng, [60.0, 300.0, 1200.0]),
+            latency: random_seconds(rng, [0.01, 0.1, 0.5]),
+            creation_time: random_seconds(rng, [0.0, 1.0, 8.0, 90.0]),
+            upload_time: random_seconds(rng, [0.0, 5.0, 600.0]),
+            change_time: random_seconds(rng, [0.0, 2.0, 30.0]),
             list_lag,
-            lookup_lag: seconds(rng, [0.0, 0.0, 3.0, 20.0]).min(list_lag),
+            lookup_lag: random_seconds(rng, [0.0, 0.0, 3.0, 20.0]).min(list_lag),
             has_tokens: rng.bool(),
             locks_servers: rng.bool(),
             ignores_restore_size: rng.bool(),
-            rate_limit: chance(rng),
+            rate_limit: random_probability(rng),
             lost_response: lost,
             lost_creation: lost,
             hanging_lookup: hanging,
             hanging_change: hanging,
-            failure: chance(rng),
-            quota: chance(rng),
-            restart: chance(rng),
+            failure: random_probability(rng),
+            quota: random_probability(rng),
+            restart: random_probability(rng),
             backoff: rng
                 .choice([[1, 300], [1, 300], [1, 1800], [900, 1800]])
                 .unwrap()
                 .map(Duration::from_secs),
             remembers_refusals: rng.bool(),
             restores_in_source_zone: rng.bool(),
-            full_zone: chance(rng),
-            wrong_secret: chance(rng),
-            deleted_machine: chance(rng),
-            stuck_volume: chance(rng) * 2.0,
-            operator: chance(rng) * 3.0,
+            full_zone: random_probability(rng),
+            wrong_secret: random_probability(rng),
+            deleted_machine: random_probability(rng),
+            stuck_volume: random_probability(rng) * 2.0,
+            operator: random_probability(rng) * 3.0,
             has_replicas: rng.bool(),
             takes_iops_at_creation: rng.bool(),
             allows_brief_duplicates: false,
@@ -103,7 +103,7 @@ impl Plan {
     pub(super) fn responsive(&self) -> Self {
         Self {
             latency: Duration::from_millis(10),
-            change: Duration::ZERO,
+            change_time: Duration::ZERO,
             list_lag: Duration::ZERO,
             lookup_lag: Duration::ZERO,
             rate_limit: 0.0,
@@ -116,9 +116,9 @@ impl Plan {
 
     /// Only what the service can handle for a driver that declares nothing and ignores
     /// `new.unfinished`.
-    pub(super) fn mild(self) -> Self {
+    pub(super) fn without_remote_faults(self) -> Self {
         Self {
-            change: Duration::ZERO,
+            change_time: Duration::ZERO,
             lookup_lag: Duration::ZERO,
             has_replicas: false,
             has_tokens: false,
@@ -138,7 +138,7 @@ impl Plan {
         self.latency + if self.has_tokens { self.lookup_lag } else { self.list_lag }
     }
 
-    pub(super) fn simpler(&self) -> Vec<Self> {
+    pub(super) fn simpler_plans(&self) -> Vec<Self> {
         let changes: [fn(&mut Self); 22] = [
             |plan| plan.pvcs = (plan.pvcs - 1).max(1),
             |plan| plan.rate_limit = 0.0,
@@ -151,9 +151,9 @@ impl Plan {
             |plan| plan.lookup_lag = Duration::ZERO,
             |plan| plan.has_replicas = false,
             |plan| plan.takes_iops_at_creation = false,
-            |plan| plan.creation = Duration::ZERO,
-            |plan| plan.upload = Duration::ZERO,
-            |plan| plan.change = Duration::ZERO,
+            |plan| plan.creation_time = Duration::ZERO,
+            |plan| plan.upload_time = Duration::ZERO,
+            |plan| plan.change_time = Duration::ZERO,
             |plan| plan.locks_servers = false,
             |plan| plan.remembers_refusals = false,
             |plan| plan.restores_in_source_zone = false,
@@ -172,10 +172,10 @@ impl Plan {
     }
 }
 
-fn seconds<const N: usize>(rng: &mut Rng, choices: [f64; N]) -> Duration {
+fn random_seconds<const N: usize>(rng: &mut Rng, choices: [f64; N]) -> Duration {
     Duration::from_secs_f64(rng.choice(choices).unwrap())
 }
 
-fn chance(rng: &mut Rng) -> f64 {
+fn random_probability(rng: &mut Rng) -> f64 {
     rng.choice([0.0, 0.0, 0.05, 0.3]).unwrap()
 }

@@ -7,17 +7,17 @@ use fastrand::Rng;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use super::backend::{FULL_ZONE, Item, ZONE_IS_FULL};
+use super::backend::{CloudObject, FULL_ZONE, ZONE_IS_FULL};
 use super::controller::ZONE;
 use super::sidecars::{LONGEST_CALL, Sidecars, is_final, reported_leak, rpc};
-use crate::{MIB, map, range};
+use crate::{MIB, at_least, string_map};
 
-pub(super) const TRUE_SUCCESS: &str = "a call succeeds only when the cloud has done its work";
+pub(super) const SUCCESS_MEANS_DONE: &str = "a call succeeds only when the cloud has done its work";
 pub(super) const ONE_FOR_EACH_NAME: &str = "one volume or snapshot for each name";
 pub(super) const NO_LEAK: &str = "nothing leaks after a final error";
 
 /// The failures after which somebody corrects the VolumeAttributesClass.
-const CORRECTION: u32 = 8;
+const FAILURES_BEFORE_CORRECTION: u32 = 8;
 /// For a deletion, a spent token, a creation and a resize, each of which can outlast its call.
 const MAX_RETRIES: u32 = 8;
 
@@ -29,16 +29,16 @@ pub(super) struct Provisioning {
 
 impl Provisioning {
     /// Returns the ID in the PV. None if the PVC is deleted first, after `patience` failures.
-    pub(super) async fn run(&mut self, patience: u32) -> Option<String> {
+    pub(super) async fn run(&mut self, max_failures: u32) -> Option<String> {
         let (backend, name) = (self.sidecars.backend.clone(), self.message.name.clone());
         let plan = backend.plan();
         self.choose_zone();
         self.choose_attributes();
-        if backend.fails(plan.full_zone) {
+        if backend.fault_happens(plan.full_zone) {
             self.message.accessibility_requirements = in_zone(FULL_ZONE);
         }
-        if backend.fails(plan.wrong_secret) {
-            self.message.secrets = map("token", "wrong");
+        if backend.fault_happens(plan.wrong_secret) {
+            self.message.secrets = string_map("token", "wrong");
         }
         let (mut imported, mut retries) = (None, 0);
         let mut duplicates = Vec::new();
@@ -54,10 +54,14 @@ impl Provisioning {
             match self.sidecars.call(rpc, &name, self.message.clone()).await {
                 Ok(CreateVolumeResponse { volume }) => {
                     let id = volume?.volume_id;
-                    backend.check_only(&name, Some(&id), ONE_FOR_EACH_NAME);
+                    backend.check_no_other_object(&name, Some(&id), ONE_FOR_EACH_NAME);
                     let size = self.message.capacity_range?.required_bytes as u64;
-                    let is_ready = |item: Item| item.status == "available" && item.size >= size;
-                    backend.check(backend.now(&id).is_some_and(is_ready), TRUE_SUCCESS);
+                    let is_ready =
+                        |item: CloudObject| item.status == "available" && item.size >= size;
+                    backend.check(
+                        backend.current_object(&id).is_some_and(is_ready),
+                        SUCCESS_MEANS_DONE,
+                    );
                     // Otherwise the response is lost on its way to the PV.
                     if self.rng.u8(..5) > 0 {
                         backend.set_referenced(&id, true);
@@ -76,22 +80,23 @@ impl Provisioning {
                         _ => {}
                     }
                     self.check_error(&error);
-                    if is_final(&error) && failures >= patience {
+                    if is_final(&error) && failures >= max_failures {
                         break;
                     }
                     self.react_to(&error);
-                    retries += u32::from(failures > CORRECTION && !backend.has_faults());
+                    retries +=
+                        u32::from(failures > FAILURES_BEFORE_CORRECTION && !backend.has_faults());
                     backend.check(
                         retries <= MAX_RETRIES,
                         "a creation needs few retries after the faults",
                     );
                 }
             }
-            if imported.is_none() && backend.fails(plan.operator / 3.0) {
+            if imported.is_none() && backend.fault_happens(plan.operator / 3.0) {
                 imported = self.import().await;
             }
             self.sidecars.backoff(failures).await;
-            if failures + 1 == CORRECTION {
+            if failures + 1 == FAILURES_BEFORE_CORRECTION {
                 self.message.mutable_parameters.clear();
             }
         }
@@ -101,7 +106,7 @@ impl Provisioning {
     /// CreateVolume comes again for a used volume, as after a restore of etcd. It may differ.
     pub(super) async fn repeat(&mut self, id: &str) {
         let backend = self.sidecars.backend.clone();
-        if self.rng.bool() && backend.now(id).is_some_and(|item| item.has_first_token) {
+        if self.rng.bool() && backend.current_object(id).is_some_and(|item| item.has_first_token) {
             backend.edit(id, "renaming", Duration::ZERO, |item| item.name = "database".into());
             sleep(backend.plan().list_lag).await;
         } else if self.rng.f64() < backend.plan().failure {
@@ -115,7 +120,7 @@ impl Provisioning {
         for failures in 0..4 {
             match self.rng.u8(..6) {
                 0 => self.choose_zone(),
-                1 => self.message.capacity_range = range(1024 * MIB),
+                1 => self.message.capacity_range = at_least(1024 * MIB),
                 _ => self.choose_attributes(),
             }
             let rpc = rpc!(create_volume, InvalidArgument, AlreadyExists, Internal);
@@ -132,7 +137,7 @@ impl Provisioning {
     fn check_error(&self, error: &Status) {
         let backend = &self.sidecars.backend;
         if is_final(error) {
-            backend.check_only(&self.message.name, None, NO_LEAK);
+            backend.check_no_other_object(&self.message.name, None, NO_LEAK);
             let has_reason = error.code() == Code::InvalidArgument
                 || error.code() == Code::Internal && backend.plan().restart > 0.0;
             backend.check(
@@ -172,9 +177,9 @@ impl Provisioning {
     async fn import(&self) -> Option<String> {
         let backend = &self.sidecars.backend;
         sleep(LONGEST_CALL).await;
-        let Item { id, .. } =
-            backend.finally().into_iter().find(|item| item.name == self.message.name)?;
-        backend.shown(&id).filter(|item| item.status == "available")?;
+        let CloudObject { id, .. } =
+            backend.final_objects().into_iter().find(|item| item.name == self.message.name)?;
+        backend.object_on_slowest_replica(&id).filter(|item| item.status == "available")?;
         backend.log(format!("an operator imports {id}"));
         backend.set_referenced(&id, true);
         Some(id)
@@ -187,7 +192,8 @@ impl Provisioning {
 
     fn choose_attributes(&mut self) {
         let iops = self.rng.choice([None, None, Some("100"), Some("99999")]).unwrap();
-        self.message.mutable_parameters = iops.map(|iops| map("iops", iops)).unwrap_or_default();
+        self.message.mutable_parameters =
+            iops.map(|iops| string_map("iops", iops)).unwrap_or_default();
     }
 
     fn is_in_full_zone(&self) -> bool {

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use super::api::Cloud;
-use super::backend::Backend;
-use super::plan::Plan;
+use super::backend::SimulatedCloud;
+use super::plan::FaultPlan;
 
 /// Starts a process of the driver.
-pub(super) type Start = fn(Cloud, &Plan) -> Arc<dyn Controller>;
+pub(super) type StartDriver = fn(Cloud, &FaultPlan) -> Arc<dyn Controller>;
 type Method<Q, R> =
     for<'a> fn(
         &'a dyn Controller,
@@ -28,7 +28,7 @@ type Method<Q, R> =
 pub(super) const LONGEST_CALL: Duration = Duration::from_secs(180);
 
 /// The status of a volume that the cloud does not release for a long time.
-pub(super) const STUCK: &str = "maintenance";
+pub(super) const STUCK_STATUS: &str = "maintenance";
 
 macro_rules! rpc {
     ($method:ident $(, $code:ident)*) => {
@@ -43,13 +43,13 @@ pub(super) use rpc;
 
 #[derive(Clone)]
 pub(super) struct Sidecars {
-    pub(super) backend: Backend,
-    plan: Plan,
-    start: Start,
-    process: Arc<Mutex<Option<Process>>>,
+    pub(super) backend: SimulatedCloud,
+    plan: FaultPlan,
+    start: StartDriver,
+    process: Arc<Mutex<Option<DriverProcess>>>,
 }
 
-struct Process {
+struct DriverProcess {
     service: Arc<dyn Controller>,
     calls: JoinSet<()>,
 }
@@ -71,7 +71,7 @@ pub(super) fn reported_leak(error: &Status) -> Option<&str> {
 }
 
 impl Sidecars {
-    pub(super) fn new(backend: Backend, plan: Plan, start: Start) -> Self {
+    pub(super) fn new(backend: SimulatedCloud, plan: FaultPlan, start: StartDriver) -> Self {
         Self { backend, plan, start, process: Arc::default() }
     }
 
@@ -92,7 +92,7 @@ impl Sidecars {
         let mut request = Request::new(message);
         request.set_timeout(self.plan.timeout);
         backend.log(format!("{} {subject}", rpc.name));
-        self.with_process(|Process { service, calls }| {
+        self.with_process(|DriverProcess { service, calls }| {
             let service = Arc::clone(service);
             calls.spawn(async move {
                 let result = timeout(LONGEST_CALL, method(&*service, request)).await;
@@ -105,7 +105,7 @@ impl Sidecars {
                 _ = result.map(|result| sender.send(result));
             });
         });
-        if self.backend.fails(self.plan.restart) {
+        if self.backend.fault_happens(self.plan.restart) {
             tokio::spawn(self.clone().kill());
         }
         let start = Instant::now();
@@ -123,9 +123,9 @@ impl Sidecars {
             && self.plan == self.plan.responsive()
         {
             // A shared volume can get stuck during a change on this node, which has to wait for it.
-            let may_wait = self.backend.has_had_status(id, STUCK)
-                || self.backend.hides_change_on(node, STUCK, start)
-                || self.backend.has_overtaken_change_on(node, start);
+            let may_wait = self.backend.has_had_status(id, STUCK_STATUS)
+                || self.backend.got_stuck_right_after_change_on(node, STUCK_STATUS, start)
+                || self.backend.got_stuck_before_request_on(node, start);
             let is_quick = start.elapsed() < Duration::from_secs(2);
             self.backend.check(is_quick || may_wait, "a stuck volume delays no other volume");
         }
@@ -152,18 +152,18 @@ impl Sidecars {
         None
     }
 
-    fn with_process(&self, action: impl FnOnce(&mut Process)) {
+    fn with_process(&self, action: impl FnOnce(&mut DriverProcess)) {
         action(self.process.lock().get_or_insert_with(|| {
             let cloud = Cloud { backend: self.backend.clone(), zone: "a".into() };
-            Process { service: (self.start)(cloud, &self.plan), calls: JoinSet::new() }
+            DriverProcess { service: (self.start)(cloud, &self.plan), calls: JoinSet::new() }
         }));
     }
 
     /// Mostly in the middle of a request. The next call starts a new process.
     pub(super) async fn kill(self) {
         let longest =
-            if self.backend.fails(0.7) { self.plan.latency * 4 } else { self.plan.timeout };
-        sleep(self.backend.up_to(longest)).await;
+            if self.backend.fault_happens(0.7) { self.plan.latency * 4 } else { self.plan.timeout };
+        sleep(self.backend.random_duration(longest)).await;
         self.backend.log("the driver is killed".to_owned());
         self.process.lock().take();
     }

@@ -6,19 +6,19 @@ use csi_identity::proto::csi::v1::{
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{Attachments, MAX_NODE_WAIT, pair};
-use crate::service::objects::Object;
-use crate::service::recent_effects::Effect;
-use crate::service::{ControllerService, implemented};
+use super::{AttachmentState, MAX_NODE_WAIT, attachment_key};
+use crate::service::objects::StorageObject;
+use crate::service::recent_effects::ChangeEffect;
+use crate::service::{ControllerService, require_capability};
 use crate::{Call, Volume, Volumes};
 
 impl<V: Volumes> ControllerService<V> {
-    pub(in crate::service) async fn detach(
+    pub(in crate::service) async fn handle_unpublish_volume(
         &self,
         request: ControllerUnpublishVolumeRequest,
         call: &Call,
     ) -> Result<ControllerUnpublishVolumeResponse, Status> {
-        implemented(&self.attachment)?;
+        require_capability(&self.attachment)?;
         let ControllerUnpublishVolumeRequest { volume_id: id, node_id: node, .. } = &request;
         let is_parallel = self.kind.is_multi_node() && !node.is_empty();
         let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
@@ -26,7 +26,7 @@ impl<V: Volumes> ControllerService<V> {
         let (_node_lock, volume) = self.lock_node(id, volume, node, call).await?;
         // After NOT_FOUND, the VolumeAttachment of a deleted volume would stay.
         if let Some(volume) = volume {
-            let mut nodes = self.nodes_if_present(&volume, call).await?;
+            let mut nodes = self.find_nodes_unless_deleted(&volume, call).await?;
             let is_detached = nodes.is_empty();
             nodes.retain(|attached| attached == node || node.is_empty());
             // The driver may have the rest of an interrupted attach to remove.
@@ -38,7 +38,7 @@ impl<V: Volumes> ControllerService<V> {
                 self.track_change(node, id, change).await?;
             }
         }
-        self.attachments.forget(id, node);
+        self.attachment_state.forget(id, node);
         Ok(ControllerUnpublishVolumeResponse {})
     }
 
@@ -51,7 +51,7 @@ impl<V: Volumes> ControllerService<V> {
         is_detached: bool,
         call: &Call,
     ) -> Result<(), Status> {
-        let driver = implemented(&self.attachment)?;
+        let driver = require_capability(&self.attachment)?;
         let id = &volume.id;
         let work = async {
             match driver.detach_volume(volume, node, call).await {
@@ -64,12 +64,15 @@ impl<V: Volumes> ControllerService<V> {
             }
         };
         let confirm = async {
-            self.attachments.running_detaches.lock().insert(pair(id, node), Instant::now());
+            self.attachment_state
+                .running_detaches
+                .lock()
+                .insert(attachment_key(id, node), Instant::now());
             self.wait_for_node(id, node, false, call).await?;
-            Ok(Some((Volume::KIND, Effect::DetachedFrom(node.to_owned()))))
+            Ok(Some((Volume::KIND, ChangeEffect::DetachedFrom(node.to_owned()))))
         };
-        self.change("detach_volume", id, call, work, confirm).await?;
-        self.attachments.forget(id, node);
+        self.change_and_confirm("detach_volume", id, call, work, confirm).await?;
+        self.attachment_state.forget(id, node);
         Ok(())
     }
 
@@ -83,16 +86,16 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<Option<Volume>, Status> {
         self.unconfirmed.wait(id, call).await?;
         let halfway = call.time_left() / 2;
-        let mut pauses = call.pauses();
-        let mut found = self.find::<Volume>(id, call).await?;
+        let mut backoff = call.poll_backoff();
+        let mut found = self.find_object::<Volume>(id, call).await?;
         while found.as_ref().is_some_and(Volume::is_busy) && call.time_left() > halfway {
-            pauses.wait(format!("volume {id} is not yet idle")).await?;
-            found = self.find_with_retries(id, call, "idle", &mut pauses).await?;
+            backoff.wait(format!("volume {id} is not yet idle")).await?;
+            found = self.find_with_retries(id, call, "idle", &mut backoff).await?;
         }
         let Some(volume) = found.as_ref().filter(|volume| volume.is_busy) else { return Ok(found) };
         // Many backends refuse to detach a busy volume, and the volume may become idle anyway.
         let early = self.detach_busy(volume, node, call).await;
-        self.current(id, call).await.map_err(|error| match early {
+        self.find_idle(id, call).await.map_err(|error| match early {
             Ok(()) => error,
             Err(cause) => Status::new(
                 error.code(),
@@ -103,10 +106,10 @@ impl<V: Volumes> ControllerService<V> {
 
     /// Detaches a busy volume if it lists the node, unless that detach is running already.
     async fn detach_busy(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
-        let Attachments { nodes, last_changes, running_detaches, .. } = &self.attachments;
-        let running_since = running_detaches.lock().get(&pair(&volume.id, node)).copied();
+        let AttachmentState { nodes, last_changes, running_detaches, .. } = &self.attachment_state;
+        let running_since = running_detaches.lock().get(&attachment_key(&volume.id, node)).copied();
         let is_running = running_since.is_some_and(|since| since.elapsed() < MAX_NODE_WAIT);
-        if is_running || !self.lists(volume, node, call).await? {
+        if is_running || !self.is_attached_to(volume, node, call).await? {
             return Ok(());
         }
         // This change is not tracked, because a volume that stays stuck must not hold up its node.
@@ -118,8 +121,8 @@ impl<V: Volumes> ControllerService<V> {
             self.wait_for_last_change(node, call).await?;
         }
         // The volume may have moved while the call waited, and the backend's detach may name no node.
-        match self.find::<Volume>(&volume.id, call).await? {
-            Some(volume) if self.lists(&volume, node, call).await? => {
+        match self.find_object::<Volume>(&volume.id, call).await? {
+            Some(volume) if self.is_attached_to(&volume, node, call).await? => {
                 self.detach_from(&volume, node, false, call).await
             }
             _ => Ok(()),
@@ -127,9 +130,18 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Whether a finished volume has the node among its nodes.
-    async fn lists(&self, volume: &Volume, node: &str, call: &Call) -> Result<bool, Status> {
+    async fn is_attached_to(
+        &self,
+        volume: &Volume,
+        node: &str,
+        call: &Call,
+    ) -> Result<bool, Status> {
         Ok(volume.is_finished
-            && self.nodes_if_present(volume, call).await?.iter().any(|listed| listed == node))
+            && self
+                .find_nodes_unless_deleted(volume, call)
+                .await?
+                .iter()
+                .any(|listed| listed == node))
     }
 
     /// NOT_FOUND from a detach means success, unless the backend still lists a deleted machine.
@@ -140,8 +152,13 @@ impl<V: Volumes> ControllerService<V> {
         error: Status,
         call: &Call,
     ) -> Result<(), Status> {
-        let Some(volume) = self.current::<Volume>(id, call).await? else { return Ok(()) };
-        if self.nodes_if_present(&volume, call).await?.iter().all(|attached| attached != node) {
+        let Some(volume) = self.find_idle::<Volume>(id, call).await? else { return Ok(()) };
+        if self
+            .find_nodes_unless_deleted(&volume, call)
+            .await?
+            .iter()
+            .all(|attached| attached != node)
+        {
             return Ok(());
         }
         Err(Status::not_found(format!(

@@ -58,7 +58,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
 ];
 
 #[rustfmt::skip]
-const OTHER_VOLUMES: &[(&str, &str)] = &[
+const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a creation needs no second lookup", "REQUESTED, created a complete > finish a, done > return"),
     ("the ID was free", "call > search, id a > find a, missing > prepare, done > create 0, created a complete > finish a, InvalidArgument > delete a"),
     ("a response proves nothing", "REQUESTED, created a complete > finish a, InvalidArgument > leak a InvalidArgument"),
@@ -87,94 +87,96 @@ const SNAPSHOTS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn transitions() {
+fn the_creation_state_machine_returns_the_expected_action_for_each_event() {
     let remote = Some(Duration::from_secs(10));
-    for (table, is_snapshot, lag) in
-        [(REMOTE_VOLUMES, false, remote), (OTHER_VOLUMES, false, None), (SNAPSHOTS, true, remote)]
-    {
+    for (table, is_snapshot, lag) in [
+        (REMOTE_VOLUMES, false, remote),
+        (NON_REMOTE_VOLUMES, false, None),
+        (SNAPSHOTS, true, remote),
+    ] {
         for (title, row) in table {
-            check(title, row, is_snapshot, lag);
+            check_row(title, row, is_snapshot, lag);
         }
     }
 }
 
-fn check(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
+fn check_row(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
     let context = |other_fields| {
-        let request = Fingerprint { requisite_topology: 0, other_fields };
-        Context { kind: "object", is_snapshot, lag, request }
+        let request = RequestFingerprint { requisite_topology: 0, other_fields };
+        CallContext { kind: "object", is_snapshot, lag, request }
     };
-    let mut record = Record::default();
+    let mut record = NameRecord::default();
     let mut now = Instant::now();
-    let (mut machine, mut action) = Machine::start(&mut record, context(0));
-    for step in steps(row) {
+    let (mut machine, mut action) = CreationMachine::start(&mut record, context(0));
+    for step in expand_steps(row) {
         if let Some(seconds) = step.strip_prefix("wait ") {
             now += Duration::from_secs(seconds.parse().unwrap());
             continue;
         }
         let (input, expected) = step.split_once(" > ").unwrap();
         match input {
-            "call" => (machine, action) = Machine::start(&mut record, context(0)),
-            "other-call" => (machine, action) = Machine::start(&mut record, context(1)),
-            _ => action = machine.next(action, event(input), now),
+            "call" => (machine, action) = CreationMachine::start(&mut record, context(0)),
+            "other-call" => (machine, action) = CreationMachine::start(&mut record, context(1)),
+            _ => action = machine.next(action, parse_event(input), now),
         }
-        assert_eq!(describe(&action), expected, "{title}: after {input}");
+        assert_eq!(describe_action(&action), expected, "{title}: after {input}");
         if expected.starts_with("return") {
             machine.record.mark_returned(!is_snapshot);
         }
     }
 }
 
-fn steps(row: &str) -> Vec<&str> {
+fn expand_steps(row: &str) -> Vec<&str> {
     let expand = |step| match step {
-        "REQUESTED" => steps(REQUESTED),
-        "ACCEPTED" => steps(ACCEPTED),
-        "RESUMED" => steps(RESUMED),
-        "EXISTING" => steps(EXISTING),
-        "REFUSED" => steps(REFUSED),
-        "STALLED" => steps(STALLED),
+        "REQUESTED" => expand_steps(REQUESTED),
+        "ACCEPTED" => expand_steps(ACCEPTED),
+        "RESUMED" => expand_steps(RESUMED),
+        "EXISTING" => expand_steps(EXISTING),
+        "REFUSED" => expand_steps(REFUSED),
+        "STALLED" => expand_steps(STALLED),
         _ => vec![step],
     };
     row.split(", ").flat_map(expand).collect()
 }
 
-fn event(text: &str) -> Event<'static> {
+fn parse_event(text: &str) -> CreationEvent<'static> {
     if let Some(code) = (1..=16).map(Code::from).find(|code| format!("{code:?}") == text) {
-        return Event::Error(Status::new(code, text));
+        return CreationEvent::Error(Status::new(code, text));
     }
     match Vec::from_iter(text.split(' '))[..] {
-        ["done"] => Event::Done,
-        ["no-id"] => Event::Searched(None),
-        ["id", id] => Event::Searched(Some(id.into())),
-        ["created", id, state] => Event::Created(id.into(), observation(state)),
-        ["missing"] => Event::Found(None),
-        _ => Event::Found(Some(observation(text))),
+        ["done"] => CreationEvent::Done,
+        ["no-id"] => CreationEvent::Searched(None),
+        ["id", id] => CreationEvent::Searched(Some(id.into())),
+        ["created", id, state] => CreationEvent::Created(id.into(), parse_observation(state)),
+        ["missing"] => CreationEvent::Found(None),
+        _ => CreationEvent::Found(Some(parse_observation(text))),
     }
 }
 
-fn observation(text: &str) -> Observation<'static> {
+fn parse_observation(text: &str) -> Observation<'static> {
     let state = match text {
-        "complete" => State::Created,
-        "unfinished" | "pending" => State::Unfinished,
-        "failed" => State::Failed("broken"),
+        "complete" => ObjectState::Created,
+        "unfinished" | "pending" => ObjectState::Unfinished,
+        "failed" => ObjectState::Failed("broken"),
         _ => panic!("unknown event {text}"),
     };
     Observation { state, is_busy: text == "pending" }
 }
 
-fn describe(action: &Action) -> String {
+fn describe_action(action: &CreationAction) -> String {
     match action {
-        Action::Search => "search".into(),
-        Action::Find(id) => format!("find {id}"),
-        Action::Poll(id) => format!("poll {id}"),
-        Action::Prepare => "prepare".into(),
-        Action::Create { spent_tokens } => format!("create {spent_tokens}"),
-        Action::Finish(id, _) => format!("finish {id}"),
-        Action::Delete(id, _) => format!("delete {id}"),
-        Action::FindDuplicate(id) => format!("find-duplicate {id}"),
-        Action::DeleteDuplicate(id) => format!("delete-duplicate {id}"),
-        Action::Return => "return".into(),
-        Action::ReturnNotReady => "return-not-ready".into(),
-        Action::Fail(error) => format!("fail {:?}", error.code()),
-        Action::ReportLeak(id, error) => format!("leak {id} {:?}", error.code()),
+        CreationAction::Search => "search".into(),
+        CreationAction::Find(id) => format!("find {id}"),
+        CreationAction::Poll(id) => format!("poll {id}"),
+        CreationAction::Prepare => "prepare".into(),
+        CreationAction::Create { spent_tokens } => format!("create {spent_tokens}"),
+        CreationAction::Finish(id, _) => format!("finish {id}"),
+        CreationAction::Delete(id, _) => format!("delete {id}"),
+        CreationAction::FindDuplicate(id) => format!("find-duplicate {id}"),
+        CreationAction::DeleteDuplicate(id) => format!("delete-duplicate {id}"),
+        CreationAction::Return => "return".into(),
+        CreationAction::ReturnNotReady => "return-not-ready".into(),
+        CreationAction::Fail(error) => format!("fail {:?}", error.code()),
+        CreationAction::ReportLeak(id, error) => format!("leak {id} {:?}", error.code()),
     }
 }
