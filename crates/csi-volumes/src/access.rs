@@ -1,14 +1,16 @@
-//! One way in which a volume is used.
+//! Describes how pods use a volume: its access mode, filesystem and mount options.
 
 use std::fmt;
 
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
 
-/// One way in which a volume is used: CSI's volume capability, with defaults filled in.
+/// A requested use of a volume: its access mode, filesystem and mount options. This is CSI's volume
+/// capability, with the defaults filled in.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Access {
-    /// The access mode.
+    /// The CSI access mode, which says how many nodes may use the volume, and whether they may
+    /// write.
     pub mode: Mode,
     /// Whether pods get the raw device instead of a filesystem.
     pub is_block: bool,
@@ -19,19 +21,19 @@ pub struct Access {
 }
 
 impl Access {
-    /// Whether several nodes use the volume at once.
+    /// Returns whether the access mode lets several nodes use the volume at once.
     pub fn is_multi_node(&self) -> bool {
         use Mode::*;
         matches!(self.mode, MultiNodeReaderOnly | MultiNodeSingleWriter | MultiNodeMultiWriter)
     }
 
-    /// Whether the access mode forbids writing.
+    /// Returns whether the access mode forbids writing.
     pub fn is_read_only(&self) -> bool {
         matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
     }
 }
 
-/// A directory that one node writes to, for a unit test.
+/// The default describes a directory that one node writes to. Use it in a unit test.
 impl Default for Access {
     fn default() -> Self {
         let (is_block, fs_type, mount_options) = Default::default();

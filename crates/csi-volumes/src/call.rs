@@ -1,4 +1,5 @@
-//! What comes with each call, and how long the service may wait in it.
+//! Holds the secrets and the deadline of a gRPC call, and limits how long the service waits in the
+//! call.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,28 +12,34 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// The plugin keeps no caller waiting for longer.
+/// The longest timeout of a call, and the default if the caller sets none. The plugin keeps no
+/// caller waiting for longer.
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
+/// The delay before the first repeated lookup. Each further delay is twice as long.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest delay between two lookups while the service waits for the backend.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The secrets and the deadline of a call. Use `Call::default()` in a unit test.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Call {
-    /// The content of the Secret that the class references for this kind of call. Do not log it.
+    /// The content of the Secret that the StorageClass or VolumeSnapshotClass references for this
+    /// kind of call. Do not log it.
     pub secrets: HashMap<String, String>,
-    /// In an attach, the `volumeAttributes` of the PV. Otherwise empty.
+    /// The `volumeAttributes` of the PV during an attach. The map is empty in all other calls.
     pub volume_context: HashMap<String, String>,
     start: Instant,
     timeout: Duration,
     uninterrupted: Arc<AssertUnwindSafe<Mutex<UninterruptedWork>>>,
 }
 
-/// The uses of [`Call::uninterrupted`].
+/// The state of the [`Call::uninterrupted`] sections of one call. The clones of the call share it.
 #[derive(Default)]
 struct UninterruptedWork {
+    /// The number of uninterrupted sections that are running now.
     running: usize,
+    /// The time at which the most recent uninterrupted section ended.
     last_end: Option<Instant>,
 }
 
@@ -43,7 +50,7 @@ impl Call {
         (self.start + self.timeout).into_std()
     }
 
-    /// The time until the [deadline](Self::deadline).
+    /// Returns the time that remains until the [deadline](Self::deadline).
     pub fn time_left(&self) -> Duration {
         self.timeout.saturating_sub(self.start.elapsed())
     }
@@ -68,6 +75,8 @@ impl Call {
         work.await
     }
 
+    /// Creates a call that starts now, with the timeout from the `grpc-timeout` header of the
+    /// request.
     pub(crate) fn new(metadata: &MetadataMap, secrets: HashMap<String, String>) -> Self {
         let header = metadata.get("grpc-timeout").and_then(|value| value.to_str().ok());
         let timeout = header
@@ -76,16 +85,19 @@ impl Call {
         Self { secrets, timeout, ..Self::default() }
     }
 
-    /// How long the service may still wait. The rest of the time is for a response that says why.
+    /// Returns how much longer the service may wait in this call. The last tenth of the timeout is
+    /// kept for sending a response that says what the service was waiting for.
     pub(crate) fn max_wait(&self) -> Duration {
         self.time_left().saturating_sub(self.timeout / 10)
     }
 
+    /// Returns a new backoff for polling the backend during this call.
     pub(crate) fn poll_backoff(&self) -> PollBackoff<'_> {
         PollBackoff { call: self, next: FIRST_POLL_INTERVAL }
     }
 
-    /// Ends `limit` after `start`, or after the end of the last uninterrupted work if that is later.
+    /// Sleeps until `timeout` has passed since `start`. Uninterrupted work restarts the timeout, so
+    /// this method never returns while such work is running.
     pub(crate) async fn sleep_until_overdue(&self, start: Instant, limit: Duration) {
         let mut from = start;
         loop {
@@ -118,14 +130,16 @@ impl fmt::Debug for Call {
     }
 }
 
-/// The growing pauses between the lookups of one wait.
+/// The exponential backoff between the lookups with which a call waits for the backend.
 pub(crate) struct PollBackoff<'a> {
     call: &'a Call,
+    /// The delay before the next lookup.
     next: Duration,
 }
 
 impl PollBackoff<'_> {
-    /// Returns ABORTED with the reason if the caller is about to give up.
+    /// Sleeps until the next lookup is due. Returns ABORTED with `reason` instead if the caller is
+    /// about to give up.
     pub(crate) async fn wait(&mut self, reason: impl Into<String>) -> Result<(), Status> {
         let max_wait = self.call.max_wait();
         if max_wait.is_zero() {
@@ -137,7 +151,8 @@ impl PollBackoff<'_> {
     }
 }
 
-/// Up to eight digits and a unit, as gRPC over HTTP/2 defines it.
+/// Parses the value of a `grpc-timeout` header, which has up to eight digits and a unit, such as
+/// `15S`.
 fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {

@@ -1,4 +1,5 @@
-//! What a driver has to say about its volumes and snapshots, and what it may add.
+//! Defines the traits that a driver implements: [`Volumes`], and one trait for each optional
+//! capability.
 
 use std::collections::HashMap;
 
@@ -8,7 +9,9 @@ use tonic::Status;
 
 use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 
-/// The volumes of a driver. Methods may block, and only one method at a time changes a volume.
+/// The methods with which a driver finds, creates and deletes its volumes.
+///
+/// The methods may block, and only one method at a time changes a volume.
 ///
 /// The service cancels a lookup that is still waiting at the [deadline](Call::deadline) of its
 /// call. It cancels a method that changes something only if the storage is
@@ -80,7 +83,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// Returns the volume with this ID, or `None` if it does not exist. Must not change anything.
     ///
     /// Return `None` only if you are sure, because DeleteVolume then succeeds. An ID can be any
-    /// string. Return the same facts as `create_volume`, also after a restart. The service needs
+    /// string. Return the same values as `create_volume`, also after a restart. The service needs
     /// the size and the [origin](Volume::origin) to refuse a conflicting request for an existing
     /// name.
     ///
@@ -133,8 +136,9 @@ pub trait Volumes: Send + Sync + 'static {
         Ok(Some(name.to_owned()))
     }
 
-    /// Replaces [`volume_id`](Self::volume_id) if the ID or the search depends on the parameters or
-    /// the topology.
+    /// Returns the ID that the requested volume has, or will have. The default calls
+    /// [`volume_id`](Self::volume_id). Implement this method instead only if the ID or the search
+    /// depends on the parameters or the topology.
     ///
     /// A retry can have other [`topologies`](NewVolume::topologies), so search all zones if names
     /// are unique only within a zone. For a clone or restore, `new.size` is not final yet.
@@ -157,8 +161,9 @@ pub trait Volumes: Send + Sync + 'static {
         HashMap::new()
     }
 
-    /// Checks a use of a volume that the [`Kind`](crate::Kind) allows, for example its mount
-    /// options. `volume` is `None` before the volume is created.
+    /// Checks whether the driver supports a requested use of a volume, for example its mount
+    /// options. The service has already checked the use against the [`Kind`](crate::Kind). `volume`
+    /// is `None` before the volume is created.
     ///
     /// # Errors
     ///
@@ -175,7 +180,7 @@ pub trait Volumes: Send + Sync + 'static {
     }
 }
 
-/// Volumes that can grow.
+/// The optional capability of a driver to grow volumes.
 #[tonic::async_trait]
 pub trait Expansion: Volumes {
     /// Grows a volume, even if it is in use, and returns its size in bytes. For a disk, the Node
@@ -192,8 +197,10 @@ pub trait Expansion: Volumes {
     async fn expand_volume(&self, volume: &Volume, size: u64, call: &Call) -> Result<u64, Status>;
 }
 
-/// Snapshots of volumes. The rules of [`Volumes`] for [interrupted
-/// calls](Volumes#interrupted-calls) and [errors](Volumes#errors) apply here too.
+/// The optional capability of a driver to take, restore and delete snapshots.
+///
+/// The rules of [`Volumes`] for [interrupted calls](Volumes#interrupted-calls) and
+/// [errors](Volumes#errors) apply here too.
 #[tonic::async_trait]
 pub trait Snapshots: Volumes {
     /// The parameters of a VolumeSnapshotClass: a struct, or `()` if there are none.
@@ -239,7 +246,7 @@ pub trait Snapshots: Volumes {
     ///
     /// # Errors
     ///
-    /// The same as for [`Volumes::create_volume`]. Also NOT_FOUND if the snapshot has just been
+    /// The errors of [`Volumes::create_volume`], and NOT_FOUND if the snapshot has just been
     /// deleted.
     async fn restore_snapshot(
         &self,
@@ -263,7 +270,9 @@ pub trait Snapshots: Volumes {
         Ok(Some(name.to_owned()))
     }
 
-    /// Replaces [`snapshot_id`](Self::snapshot_id) if the ID or the search depends on the parameters.
+    /// Returns the ID that the requested snapshot has, or will have. The default calls
+    /// [`snapshot_id`](Self::snapshot_id). Implement this method instead only if the ID or the
+    /// search depends on the parameters.
     ///
     /// # Errors
     ///
@@ -278,7 +287,7 @@ pub trait Snapshots: Volumes {
     }
 }
 
-/// Volumes that are clones of other volumes.
+/// The optional capability of a driver to clone volumes.
 #[tonic::async_trait]
 pub trait Clones: Volumes {
     /// Creates a volume of `new.size` bytes with the content of another volume.
@@ -288,7 +297,7 @@ pub trait Clones: Volumes {
     ///
     /// # Errors
     ///
-    /// The same as for [`Volumes::create_volume`]. Also NOT_FOUND if the source has just been
+    /// The errors of [`Volumes::create_volume`], and NOT_FOUND if the source has just been
     /// deleted.
     async fn clone_volume(
         &self,
@@ -298,7 +307,8 @@ pub trait Clones: Volumes {
     ) -> Result<Volume, Status>;
 }
 
-/// Volumes that must be attached to a node before the node can use them.
+/// The optional capability of a driver to attach volumes to nodes. Implement it if a node can use a
+/// volume only after the volume is attached.
 #[tonic::async_trait]
 pub trait Attachment: Volumes {
     /// Attaches a volume to the node with this ID. Returns the publish context, which the Node
@@ -325,13 +335,14 @@ pub trait Attachment: Volumes {
     /// to other nodes. For [`Remote`](crate::Remote) storage, it also skips the method if the
     /// volume is not attached at all.
     ///
-    /// The volume is idle, unless it has stayed [busy](Volume::busy) for half of the call and lists the
-    /// node: a detach can end an attach that is stuck. If the backend refuses that, pass on its error.
+    /// The volume is idle, unless it has stayed [busy](Volume::busy) for half of the call and lists
+    /// the node: a detach can end an attach that is stuck. If the backend refuses that, pass on its
+    /// error.
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if the outcome is unknown. Return `Ok` if the volume is not attached, for example
-    /// because the node has been deleted.
+    /// UNAVAILABLE if the outcome is unknown. Return `Ok` if the volume is not attached, for
+    /// example because the node has been deleted.
     ///
     /// With remote storage, pass on the backend's NOT_FOUND. The call then succeeds, unless the
     /// volume's [nodes](Volume::nodes) still include the node.
@@ -377,7 +388,7 @@ pub trait Attachment: Volumes {
     }
 }
 
-/// Volumes with attributes that can change, such as their speed.
+/// The optional capability of a driver to change the attributes of a volume, such as its speed.
 #[tonic::async_trait]
 pub trait Modification: Volumes {
     /// The parameters of a VolumeAttributesClass. The service parses them like
@@ -405,7 +416,7 @@ pub trait Modification: Volumes {
     ) -> Result<(), Status>;
 }
 
-/// Storage that reports its free space.
+/// The optional capability of a driver to report the free space for new volumes.
 #[tonic::async_trait]
 pub trait Capacity: Volumes {
     /// Returns the free space for new volumes of a StorageClass, in one topology or anywhere.
@@ -428,7 +439,7 @@ pub trait Capacity: Volumes {
     ) -> Result<Space, Status>;
 }
 
-/// Volumes that can be listed.
+/// The optional capability of a driver to list all its volumes.
 #[tonic::async_trait]
 pub trait VolumeList: Volumes {
     /// Returns all volumes, in any order. CSI passes no secrets to this call.
@@ -440,7 +451,7 @@ pub trait VolumeList: Volumes {
     async fn list_volumes(&self, call: &Call) -> Result<Vec<Volume>, Status>;
 }
 
-/// Snapshots that can be listed.
+/// The optional capability of a driver to list all its snapshots.
 #[tonic::async_trait]
 pub trait SnapshotList: Snapshots {
     /// Returns all snapshots, in any order. If `volume_id` is set, you may leave out the snapshots

@@ -1,4 +1,5 @@
-//! What the volumes of a driver are, and so which sizes and uses are possible.
+//! Describes the volumes that a driver offers, and validates requested sizes and volume
+//! capabilities against that description.
 
 use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
@@ -8,10 +9,10 @@ use tonic::Status;
 use crate::Access;
 use crate::parameters::join_with_or;
 
-/// For requests without a size.
+/// The size in bytes of a new volume whose request has no required size.
 const DEFAULT_SIZE: u64 = 1 << 30;
 
-/// Sizes are signed numbers in CSI.
+/// The largest size in bytes that CSI can express, because its sizes are signed numbers.
 const MAX_CSI_SIZE: u64 = i64::MAX as u64;
 
 /// The kind of volumes that a driver offers. The service refuses each PVC that does not fit.
@@ -20,18 +21,24 @@ const MAX_CSI_SIZE: u64 = i64::MAX as u64;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Kind {
-    /// None for directories.
+    /// The supported filesystem types in lower case, with the default first. `None` if the volumes
+    /// are directories.
     file_systems: Option<Vec<String>>,
+    /// Whether PVCs may have `volumeMode: Block`.
     has_raw_block: bool,
+    /// Whether several nodes may use a volume at once.
     is_multi_node: bool,
+    /// The minimum size of a volume in bytes.
     min: u64,
+    /// The maximum size of a volume in bytes.
     max: u64,
+    /// The number of bytes of which each volume size is a multiple.
     unit: u64,
 }
 
 impl Kind {
-    /// Disks with one of these filesystems. The first filesystem is the default, also when
-    /// `csi-node` formats a disk.
+    /// Describes volumes that are disks with one of these filesystems. The first filesystem is the
+    /// default, also when `csi-node` formats a disk.
     ///
     /// Sizes are multiples of 4 KiB, and at least 16 MiB with ext4 and 300 MiB with XFS.
     pub fn disk(file_systems: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
@@ -39,7 +46,8 @@ impl Kind {
         Self { file_systems: Some(names.collect()), unit: 4096, ..Self::directory() }
     }
 
-    /// Directories or shares. The service ignores the `fsType` of a StorageClass.
+    /// Describes volumes that are directories or network shares. The service ignores the `fsType`
+    /// of a StorageClass.
     ///
     /// A layout that is safe against interruptions puts the pod's files in `ID/data`, and the size
     /// and origin in a file next to that directory. Write this file last and delete it first, and
@@ -96,7 +104,8 @@ impl Kind {
         if size >= range.required { Ok(size) } else { self.choose_size(range, size) }
     }
 
-    /// The size of a new volume that needs at least so many bytes for its content.
+    /// Chooses the size of a volume that fits `range` and the limits of this kind, and that holds
+    /// at least `content_size` bytes. Fails with OUT_OF_RANGE if no size fits.
     pub(crate) fn choose_size(&self, range: SizeRange, content: u64) -> Result<u64, Status> {
         let wanted = match range.required {
             0 => DEFAULT_SIZE.min(range.limit.min(self.max) / self.unit * self.unit),
@@ -123,8 +132,11 @@ impl Kind {
         self.file_systems.is_some()
     }
 
-    /// Fails with INVALID_ARGUMENT for a use that these volumes cannot have. `class_fs_type` counts if
-    /// the capability names no filesystem.
+    /// Converts a CSI volume capability to an [`Access`]. Fails with INVALID_ARGUMENT if this kind
+    /// of volume does not support the capability.
+    ///
+    /// `class_fs_type` is the filesystem type of the StorageClass. It applies if the capability
+    /// names no type.
     pub(crate) fn parse_capability(
         &self,
         capability: &VolumeCapability,
@@ -163,6 +175,8 @@ impl Kind {
         invalid_argument(format!("access mode {mode} does not work: {reason}; use ReadWriteOnce"))
     }
 
+    /// Returns the supported filesystem type that matches `name`, or the default type if `name` is
+    /// empty. Returns `None` if the volumes are directories.
     fn resolve_fs_type(&self, name: &str) -> Result<Option<String>, Status> {
         let Some(known) = &self.file_systems else { return Ok(None) };
         match known.iter().find(|it| name.is_empty() || it.eq_ignore_ascii_case(name)) {
@@ -190,19 +204,23 @@ pub fn smallest_size(fs_type: &str) -> Option<u64> {
     }
 }
 
-/// The bytes that an empty filesystem needs.
+/// Returns the bytes that an empty filesystem of this type needs, or 0 if there is no filesystem or
+/// the size is unknown.
 pub(crate) fn min_filesystem_size(fs_type: Option<&str>) -> u64 {
     fs_type.and_then(smallest_size).unwrap_or(0)
 }
 
-/// The sizes that a caller accepts.
+/// The range of volume sizes that a request accepts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SizeRange {
+    /// The minimum size in bytes, or 0 if the request sets none.
     required: u64,
+    /// The maximum size in bytes, or `u64::MAX` if the request sets none.
     limit: u64,
 }
 
 impl SizeRange {
+    /// Converts the capacity range of a request. Fails with INVALID_ARGUMENT for a negative size.
     pub(crate) fn parse(range: Option<CapacityRange>) -> Result<Self, Status> {
         let CapacityRange { required_bytes, limit_bytes } = range.unwrap_or_default();
         let (Ok(required), Ok(limit)) = (required_bytes.try_into(), limit_bytes.try_into()) else {
@@ -213,11 +231,14 @@ impl SizeRange {
         Ok(Self { required, limit: if limit == 0 { u64::MAX } else { limit } })
     }
 
+    /// Returns whether a volume of `size` bytes is smaller than required. Returns false for 0,
+    /// which means that the size is unknown.
     pub(crate) fn needs_more_than(self, size: u64) -> bool {
         size != 0 && size < self.required
     }
 
-    /// A size of 0 is not known, and so may fit.
+    /// Returns whether a volume of `size` bytes is within the range. Returns true for 0, which
+    /// means that the size is unknown.
     pub(crate) fn allows(self, size: u64) -> bool {
         size == 0 || (self.required..=self.limit).contains(&size)
     }

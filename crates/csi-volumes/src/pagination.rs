@@ -1,10 +1,11 @@
-//! Pages of ListVolumes and ListSnapshots.
+//! Splits the results of ListVolumes and ListSnapshots into pages.
 
 use tonic::Status;
 
-/// One page of a list, and the token for the next.
+/// Sorts `entries` by ID, and returns the page that `starting_token` selects. A `max_entries` of 0
+/// means no limit.
 ///
-/// The token has the last ID of the page, so the list may change in the meantime.
+/// A token holds the last ID of the previous page, so the list may change between two pages.
 pub(crate) fn select_page<T>(
     mut all: Vec<T>,
     id: impl Fn(&T) -> &str,

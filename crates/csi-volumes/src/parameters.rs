@@ -1,4 +1,8 @@
-//! Reads the parameters of a class, which are all text, into the driver's own type.
+//! Parses the parameters of a StorageClass, VolumeSnapshotClass or VolumeAttributesClass into the
+//! driver's own type.
+//!
+//! All parameters are strings. A serde deserializer converts them to the types of the driver's
+//! fields.
 
 use std::collections::HashMap;
 use std::fmt::{self, Display};
@@ -7,11 +11,17 @@ use serde::de::{self, DeserializeOwned, Deserializer, IntoDeserializer, Visitor}
 use serde::forward_to_deserialize_any;
 use tonic::Status;
 
-/// Keys with this prefix are Kubernetes' own, such as the name of the claim.
+/// The prefix of the parameter keys that belong to Kubernetes, such as the key for the name of the
+/// PVC.
 const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
+/// The StorageClass parameter that names the filesystem type.
 pub(crate) const FS_TYPE_KEY: &str = "csi.storage.k8s.io/fstype";
 
-/// Fails with INVALID_ARGUMENT, and names the key. `others` are keys that the caller obeys itself.
+/// Parses the parameters of a class into the driver's type `T`. Fails with INVALID_ARGUMENT and the
+/// name of the wrong key.
+///
+/// `extra_keys` are keys that the service handles itself. The error for an unknown key lists them
+/// as valid too.
 pub(crate) fn parse<T: DeserializeOwned>(
     parameters: &HashMap<String, String>,
     extra_keys: &[&str],
@@ -24,13 +34,15 @@ pub(crate) fn parse<T: DeserializeOwned>(
         .map_err(|ParameterError(reason)| Status::invalid_argument(reason))
 }
 
-/// The filesystem that a StorageClass names. The provisioner passes on only the old key, but the
-/// request for a capacity has the new one.
+/// Returns the filesystem type in the parameters of a StorageClass, or an empty string.
+///
+/// Both spellings of the key count. The provisioner passes only the old key `fstype` to
+/// CreateVolume, but GetCapacity gets the new key with the prefix.
 pub(crate) fn fs_type(parameters: &HashMap<String, String>) -> &str {
     parameters.iter().find(|(key, _)| is_fs_type_key(key)).map_or("", |(_, name)| name)
 }
 
-/// `a, b or c`
+/// Joins names for an error message, as in `a, b or c`. Returns `none` for an empty list.
 pub(crate) fn join_with_or(names: &[impl AsRef<str>]) -> String {
     let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
     match names.split_last() {
@@ -44,6 +56,7 @@ fn is_fs_type_key(key: &str) -> bool {
     key.strip_prefix(RESERVED_PREFIX).unwrap_or(key).eq_ignore_ascii_case("fstype")
 }
 
+/// The message of an error in the parameters of a class.
 #[derive(Debug)]
 struct ParameterError(String);
 
@@ -69,14 +82,16 @@ impl Display for ParameterError {
     }
 }
 
-/// All parameters.
+/// A serde deserializer for the whole parameter map of a class.
 struct ParametersDeserializer<'a> {
     entries: Vec<Parameter<'a>>,
+    /// The keys that the service handles itself. An error lists them among the expected keys.
     extra_keys: &'a [&'a str],
 }
 
 impl ParametersDeserializer<'_> {
-    /// Leaves the entries that have a field, and refuses those that would be ignored.
+    /// Keeps only the parameters that match one of the struct's `fields`. Fails for an unknown key,
+    /// which would otherwise be ignored. Keys of Kubernetes and `fstype` are never unknown.
     fn retain_fields(&mut self, fields: &[&str]) -> Result<(), ParameterError> {
         let is_known = |key: &str| {
             fields.contains(&key) || key.starts_with(RESERVED_PREFIX) || is_fs_type_key(key)
@@ -136,9 +151,11 @@ impl<'de> Deserializer<'de> for ParametersDeserializer<'_> {
     }
 }
 
-/// Adds the key to each error about a value, also to those of the driver's own types.
+/// Passes the parameters to serde one at a time, and adds the key to each error about a value. This
+/// includes the errors of the driver's own types.
 struct ParameterMapAccess<'a> {
     rest: std::vec::IntoIter<Parameter<'a>>,
+    /// The parameter whose key serde has just read, and whose value serde reads next.
     current: Option<Parameter<'a>>,
 }
 
@@ -164,7 +181,7 @@ impl<'de> de::MapAccess<'de> for ParameterMapAccess<'_> {
     }
 }
 
-/// One parameter.
+/// One key and its text. As a serde deserializer, it converts the text to the type of the field.
 #[derive(Clone, Copy)]
 struct Parameter<'a> {
     key: &'a str,
@@ -267,6 +284,8 @@ mod tests {
         Slow,
     }
 
+    /// Parses parameters that are written as `key=value` pairs between spaces. The error is the
+    /// message of the status.
     fn read<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         let entries = text.split_whitespace().filter_map(|entry| entry.split_once('='));
         let parameters = entries.map(|(key, value)| (key.into(), value.into())).collect();

@@ -1,4 +1,5 @@
-//! Keeps an ID from leading out of a driver's directory.
+//! Builds the path for a volume ID, and rejects an ID that would lead out of the driver's
+//! directory.
 
 use std::path::{Path, PathBuf};
 

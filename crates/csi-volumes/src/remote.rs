@@ -1,10 +1,10 @@
-//! Storage behind an API: its settings, and its HTTP errors.
+//! Defines the settings for storage behind an API, and converts HTTP errors to gRPC errors.
 
 use std::time::Duration;
 
 use tonic::{Code, Status};
 
-/// The bytes of a response body that an error keeps.
+/// The maximum number of bytes of an HTTP response body that are copied into an error message.
 const MAX_BODY_BYTES: usize = 512;
 
 /// The settings for storage behind an API. Pass them to
@@ -69,9 +69,9 @@ impl Remote {
     /// If the outcome of a change is unknown, the next call for that volume first waits this long.
     /// The first calls of a process also wait, because another process may have made changes.
     ///
-    /// Within the lag, lookups may go back in time. The service repeats a lookup that contradicts one
-    /// of its changes. So a change that undoes another, such as an attach right after a detach from the
-    /// same node, ends only after the lag.
+    /// Within the lag, lookups may go back in time. The service repeats a lookup that contradicts
+    /// one of its changes. So a change that undoes another, such as an attach right after a detach
+    /// from the same node, ends only after the lag.
     pub fn lag(mut self, lag: Duration) -> Self {
         self.lag = lag;
         self

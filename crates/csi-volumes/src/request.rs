@@ -1,4 +1,4 @@
-//! What a driver is asked for.
+//! Describes the volumes and snapshots that the service requests from a driver.
 
 use std::collections::HashMap;
 
@@ -20,16 +20,17 @@ pub struct NewVolume<P = ()> {
     pub size: u64,
     /// The parameters of the StorageClass.
     pub parameters: P,
-    /// The parameters of the PVC's VolumeAttributesClass, which [`attributes`](Self::attributes) parses.
+    /// The parameters of the PVC's VolumeAttributesClass, which [`attributes`](Self::attributes)
+    /// parses.
     pub mutable_parameters: HashMap<String, String>,
     /// The filesystem of a disk, in lower case. `None` for a raw block volume or a directory.
     pub fs_type: Option<String>,
-    /// Each way in which the volume will be used.
+    /// The requested uses of the volume, one for each volume capability of the request.
     pub access: Vec<Access>,
     /// The source of the volume's content.
     pub origin: Origin,
-    /// Where the volume may be created, with the preferred topology first. Empty if any topology is
-    /// fine.
+    /// The topologies in which the volume may be created, with the preferred topology first. An
+    /// empty list allows any topology.
     pub topologies: Vec<Topology>,
     /// The [unfinished](Volume::unfinished) volume that an earlier attempt has left. Continue with
     /// this volume instead of creating another.
@@ -41,7 +42,8 @@ pub struct NewVolume<P = ()> {
 }
 
 impl<P> NewVolume<P> {
-    /// An empty volume without a filesystem, for a unit test. Set the other fields as needed.
+    /// Creates a request for an empty volume without a filesystem, for a unit test. Set the other
+    /// fields as needed.
     pub fn new(name: impl Into<String>, size: u64, parameters: P) -> Self {
         Self {
             name: name.into(),
@@ -57,14 +59,16 @@ impl<P> NewVolume<P> {
         }
     }
 
-    /// Returns the attributes of the PVC's VolumeAttributesClass, or `None` if it has no attributes.
+    /// Returns the attributes of the PVC's VolumeAttributesClass, or `None` if it has no
+    /// attributes.
     ///
-    /// Pass them to a backend that takes them at creation, so that refused attributes leave no volume.
-    /// The service still calls [`modify_volume`](crate::Modification::modify_volume) afterwards.
+    /// Pass the attributes to a backend that takes them at creation, so that refused attributes
+    /// leave no volume. The service still calls
+    /// [`modify_volume`](crate::Modification::modify_volume) afterwards.
     ///
     /// # Errors
     ///
-    /// INVALID_ARGUMENT if they do not fit `A`. The service has checked that they fit
+    /// INVALID_ARGUMENT if the attributes do not fit `A`. The service has checked that they fit
     /// [`Modification::Attributes`](crate::Modification::Attributes).
     pub fn attributes<A: DeserializeOwned>(&self) -> Result<Option<A>, Status> {
         let has_attributes = !self.mutable_parameters.is_empty();
@@ -82,12 +86,13 @@ pub struct NewSnapshot<P = ()> {
     pub parameters: P,
     /// The [unfinished](Snapshot::unfinished) snapshot that an earlier attempt has left.
     pub unfinished: Option<Snapshot>,
-    /// See [`NewVolume::idempotency_token`].
+    /// A UUID for a backend that recognizes a retried request by a token. It works like
+    /// [`NewVolume::idempotency_token`].
     pub idempotency_token: String,
 }
 
 impl<P> NewSnapshot<P> {
-    /// A snapshot with this name.
+    /// Creates a request for a snapshot with this name, for a unit test.
     pub fn new(name: impl Into<String>, parameters: P) -> Self {
         Self { name: name.into(), parameters, unfinished: None, idempotency_token: String::new() }
     }

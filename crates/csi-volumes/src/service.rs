@@ -1,4 +1,7 @@
-//! The Controller service: what it can do, and the calls that need few steps.
+//! Defines [`ControllerService`] with its capabilities, and handles DeleteVolume,
+//! ValidateVolumeCapabilities and GetCapacity.
+//!
+//! `grpc` lists the handlers of all calls. The handlers share the lookups and changes in `objects`.
 
 mod attachment;
 mod attempt;
@@ -65,7 +68,7 @@ use crate::{
 /// # Locks and retries
 ///
 /// - Only one call at a time changes a volume or snapshot. A second call gets ABORTED.
-/// - Attaches and detaches wait for their turn instead, and may run while the volume is the source
+/// - Attaches and detaches wait for the lock instead, and may run while the volume is the source
 ///   of a clone or snapshot. With [`remote`](Self::remote), a multi-node volume is attached to
 ///   different nodes in parallel.
 /// - With `remote`, a retried attach, detach or expansion that is already done succeeds without
@@ -115,8 +118,12 @@ use crate::{
 #[must_use = "a service does nothing until a plugin has it"]
 pub struct ControllerService<V: Volumes> {
     driver: Arc<V>,
+    /// The sizes, filesystems and access modes that the driver supports.
     kind: Kind,
+    /// The settings that the plugin shares with its services, such as the volume locks and the
+    /// local topology.
     declared: Declared,
+    /// The settings for storage behind an API, or `None` if the storage is not remote.
     remote: Option<Remote>,
     supervisor: MethodSupervisor,
     unconfirmed: UnconfirmedChanges,
@@ -124,6 +131,8 @@ pub struct ControllerService<V: Volumes> {
     names: NameRecords,
     attachment_state: AttachmentState,
     list_cache: VolumeListCache,
+    /// The driver as an implementation of [`Expansion`], if that capability is enabled. The fields
+    /// below work in the same way for the other optional capabilities.
     expansion: Option<Arc<dyn Expansion<Parameters = V::Parameters>>>,
     snapshots: Option<Arc<dyn DynSnapshots<V>>>,
     clones: Option<Arc<dyn Clones<Parameters = V::Parameters>>>,
@@ -167,8 +176,8 @@ impl<V: Volumes> ControllerService<V> {
         Self { remote: Some(remote), ..self }
     }
 
-    /// Expands volumes. Volumes in use are expanded too, unless [`Plugin::volume_expansion`] says
-    /// otherwise.
+    /// Enables the expansion of volumes. Volumes in use are expanded too, unless
+    /// [`Plugin::volume_expansion`] says otherwise.
     pub fn expansion(self) -> Self
     where
         V: Expansion,
@@ -176,7 +185,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { expansion: Some(self.driver.clone()), ..self }
     }
 
-    /// Takes, restores and deletes snapshots.
+    /// Enables taking, restoring and deleting snapshots.
     ///
     /// ```compile_fail
     /// # use csi_volumes::{ControllerService, Kind, Volumes};
@@ -191,7 +200,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { snapshots: Some(self.driver.clone()), ..self }
     }
 
-    /// Clones volumes.
+    /// Enables the cloning of volumes.
     pub fn clones(self) -> Self
     where
         V: Clones,
@@ -199,7 +208,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { clones: Some(self.driver.clone()), ..self }
     }
 
-    /// Attaches volumes to nodes and detaches them.
+    /// Enables attaching volumes to nodes, and detaching them.
     pub fn attachment(self) -> Self
     where
         V: Attachment,
@@ -207,7 +216,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { attachment: Some(self.driver.clone()), ..self }
     }
 
-    /// Changes the attributes of volumes.
+    /// Enables changing the attributes of volumes through VolumeAttributesClasses.
     pub fn modification(self) -> Self
     where
         V: Modification,
@@ -215,7 +224,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { modification: Some(self.driver.clone()), ..self }
     }
 
-    /// Reports the free space for new volumes.
+    /// Enables GetCapacity, which reports the free space for new volumes.
     pub fn capacity(self) -> Self
     where
         V: Capacity,
@@ -223,7 +232,8 @@ impl<V: Volumes> ControllerService<V> {
         Self { capacity: Some(self.driver.clone()), ..self }
     }
 
-    /// Lists volumes, with their nodes if they are [attached](Self::attachment).
+    /// Enables ListVolumes. With [`attachment`](Self::attachment), the list includes the nodes of
+    /// each volume.
     pub fn volume_list(self) -> Self
     where
         V: VolumeList,
@@ -231,7 +241,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { volume_list: Some(self.driver.clone()), ..self }
     }
 
-    /// Serves ListSnapshots and GetSnapshot. It also enables [`snapshots`](Self::snapshots).
+    /// Enables ListSnapshots and GetSnapshot, and also enables [`snapshots`](Self::snapshots).
     pub fn snapshot_list(self) -> Self
     where
         V: SnapshotList,
@@ -239,6 +249,7 @@ impl<V: Volumes> ControllerService<V> {
         Self { snapshot_list: Some(self.driver.clone()), ..self.snapshots() }
     }
 
+    /// Returns the controller capabilities that the service advertises.
     fn capabilities(&self) -> Vec<ControllerCapability> {
         use ControllerCapability::*;
         let all = [
@@ -261,7 +272,8 @@ impl<V: Volumes> ControllerService<V> {
         all.into_iter().filter(|(_, has)| *has).map(|(capability, _)| capability).collect()
     }
 
-    /// Only a Node service that the driver has written itself can lack these.
+    /// Returns whether the plugin's Node service has a capability. Returns true if its capabilities
+    /// are unknown, which is the case unless the driver has written its own Node service.
     fn node_service_supports(&self, capability: NodeCapability) -> bool {
         self.declared.node_capabilities.as_ref().is_none_or(|all| all.contains(&capability))
     }
@@ -275,6 +287,8 @@ impl<V: Volumes> ControllerService<V> {
         Ok(DeleteVolumeResponse {})
     }
 
+    /// Handles ValidateVolumeCapabilities: confirms the request, or responds with the reason why
+    /// the volume does not support it.
     async fn handle_validate_capabilities(
         &self,
         request: ValidateVolumeCapabilitiesRequest,
@@ -307,6 +321,10 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
     }
 
+    /// Handles GetCapacity: returns the free space for a StorageClass in a topology.
+    ///
+    /// If the driver returns NOT_FOUND, the free space is 0, and the response metadata has the
+    /// reason.
     async fn handle_get_capacity(
         &self,
         request: GetCapacityRequest,
@@ -335,15 +353,19 @@ impl<V: Volumes> ControllerService<V> {
         Ok(Response::from_parts(metadata, response, Default::default()))
     }
 
-    /// A volume that callers may know of, and that the backend is not changing.
+    /// Waits until the volume with this ID is idle, and returns it. Fails if the volume is missing,
+    /// unfinished or failed.
     async fn find_usable_volume(&self, id: &str, call: &Call) -> Result<Volume, Status> {
         require_usable(id, self.find_idle(id, call).await?)
     }
 
+    /// Parses the parameters of a StorageClass into the driver's type.
     fn parse_parameters(&self, class: &HashMap<String, String>) -> Result<V::Parameters, Status> {
         parameters::parse(class, if self.kind.is_disk() { &[FS_TYPE_KEY] } else { &[] })
     }
 
+    /// Validates the volume capabilities of a request. The StorageClass parameters supply the
+    /// filesystem type if a capability has none.
     fn parse_capabilities(
         &self,
         capabilities: &[VolumeCapability],
@@ -355,6 +377,8 @@ impl<V: Volumes> ControllerService<V> {
             .collect()
     }
 
+    /// Lets the driver check each requested use of a volume. `volume` is `None` before the volume
+    /// is created.
     async fn check_access(
         &self,
         all: &[Access],
@@ -369,7 +393,10 @@ impl<V: Volumes> ControllerService<V> {
         Ok(())
     }
 
-    /// A topology may name only some of this node's segments, such as its zone.
+    /// Returns whether this process can create volumes in a topology. A driver for local volumes
+    /// can do that only in a topology that includes its node.
+    ///
+    /// The topology may name only some of the node's segments, such as its zone.
     fn can_create_in(&self, topology: &Topology) -> bool {
         self.declared.local_topology.as_ref().is_none_or(|here| {
             topology.segments.iter().all(|(key, value)| here.segments.get(key) == Some(value))
@@ -393,6 +420,8 @@ impl<V: Volumes> StorageService for ControllerService<V> {
     }
 }
 
+/// Returns the driver's implementation of an optional capability, or UNIMPLEMENTED if the
+/// capability is not enabled.
 fn require_capability<T: ?Sized>(part: &Option<Arc<T>>) -> Result<&T, Status> {
     part.as_deref().ok_or_else(|| Status::unimplemented("the driver does not have this capability"))
 }

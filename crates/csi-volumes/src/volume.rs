@@ -1,4 +1,4 @@
-//! What a driver returns: volumes, snapshots and free space.
+//! Defines the volumes, snapshots and free space that a driver returns to the service.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -25,23 +25,26 @@ pub struct Volume {
     /// Values that the Node service gets in each stage and publish call. They are visible in the
     /// PV, so they must not be secret.
     pub context: HashMap<String, String>,
-    /// Where the volume is accessible. Empty means everywhere or, for a local volume, on its node.
+    /// The topologies in which the volume is accessible. An empty list means everywhere or, for a
+    /// local volume, on its node.
     pub topologies: Vec<Topology>,
     /// The IDs of the nodes that the volume is attached to, if the driver has set them.
     pub nodes: Option<Vec<String>>,
+    /// Whether the backend is creating, deleting, attaching, detaching or resizing the volume.
     pub(crate) is_busy: bool,
+    /// The reason why the volume's creation has failed, if it has failed.
     pub(crate) failure: Option<String>,
     details: DriverDetails,
 }
 
 impl Volume {
-    /// A volume whose content is complete. Nothing is left to format or copy, even after a power
-    /// cut.
+    /// Describes a volume whose content is complete. Nothing is left to format or copy, even after
+    /// a power cut.
     pub fn finished(id: impl Into<String>, size: u64) -> Self {
         Self { is_finished: true, size, ..Self::unfinished(id) }
     }
 
-    /// A volume that the driver still has to work on, for example after an [interrupted
+    /// Describes a volume that the driver still has to work on, for example after an [interrupted
     /// call](crate::Volumes#interrupted-calls). The service calls the creating method again, with
     /// this volume in [`NewVolume::unfinished`](crate::NewVolume::unfinished).
     pub fn unfinished(id: impl Into<String>) -> Self {
@@ -59,7 +62,8 @@ impl Volume {
         }
     }
 
-    /// A volume that the backend is creating or deleting. The service waits for the result.
+    /// Describes a volume that the backend is creating or deleting. The service waits for the
+    /// result.
     ///
     /// If the volume disappears during its creation, CreateVolume returns ABORTED, and the retry
     /// creates another volume.
@@ -67,8 +71,9 @@ impl Volume {
         Self::unfinished(id).busy(true)
     }
 
-    /// A volume whose creation has failed. CreateVolume **deletes it** and returns the reason, and the
-    /// next attempt creates another volume. Never use it for a volume that may have data.
+    /// Describes a volume whose creation has failed. CreateVolume **deletes it** and returns the
+    /// reason, and the next attempt creates another volume. Never use it for a volume that may have
+    /// data.
     ///
     /// With remote storage, the service deletes only a volume that this process has requested or
     /// has seen unfinished. Otherwise the error asks the operator to delete the volume.
@@ -110,7 +115,8 @@ impl Volume {
         self
     }
 
-    /// The value of [`with_details`](Self::with_details), if it has this type.
+    /// Returns the value that was stored with [`with_details`](Self::with_details), if it has the
+    /// type `T`.
     pub fn details<T: Any>(&self) -> Option<&T> {
         self.details.0.as_ref()?.0.downcast_ref()
     }
@@ -138,6 +144,8 @@ impl Volume {
         self
     }
 
+    /// Converts the volume to its CSI message. A volume without topologies gets `local_topology`,
+    /// which is the node of a driver for local volumes.
     pub(crate) fn into_message(self, local: Option<&Topology>) -> csi::Volume {
         let is_local = self.topologies.is_empty();
         let local = local.filter(|_| is_local).cloned();
@@ -151,7 +159,8 @@ impl Volume {
     }
 }
 
-/// Only the driver reads them, so they are neither shown nor compared.
+/// A value of any type that the driver keeps with a volume. The service neither prints nor compares
+/// it.
 #[derive(Clone, Default)]
 struct DriverDetails(Option<Arc<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>>);
 
@@ -180,6 +189,8 @@ pub enum Origin {
 }
 
 impl Origin {
+    /// Converts the content source of a CreateVolume request. Returns `None` if the source is set,
+    /// but names neither a volume nor a snapshot.
     pub(crate) fn from_message(source: Option<VolumeContentSource>) -> Option<Self> {
         let Some(source) = source else { return Some(Self::Empty) };
         Some(match source.r#type? {
@@ -188,7 +199,8 @@ impl Origin {
         })
     }
 
-    /// The ID of the volume or snapshot.
+    /// Returns the ID of the source volume or snapshot, or `None` for a volume that was created
+    /// empty.
     pub fn id(&self) -> Option<&str> {
         match self {
             Self::Empty => None,
@@ -206,7 +218,7 @@ impl Origin {
     }
 }
 
-/// A snapshot that exists.
+/// A snapshot that exists in the backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Snapshot {
@@ -217,17 +229,20 @@ pub struct Snapshot {
     /// The minimum size in bytes of a volume that is restored from the snapshot, or 0 if it is
     /// unknown.
     pub size: u64,
-    /// When the snapshot was taken.
+    /// The time at which the snapshot was taken.
     pub created: SystemTime,
     /// Whether the content is complete, so that the snapshot may be restored.
     pub is_finished: bool,
+    /// Whether the snapshot's point in time is fixed, but the snapshot cannot be restored yet.
     pub(crate) is_uploading: bool,
+    /// Whether the backend has not cut the snapshot yet, or is deleting it.
     pub(crate) is_pending: bool,
+    /// The reason why the snapshot is in an error state, if it is.
     pub(crate) failure: Option<String>,
 }
 
 impl Snapshot {
-    /// A snapshot whose content is complete, even after a power cut.
+    /// Describes a snapshot whose content is complete, even after a power cut.
     pub fn finished(
         id: impl Into<String>,
         volume_id: impl Into<String>,
@@ -243,8 +258,8 @@ impl Snapshot {
         }
     }
 
-    /// A snapshot whose point in time is fixed, but that cannot be restored yet. Callers get it with
-    /// `ready_to_use` false, and may let the application write again.
+    /// Describes a snapshot whose point in time is fixed, but that cannot be restored yet. Callers
+    /// get it with `ready_to_use` false, and may let the application write again.
     pub fn uploading(
         id: impl Into<String>,
         volume_id: impl Into<String>,
@@ -258,7 +273,7 @@ impl Snapshot {
         }
     }
 
-    /// A snapshot that the driver still has to work on; see [`Volume::unfinished`].
+    /// Describes a snapshot that the driver still has to work on; see [`Volume::unfinished`].
     pub fn unfinished(id: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -272,12 +287,14 @@ impl Snapshot {
         }
     }
 
-    /// A snapshot that the backend has not cut yet, or is deleting. The service waits for the result.
+    /// Describes a snapshot that the backend has not cut yet, or is deleting. The service waits for
+    /// the result.
     pub fn pending(id: impl Into<String>) -> Self {
         Self { is_pending: true, ..Self::unfinished(id) }
     }
 
-    /// A snapshot that is in an error state. CreateSnapshot returns INTERNAL with the reason.
+    /// Describes a snapshot that is in an error state. CreateSnapshot returns INTERNAL with the
+    /// reason.
     ///
     /// The service deletes the snapshot only if it knows that no caller has the ID, because another
     /// attempt would capture another point in time. If the service cannot tell, its first response
@@ -286,7 +303,8 @@ impl Snapshot {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
 
-    /// Whether callers may see it.
+    /// Returns whether the snapshot's point in time is fixed. Only such a snapshot is shown to
+    /// callers.
     pub(crate) fn is_cut(&self) -> bool {
         self.is_finished || self.is_uploading
     }
@@ -303,7 +321,7 @@ impl Snapshot {
     }
 }
 
-/// Free space for new volumes.
+/// The free space that a driver has for new volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Space {
@@ -315,7 +333,7 @@ pub struct Space {
 }
 
 impl Space {
-    /// Reports this number of free bytes.
+    /// Creates a report of `available` free bytes.
     pub fn new(available: u64) -> Self {
         Self { available, largest_volume: None }
     }
@@ -328,7 +346,8 @@ impl Space {
     }
 }
 
-/// Storage without a limit reports the largest number that it has.
+/// Converts a size to CSI's signed type. A larger size becomes `i64::MAX`, because storage without
+/// a quota reports the largest possible number.
 pub(crate) fn to_csi_size(size: u64) -> i64 {
     size.try_into().unwrap_or(i64::MAX)
 }

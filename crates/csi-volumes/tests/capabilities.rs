@@ -1,10 +1,12 @@
-//! The capabilities that a driver may add.
+//! Tests the optional capabilities of a driver, such as expansion, snapshots and attachment.
 
 use csi_identity::ControllerCapability::{self, *};
 use csi_identity::proto::csi::v1::node_server::Node;
 
 use super::*;
 
+/// Returns the controller capabilities that the server advertises, and whether it advertises online
+/// expansion.
 async fn capabilities(server: &mut TestServer) -> (Vec<ControllerCapability>, bool) {
     let response = server.client.controller_get_capabilities(ControllerGetCapabilitiesRequest {});
     let all = response.await.unwrap().into_inner().capabilities.into_iter().map(|it| {
@@ -15,6 +17,7 @@ async fn capabilities(server: &mut TestServer) -> (Vec<ControllerCapability>, bo
     (all.collect(), format!("{:?}", client.capabilities().await.unwrap()).contains("Online"))
 }
 
+/// Calls ControllerExpandVolume to grow the volume `id-a` to `size` bytes.
 async fn expand(server: &TestServer, size: i64) -> Result<ControllerExpandVolumeResponse, Status> {
     let (volume_id, capacity_range) = ("id-a".into(), at_least(size));
     let request = ControllerExpandVolumeRequest { volume_id, capacity_range, ..Default::default() };

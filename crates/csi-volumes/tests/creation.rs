@@ -1,4 +1,5 @@
-//! CreateVolume and DeleteVolume, also when they are repeated, overlap or fail halfway.
+//! Tests CreateVolume and DeleteVolume, including calls that are repeated, overlap, or fail
+//! halfway.
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ fn request_with_capabilities(name: &str, access: &[VolumeCapability]) -> CreateV
     CreateVolumeRequest { volume_capabilities: access.to_vec(), ..create_request(name) }
 }
 
+/// Returns a CreateVolume request with the mount option `fast`, which the fake driver rejects.
 fn request_with_mount_option(name: &str) -> CreateVolumeRequest {
     let mount = MountVolume { mount_flags: vec!["fast".into()], ..Default::default() };
     let access_type = Some(AccessType::Mount(mount));

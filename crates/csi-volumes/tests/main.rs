@@ -1,4 +1,5 @@
-//! The Controller service on a socket, with a driver whose volumes are in memory.
+//! Tests the Controller service with drivers whose volumes are in memory, and defines the helpers
+//! that these tests share.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
@@ -31,6 +32,8 @@ use crate::memory_driver::{CreationFault, MemoryDriver};
 
 const MIB: i64 = 1 << 20;
 
+/// A Controller service for a [`MemoryDriver`] that runs on a Unix socket, together with a client
+/// for it.
 struct TestServer {
     driver: MemoryDriver,
     client: ControllerClient<Channel>,
@@ -39,11 +42,13 @@ struct TestServer {
 }
 
 impl TestServer {
-    /// Disks with all capabilities.
+    /// Starts a server for disk volumes with all optional capabilities.
     async fn start() -> Self {
         Self::start_with(|plugin, driver| plugin.with(service_with_all_capabilities(driver))).await
     }
 
+    /// Starts a server for the plugin that `build` returns. `build` gets an empty plugin and the
+    /// driver.
     async fn start_with(build: impl FnOnce(Plugin, MemoryDriver) -> Plugin) -> Self {
         let (driver, socket_dir) = (MemoryDriver::default(), tempfile::tempdir().unwrap());
         let plugin = build(Plugin::new("disk.acme.io", "1.2.3").unwrap(), driver.clone());
@@ -63,6 +68,7 @@ impl TestServer {
         self.client.clone().delete_volume(request).await.map(drop)
     }
 
+    /// Calls CreateSnapshot with this name for the volume with the ID `volume`.
     async fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Status> {
         let (name, source_volume_id) = (name.into(), volume.into());
         let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
@@ -76,7 +82,7 @@ fn service_with_all_capabilities(driver: MemoryDriver) -> ControllerService<Memo
     service.modification().capacity().volume_list().snapshot_list()
 }
 
-/// 32 MiB with the default file system.
+/// Returns a CreateVolume request for a 32 MiB ReadWriteOnce volume with the default filesystem.
 fn create_request(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
@@ -86,11 +92,13 @@ fn create_request(name: &str) -> CreateVolumeRequest {
     }
 }
 
+/// Returns a capacity range that requires this many bytes, and has no upper limit.
 fn at_least(required_bytes: i64) -> Option<CapacityRange> {
     Some(CapacityRange { required_bytes, limit_bytes: 0 })
 }
 
-/// `raw` for a raw block volume.
+/// Returns a volume capability with this filesystem type and access mode. The type `raw` gives a
+/// raw block volume.
 fn capability(fs_type: &str, mode: Mode) -> VolumeCapability {
     let access = match fs_type {
         "raw" => AccessType::Block(BlockVolume {}),
@@ -100,19 +108,23 @@ fn capability(fs_type: &str, mode: Mode) -> VolumeCapability {
     VolumeCapability { access_type: Some(access), access_mode }
 }
 
+/// Returns the content source for a clone of the volume with this ID.
 fn from_volume(id: &str) -> Option<VolumeContentSource> {
     Some(VolumeContentSource { r#type: Some(Type::Volume(VolumeSource { volume_id: id.into() })) })
 }
 
+/// Returns the content source for a restore of the snapshot with this ID.
 fn from_snapshot(id: &str) -> Option<VolumeContentSource> {
     let source = Type::Snapshot(SnapshotSource { snapshot_id: id.into() });
     Some(VolumeContentSource { r#type: Some(source) })
 }
 
+/// Returns a map with this one key and value.
 fn string_map(key: &str, value: &str) -> HashMap<String, String> {
     [(key.to_owned(), value.to_owned())].into()
 }
 
+/// Asserts that `result` is an error with this code, and that its message contains `text`.
 #[track_caller]
 fn assert_fails<T>(result: Result<T, Status>, code: Code, text: &str) {
     let error = result.map(drop).unwrap_err();

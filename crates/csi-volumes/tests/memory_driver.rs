@@ -1,4 +1,4 @@
-//! A driver with all capabilities. The ID of what it creates is `id-` and the name.
+//! Defines a fake driver with all capabilities, which keeps its volumes and snapshots in memory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,30 +11,40 @@ use serde::Deserialize;
 use tokio::sync::Barrier;
 use tonic::{Code, Status};
 
+/// A fake driver with all capabilities. The ID of a volume is `id-` followed by its name.
 #[derive(Clone, Default)]
 pub(crate) struct MemoryDriver(Arc<Mutex<MemoryState>>);
 
+/// The volumes and snapshots of a [`MemoryDriver`], and the failures that a test has set.
 #[derive(Default)]
 pub(crate) struct MemoryState {
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) snapshots: BTreeMap<String, Snapshot>,
-    /// Volume and node
+    /// The current attachments, each as a volume ID and a node ID.
     pub(crate) attached: Vec<(String, String)>,
+    /// The IOPS that `modify_volume` has set, by volume ID.
     pub(crate) speeds: HashMap<String, u32>,
-    /// All that the driver was asked to create.
+    /// The request of each call of `create_volume`, in order.
     pub(crate) requests: Vec<NewVolume<StorageClassParameters>>,
-    /// For the next creation.
+    /// The fault that the next creation of a volume or snapshot simulates.
     pub(crate) fault: Option<CreationFault>,
+    /// Whether every `find_volume` fails with INTERNAL.
     pub(crate) cannot_find: bool,
+    /// Whether every `delete_volume` fails with INTERNAL.
     pub(crate) cannot_delete: bool,
 }
 
+/// A way in which the fake driver misbehaves in its next creation.
 pub(crate) enum CreationFault {
+    /// The creation leaves an unfinished volume or snapshot, and returns this error code.
     FailsHalfway(Code),
+    /// The creation leaves a finished volume, but still returns this error code.
     FailsAtTheEnd(Code),
+    /// The creation returns an unfinished volume, without an error.
     StaysUnfinished,
-    /// Meets the test twice.
+    /// The creation waits twice at this barrier, so that the test can make another call in between.
     WaitsAtBarrier(Arc<Barrier>),
+    /// The creation returns a volume with another ID than `volume_id` has announced.
     ReturnsOtherId,
 }
 
@@ -44,6 +54,7 @@ pub(crate) struct StorageClassParameters {
     pub(crate) thin: bool,
 }
 
+/// The parameters of the fake driver's VolumeAttributesClass.
 #[derive(Deserialize)]
 pub(crate) struct Speed {
     iops: u32,
@@ -164,7 +175,7 @@ impl Snapshots for MemoryDriver {
         self.state().snapshots.remove(id).map(drop).ok_or_else(|| Status::internal("no snapshot"))
     }
 
-    /// Does not store the origin.
+    /// Creates the restored volume, but does not store its origin, as some backends do not.
     async fn restore_snapshot(
         &self,
         new: &NewVolume<StorageClassParameters>,

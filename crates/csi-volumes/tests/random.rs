@@ -1,13 +1,22 @@
-//! A randomized test: the example's driver on a simulated cloud, called as the sidecars call it.
+//! Runs the example's driver on a simulated cloud with random faults, and calls it as the sidecars
+//! do.
 //!
-//! The cloud is slow, lags, shows older states again, loses responses, returns 429, hangs and fails, while calls overlap and the
-//! driver is killed. Zones are full, secrets are wrong, machines are deleted, and an operator imports
-//! and renames volumes. The test checks that each name has one volume or snapshot, that nothing in use
-//! is detached or deleted, that each leak is reported, that work makes progress, and that error codes
-//! follow the specification.
+//! The cloud is slow, lags, shows older states again, loses responses, returns 429, hangs and
+//! fails. Meanwhile calls overlap, and the driver is killed. Zones are full, secrets are wrong,
+//! machines are deleted, and an operator imports and renames volumes.
 //!
-//! Time is simulated, so a seed always gives the same history. By default 200 seeds run. For more:
-//! `CLOUD_SEEDS=1-10000 cargo test --release -p csi-volumes random`.
+//! The test checks these invariants:
+//!
+//! - Each name has one volume or snapshot.
+//! - Nothing that is in use is detached or deleted.
+//! - Each leak is reported.
+//! - Work makes progress after the faults have stopped.
+//! - Error codes follow the CSI specification.
+//!
+//! Time is simulated, so a seed always gives the same history. By default, 200 seeds run. To run
+//! more:
+//!
+//! `CLOUD_SEEDS=1-10000 cargo test --release -p csi-volumes random`
 
 mod api;
 mod backend;
@@ -48,6 +57,8 @@ fn a_driver_without_remote_settings_keeps_all_invariants_on_a_slow_cloud() {
     );
 }
 
+/// Runs the simulation for each seed, and panics if any run violates an invariant. For each
+/// violated invariant, it prints one simplified history.
 fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
     let seeds = std::env::var("CLOUD_SEEDS").unwrap_or_else(|_| "1-200".to_owned());
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
@@ -67,6 +78,7 @@ fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
     assert!(failures.is_empty(), "{}", Vec::from_iter(summary).join("\n"));
 }
 
+/// Runs one simulation with simulated time, and returns the first invariant that it violates.
 fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
@@ -77,7 +89,8 @@ fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
     })
 }
 
-/// Takes faults and PVCs out of a plan as long as the same invariant is violated.
+/// Simplifies a failing plan: removes faults and PVCs as long as the same invariant is still
+/// violated.
 fn shrink(plan: FaultPlan, violation: Violation, start: StartDriver) -> (FaultPlan, Violation) {
     for simpler in plan.simpler_plans() {
         match run_plan(&simpler, start) {

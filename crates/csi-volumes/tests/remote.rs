@@ -1,4 +1,5 @@
-//! Slow storage, in the situations that the randomized test does not reach. Time is simulated.
+//! Tests slow and remote storage, in situations that the randomized test does not reach. Time is
+//! simulated.
 
 use csi_identity::VolumeExpansion;
 use csi_identity::proto::csi::v1::controller_server::Controller;

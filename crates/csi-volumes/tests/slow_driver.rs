@@ -1,4 +1,5 @@
-//! A driver with delays, for tests with simulated time, and calls to it.
+//! Defines a fake driver with configurable delays for tests with simulated time, and helpers that
+//! call its service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,38 +18,50 @@ use super::*;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 
-/// The ID of a volume is `POOL/NAME`. A creation takes two steps if the class has `steps`.
+/// A fake driver whose methods can be slow, fail, or return stale results.
+///
+/// The ID of a volume is `POOL/NAME`. A creation takes two calls if the StorageClass has the
+/// parameter `steps`.
 #[derive(Clone, Default)]
 pub(crate) struct SlowDriver(Arc<Mutex<SlowDriverState>>);
 
+/// The volumes of a [`SlowDriver`], and the settings with which a test controls its behavior.
 #[derive(Default)]
 pub(crate) struct SlowDriverState {
     pub(crate) volumes: BTreeMap<String, Volume>,
+    /// The only snapshot of the driver. A lookup returns it for any snapshot ID.
     pub(crate) snapshot: Option<Snapshot>,
-    /// How long the next calls of a method take.
+    /// The time that each call of a driver method takes, by the short name of the method.
     delays: HashMap<&'static str, Duration>,
+    /// Whether the driver runs its delays inside `Call::uninterrupted`.
     pub(crate) is_uninterrupted: bool,
+    /// The publish context that `attach_volume` returns.
     pub(crate) attach_context: HashMap<String, String>,
-    /// By name, if the backend chooses the lowest free number as the ID.
+    /// The ID of each volume by its name. If this map is set, the backend gives each new volume the
+    /// lowest free number as its ID.
     pub(crate) ids: Option<HashMap<String, String>>,
-    /// Whether a new volume is unfinished, whatever the driver was given.
+    /// Whether `create_volume` always returns an unfinished volume, even when it is called to
+    /// continue one.
     pub(crate) starts_unfinished: bool,
-    /// Whether an attach leaves the volume busy.
+    /// Whether a volume stays busy after `attach_volume`, as if the attach never ended.
     pub(crate) attaches_slowly: bool,
-    /// Whether a detach makes a busy volume idle.
+    /// Whether `detach_volume` makes a busy volume idle.
     pub(crate) detach_ends_attach: bool,
-    /// What the next lookups return instead of the current volume, the last first.
+    /// The stale results that the next calls of `find_volume` return, starting with the last entry.
     pub(crate) stale_lookups: Vec<Option<Volume>>,
-    /// For the next attaches, after they have worked.
+    /// The errors that the next calls of `attach_volume` return although they attach the volume,
+    /// starting with the last entry.
     pub(crate) attach_errors: Vec<Status>,
-    /// For each detach, which then changes nothing.
+    /// The error that every call of `detach_volume` returns instead of detaching the volume.
     pub(crate) detach_error: Option<Status>,
-    /// Where each new volume is, whatever its request says.
+    /// The zone in which the driver creates every volume, regardless of the request.
     pub(crate) zone: Option<Topology>,
-    /// What the next creation returns, although it leaves a failed volume a second later.
+    /// The error that the next `create_volume` returns. A failed volume then appears one second
+    /// later.
     pub(crate) creation_error: Option<Status>,
-    /// Whether the search for a snapshot finds nothing.
+    /// Whether the search for a snapshot by its name finds nothing, as with a stale list.
     pub(crate) has_stale_lists: bool,
+    /// The short names of the driver methods that have been called, in order.
     pub(crate) calls: Vec<&'static str>,
 }
 
@@ -59,7 +72,7 @@ impl SlowDriver {
         self.0.lock()
     }
 
-    /// With the volume `fast/a`.
+    /// Creates a driver that has one finished, detached volume: `fast/a` in zone `a`.
     pub(crate) fn with_volume() -> Self {
         let (driver, zone) =
             (Self::default(), Topology { segments: [("zone".into(), "a".into())].into() });
@@ -68,6 +81,7 @@ impl SlowDriver {
         driver
     }
 
+    /// Returns a new service for this driver, as after a restart. Its storage is not remote.
     pub(crate) fn service(&self) -> ControllerService<Self> {
         let kind = Kind::disk(["ext4"]).multi_node();
         ControllerService::new(self.clone(), kind)
@@ -77,18 +91,23 @@ impl SlowDriver {
             .volume_list()
     }
 
+    /// Returns a new service for this driver that treats the storage as remote, without any lag.
     pub(crate) fn remote_service(&self) -> ControllerService<Self> {
         self.service().remote(Remote::default().lag(Duration::ZERO))
     }
 
+    /// Makes every later call of this driver method take `time`.
     pub(crate) fn delay(&self, method: &'static str, time: Duration) {
         self.state().delays.insert(method, time);
     }
 
+    /// Returns how often this driver method has been called.
     pub(crate) fn call_count(&self, method: &str) -> usize {
         self.state().calls.iter().filter(|it| **it == method).count()
     }
 
+    /// Records a call of a driver method, and sleeps for the delay that the test has set for that
+    /// method.
     async fn simulate_call(&self, method: &'static str, call: &Call) {
         self.state().calls.push(method);
         let wait = sleep(self.state().delays.get(method).copied().unwrap_or_default());
@@ -96,6 +115,7 @@ impl SlowDriver {
         if is_uninterrupted { call.uninterrupted(wait).await } else { wait.await }
     }
 
+    /// Applies `change` to the driver's stored copy of a volume.
     fn edit_volume(&self, volume: &Volume, change: impl FnOnce(&mut Volume)) {
         change(self.state().volumes.get_mut(&volume.id).unwrap());
     }
@@ -267,10 +287,12 @@ pub(crate) fn with_15_s_timeout<T>(message: T) -> Request<T> {
     request
 }
 
+/// Returns a CreateVolume request for a volume in the pool `fast`.
 pub(crate) fn request_in_pool(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { parameters: string_map("pool", "fast"), ..create_request(name) }
 }
 
+/// Attaches a volume to a node as ReadOnlyMany, and returns the publish context.
 pub(crate) async fn attach(
     service: &impl Controller,
     id: &str,
@@ -290,12 +312,15 @@ pub(crate) async fn attach(
         .publish_context)
 }
 
+/// Detaches the volume `fast/a` from a node.
 pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), Status> {
     let (volume_id, node_id) = ("fast/a".into(), node.into());
     let message = ControllerUnpublishVolumeRequest { volume_id, node_id, ..Default::default() };
     service.controller_unpublish_volume(with_15_s_timeout(message)).await.map(drop)
 }
 
+/// Calls CreateSnapshot for the snapshot `monday` of the volume `fast/a`, and returns whether the
+/// snapshot is ready to use.
 pub(crate) async fn snapshot_and_check_ready(service: &impl Controller) -> Result<bool, Status> {
     let (name, source_volume_id) = ("monday".into(), "fast/a".into());
     let message = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };

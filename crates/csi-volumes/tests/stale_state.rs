@@ -1,4 +1,5 @@
-//! What the service must not conclude from what it remembers or cannot see. Time is simulated.
+//! Tests that the service draws no unsafe conclusion from what it remembers or cannot see. Time is
+//! simulated.
 
 use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_volumes::{Remote, Snapshot, Volume};
@@ -7,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::slow_driver::*;
 use super::*;
 
+/// Calls CreateVolume with a timeout of 15 s, and returns the ID of the volume.
 async fn create(service: &impl Controller, message: CreateVolumeRequest) -> Result<String, Status> {
     Ok(service
         .create_volume(with_15_s_timeout(message))
@@ -22,6 +24,7 @@ async fn delete(service: &impl Controller, id: &str) -> Result<(), Status> {
     service.delete_volume(with_15_s_timeout(message)).await.map(drop)
 }
 
+/// Adds or replaces a volume in the driver's backend, without calling the service.
 fn put_volume(driver: &SlowDriver, volume: Volume) {
     driver.state().volumes.insert(volume.id.clone(), volume);
 }

@@ -1,4 +1,4 @@
-//! The HTTP client for the cloud.
+//! Implements the HTTP client for the cloud's REST API.
 
 use std::time::Duration;
 
@@ -28,7 +28,11 @@ pub(crate) struct Cloud {
 }
 
 impl Cloud {
-    /// Kubernetes retries. The timeout is for the Node service, whose calls nothing else cancels.
+    /// Sends one request to the cloud, and parses its JSON response. It never retries, because
+    /// Kubernetes does.
+    ///
+    /// The request has a timeout for the sake of the Node service, whose calls nothing else
+    /// cancels.
     pub(crate) async fn send<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,

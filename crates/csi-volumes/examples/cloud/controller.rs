@@ -1,4 +1,5 @@
-//! The Controller service. Each method sends one request; none waits or checks for a repeated call.
+//! Implements the Controller service. Each method sends one request. The service does the waiting,
+//! and recognizes repeated calls.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,6 +11,7 @@ use tonic::Code;
 
 use super::api::{Cloud, Map, Method, Result};
 
+/// The topology key for the zone of a node or a volume.
 pub(crate) const ZONE: &str = "topology.example.com/zone";
 
 type NewDisk = NewVolume<Class>;
@@ -27,7 +29,7 @@ pub(crate) struct Speed {
     iops: u32,
 }
 
-/// A volume or a snapshot, as the cloud shows it.
+/// A volume or a snapshot, as the cloud's API returns it.
 #[derive(Deserialize)]
 struct Item {
     id: String,
@@ -40,12 +42,14 @@ struct Item {
     volume: Option<String>,
 }
 
+/// One page of a list from the cloud's API. `next` is the number of the next page.
 #[derive(Deserialize)]
 struct Page {
     items: Vec<Item>,
     next: Option<u32>,
 }
 
+/// Converts a volume of the cloud to the type of csi-volumes, according to its status.
 fn to_volume(item: Item) -> Volume {
     let volume = match &*item.status {
         "creating" | "deleting" => Volume::pending(item.id),
@@ -59,6 +63,7 @@ fn to_volume(item: Item) -> Volume {
     volume.nodes(item.servers).topologies(zone).origin(origin)
 }
 
+/// Converts a snapshot of the cloud to the type of csi-volumes, according to its status.
 fn to_snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
     let (volume, time) = (volume.unwrap_or_default(), Duration::from_secs_f64(created));
     match &*status {
@@ -71,12 +76,14 @@ fn to_snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot
 }
 
 impl Cloud {
+    /// Builds the Controller service for this cloud, with all capabilities that the cloud supports.
     pub(crate) fn service(self, remote: Remote) -> ControllerService<Self> {
         let kind = Kind::disk(["xfs", "ext4"]).raw_block().multi_node().size_unit(16 << 20);
         let service = ControllerService::new(self, kind).remote(remote).attachment();
         service.expansion().modification().volume_list().snapshots()
     }
 
+    /// Fetches a volume or snapshot by its ID, or returns `None` if it does not exist.
     async fn get(&self, kind: &str, id: &str, call: &Call) -> Result<Option<Item>> {
         match self.send(Method::GET, &[kind, id], &json!({}), &call.secrets).await {
             Err(error) if error.code() == Code::NotFound => Ok(None),
@@ -84,6 +91,7 @@ impl Cloud {
         }
     }
 
+    /// Fetches all pages of the volumes or snapshots that match `query`.
     async fn list(&self, kind: &str, mut query: Value, call: &Call) -> Result<Vec<Item>> {
         let mut all = Vec::new();
         loop {
@@ -94,6 +102,7 @@ impl Cloud {
         }
     }
 
+    /// Sends a request that changes something, and ignores the body of the response.
     async fn change(&self, method: Method, path: &[&str], body: Value, call: &Call) -> Result<()> {
         self.send::<Value>(method, path, &body, &call.secrets).await.map(drop)
     }

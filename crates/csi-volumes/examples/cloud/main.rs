@@ -39,7 +39,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(csi.serve(plugin.with(NodeService::new(cloud.clone())).with(cloud.service(remote))).await?)
 }
 
-/// The Node service: where an attached disk appears, and whether it may be formatted.
+/// Tells the Node service where an attached disk appears, and whether the disk may be formatted.
 #[tonic::async_trait]
 impl Storage for Cloud {
     async fn find(&self, id: &str) -> Result<Option<Source>> {

@@ -1,5 +1,5 @@
-//! A driver for shared storage. Each volume is a subdirectory of a directory that all nodes see, such
-//! as an NFS mount. Volumes support ReadWriteMany, and their size is not enforced.
+//! A driver for shared storage. Each volume is a subdirectory of a directory that all nodes see,
+//! such as an NFS mount. Volumes support ReadWriteMany, and their size is not enforced.
 //!
 //! docs/driver.md shows how to run it, and `kubernetes.yaml` deploys it.
 
@@ -35,7 +35,9 @@ async fn main() -> anyhow::Result<()> {
     Ok(args.csi.serve(plugin).await?)
 }
 
-/// `ID/data` holds the files of the pods, and `ID/size` the requested size. A volume without
+/// The shared directory, which has one subdirectory for each volume.
+///
+/// `ID/data` holds the files of the pods, and `ID/size` holds the requested size. A volume without
 /// `ID/size` is unfinished, so that file is written last and deleted first.
 #[derive(Clone)]
 struct Share {
@@ -43,7 +45,8 @@ struct Share {
 }
 
 impl Share {
-    /// Fails if the share is not mounted. Otherwise all volumes would seem to be deleted.
+    /// Returns the directory of a volume. Fails if the share is not mounted, because all volumes
+    /// would otherwise seem to be deleted.
     fn volume_dir(&self, id: &str) -> Result<PathBuf, Status> {
         if !self.root.try_exists().at(&self.root)? {
             let root = self.root.display();
@@ -53,7 +56,7 @@ impl Share {
     }
 }
 
-/// The Controller service.
+/// Finds, creates and deletes the directories of volumes for the Controller service.
 #[tonic::async_trait]
 impl Volumes for Share {
     type Parameters = ();
@@ -93,7 +96,7 @@ impl Volumes for Share {
     }
 }
 
-/// The Node service.
+/// Tells the Node service which directory to mount for a volume.
 #[tonic::async_trait]
 impl Storage for Share {
     async fn find(&self, id: &str) -> Result<Option<Source>, Status> {

@@ -1,4 +1,17 @@
-//! ControllerPublishVolume, and the locks and lookups that ControllerUnpublishVolume needs too.
+//! Handles ControllerPublishVolume, and has the locks and lookups that a detach needs too.
+//!
+//! An attach or detach takes its locks in this order:
+//!
+//! 1. A shared lock on the volume ID. It excludes a deletion, an expansion and a modification, but
+//!    not a clone or a snapshot of the volume.
+//! 2. The attachment lock of the volume. It is shared only for a multi-node volume on remote
+//!    storage, and exclusive otherwise.
+//! 3. The lock on the pair of volume and node.
+//! 4. The lock on the node, only with
+//!    [`Remote::one_call_per_node`](crate::Remote::one_call_per_node).
+//!
+//! An attach or detach can continue in the backend after its call has ended and released these
+//! locks. [`AttachmentState`] remembers such changes for later calls.
 
 mod detach;
 
@@ -19,27 +32,33 @@ use super::recent_effects::ChangeEffect;
 use super::{ControllerService, require_capability};
 use crate::{Access, Call, Volume, Volumes};
 
+/// The key-value pairs that an attach returns, and that Kubernetes passes to the Node service.
 type PublishContext = HashMap<String, String>;
 
-/// How long a node waits for an attach or detach whose call has ended.
+/// The longest time for which later calls wait for an attach or detach that the backend has not
+/// finished.
 const MAX_NODE_WAIT: Duration = Duration::from_secs(300);
 
+/// The locks for attaches and detaches, and the service's memory of those that may still be
+/// running.
 #[derive(Default)]
 pub(super) struct AttachmentState {
     volumes: Locks,
     /// On a node, or on a volume and a node.
     nodes: Locks,
-    /// By node: the volume whose attach or detach the backend may still work on, and since when.
+    /// For each node, the last attach or detach on that node, if the backend may still be running
+    /// it.
     last_changes: Mutex<HashMap<String, (String, Instant)>>,
     /// Whether `attach_volume` has ever returned a publish context. None until it has succeeded.
     has_context: Mutex<Option<bool>>,
     /// The volume and node of each attach with an unknown outcome, unless the storage is remote.
     unknown: Mutex<HashSet<[String; 2]>>,
-    /// The volume and node of each detach that the backend has accepted and not finished, and since when.
+    /// The detaches that the backend has accepted but not finished, each with its start time.
     running_detaches: Mutex<HashMap<[String; 2], Instant>>,
 }
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles ControllerPublishVolume: attaches a volume to a node.
     pub(super) async fn handle_publish_volume(
         &self,
         request: ControllerPublishVolumeRequest,
@@ -71,7 +90,7 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ControllerPublishVolumeResponse { publish_context })
     }
 
-    /// Fails with FAILED_PRECONDITION if the volume is attached.
+    /// Fails with FAILED_PRECONDITION if the volume is attached to any node.
     pub(super) async fn check_detached(&self, volume: &Volume, call: &Call) -> Result<(), Status> {
         // No caller has its ID, and the driver may be unable to look at it.
         let is_hidden = volume.state() == ObjectState::Unfinished && volume.nodes.is_none();
@@ -82,6 +101,8 @@ impl<V: Volumes> ControllerService<V> {
         nodes.first().map_or(Ok(()), |node| Err(still_attached_error(&volume.id, node)))
     }
 
+    /// Returns the IDs of the nodes that a volume is attached to. Calls the driver only if the
+    /// volume does not list its nodes.
     pub(super) async fn find_nodes(
         &self,
         volume: &Volume,
@@ -105,7 +126,8 @@ impl<V: Volumes> ControllerService<V> {
         self.repeat_while_stale(Volume::KIND, id, call, look_up, contradicts).await
     }
 
-    /// A volume that has just been deleted has no nodes.
+    /// Returns the IDs of the nodes that a volume is attached to, or an empty list if the volume
+    /// has just been deleted.
     async fn find_nodes_unless_deleted(
         &self,
         volume: &Volume,
@@ -120,7 +142,10 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// The driver gets a repeated call too, because only it knows the publish context.
+    /// Attaches a volume on storage that is not remote, and returns the driver's publish context.
+    ///
+    /// The driver is called even if the volume is already attached, because only the driver knows
+    /// the publish context.
     async fn attach_directly(
         &self,
         volume: &Volume,
@@ -152,6 +177,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
+    /// Attaches a volume on remote storage unless it is already attached, waits until the backend
+    /// shows the attachment, and returns the publish context.
     async fn attach_remote(
         &self,
         mut volume: Volume,
@@ -185,7 +212,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Waits until the node has the volume, or does not have it. None if the volume is gone.
+    /// Polls until the volume is idle and is attached to `node`, or is detached from it if
+    /// `expects_attached` is false. Returns the volume, or `None` if it has been deleted.
     async fn wait_for_node(
         &self,
         id: &str,
@@ -213,8 +241,11 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Clones and snapshots may continue. Other attaches and detaches wait for their turn, because
-    /// Kubernetes makes them for many nodes at once, and doubles its backoff after each ABORTED.
+    /// Takes the locks on a volume for an attach or detach. Clones and snapshots of the volume may
+    /// continue meanwhile.
+    ///
+    /// The call waits for other attaches and detaches instead of failing. Kubernetes sends them for
+    /// many nodes at once, and doubles its backoff after each ABORTED.
     async fn lock_attachment(
         &self,
         id: &str,
@@ -232,8 +263,10 @@ impl<V: Volumes> ControllerService<V> {
         Ok([unchanged, volume, pair])
     }
 
-    /// Takes the idle volume, and returns it with the node's lock if the driver needs that lock. While
-    /// the call waits for the volume, the node stays free for other volumes.
+    /// Locks the node if the driver allows only one call per node, and returns the lock with an
+    /// up-to-date copy of the volume. `volume` must be idle.
+    ///
+    /// The node is not locked while the call waits for a busy volume, so other volumes can use it.
     async fn lock_node(
         &self,
         id: &str,
@@ -270,7 +303,10 @@ impl<V: Volumes> ControllerService<V> {
         self.remote.as_ref().is_some_and(|remote| remote.has_one_call_per_node)
     }
 
-    /// Runs an attach or detach, which can continue in the backend after its call has ended.
+    /// Runs an attach or detach, and remembers it for the node if its outcome stays unknown.
+    ///
+    /// The change can continue in the backend after its call has ended. If the driver allows only
+    /// one call per node, the next call for that node must wait for the change.
     async fn track_change<R>(
         &self,
         node: &str,
@@ -294,7 +330,10 @@ impl<V: Volumes> ControllerService<V> {
         result
     }
 
-    /// Waits for the end of the last change on a node. One stuck volume must not block the node forever.
+    /// Waits until the backend has finished the last attach or detach on a node.
+    ///
+    /// A change older than [`MAX_NODE_WAIT`] is ignored, so that one stuck volume cannot block the
+    /// node forever.
     async fn wait_for_last_change(&self, node: &str, call: &Call) -> Result<(), Status> {
         let last_changes = &self.attachment_state.last_changes;
         let last = last_changes.lock().get(node).cloned();
@@ -311,7 +350,8 @@ impl<V: Volumes> ControllerService<V> {
 }
 
 impl AttachmentState {
-    /// Forgets the unfinished changes of a volume on a node, because the volume is detached.
+    /// Forgets any unfinished attach or detach of a volume on a node. Call this after the volume is
+    /// detached from the node.
     fn forget(&self, id: &str, node: &str) {
         self.unknown.lock().remove(&attachment_key(id, node));
         self.running_detaches.lock().remove(&attachment_key(id, node));
@@ -322,7 +362,8 @@ fn attachment_key(id: &str, node: &str) -> [String; 2] {
     [id.to_owned(), node.to_owned()]
 }
 
-/// Adds the attributes of the PV. What the driver has just found is newer.
+/// Adds the `volumeAttributes` of the PV to the context of a volume. Values that the driver has
+/// just returned are newer, and are kept.
 fn with_pv_attributes(mut volume: Volume, call: &Call) -> Volume {
     for (key, value) in &call.volume_context {
         volume.context.entry(key.clone()).or_insert_with(|| value.clone());

@@ -1,4 +1,8 @@
-//! One CreateVolume or CreateSnapshot call: runs the actions of the state machine.
+//! Runs one CreateVolume or CreateSnapshot call by executing the actions of the state machine.
+//!
+//! The [`CreationMachine`] makes all decisions. This module does the I/O: it takes the locks, calls
+//! the driver, and passes each result back as an event. The call keeps every lock until it ends,
+//! because the state machine relies on that when it deletes an object.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -18,21 +22,26 @@ use super::state_machine::{
 use crate::call::PollBackoff;
 use crate::{Call, Volumes};
 
-/// The steps in which the creations of volumes and snapshots differ.
+/// The steps of a creation that differ between a volume and a snapshot. `T` is the created object.
 #[tonic::async_trait]
 pub(super) trait CreateRequest<T>: Send {
+    /// Returns hashes of the request, which tell a retry from another request for the same name.
     fn fingerprint(&self) -> RequestFingerprint;
-    /// Returns the ID that the object has, or will have.
+    /// Calls the driver to get the ID that the object with the requested name has, or will have.
     async fn search(&self) -> Result<Option<String>, Status>;
-    /// Checks that the request is possible, and looks up its source.
+    /// Checks that the object can be created, and looks up the volume or snapshot to copy from.
     async fn prepare(&mut self) -> Result<(), Status>;
+    /// Calls the driver to create the object, or to continue with the `unfinished` object.
     async fn create(&mut self, unfinished: Option<T>, token: String) -> Result<T, Status>;
-    /// Completes the object. Returns ALREADY_EXISTS if the object does not fit the request.
+    /// Compares a created object with the request, and applies the requested size and attributes.
+    /// Returns ALREADY_EXISTS if the object does not fit the request.
     async fn finish(&self, object: &mut T, provenance: Provenance) -> Result<(), Status>;
 }
 
 impl<V: Volumes> ControllerService<V> {
-    /// Returns the object with this name, and creates it if necessary. A snapshot may have failed.
+    /// Returns the volume or snapshot with this name, and creates it if it does not exist.
+    ///
+    /// A returned snapshot may be in a failed state.
     pub(super) async fn find_or_create<T: StorageObject>(
         &self,
         name: &str,
@@ -112,23 +121,27 @@ impl<V: Volumes> ControllerService<V> {
     }
 }
 
-/// Hashes fields of a request for its [`Fingerprint`].
+/// Hashes the fields and the maps of a request for its [`RequestFingerprint`]. The order of the
+/// entries in a map does not matter.
 pub(super) fn hash(fields: impl Hash, maps: &[&HashMap<String, String>]) -> u64 {
     let sorted: Vec<_> = maps.iter().copied().map(BTreeMap::from_iter).collect();
     BuildHasherDefault::<DefaultHasher>::default().hash_one((fields, sorted))
 }
 
+/// The locks and the latest lookup result of one running CreateVolume or CreateSnapshot call.
 struct CreationAttempt<'a, V: Volumes, T> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     name: &'a str,
-    /// The locks on the name, the source and each ID that was looked up.
+    /// The locks that the call holds: on the name, on the source, and on each ID that it looked up.
     locks: HashMap<String, Lock>,
-    /// The result of the last lookup or creation.
+    /// The volume or snapshot that the last lookup or creation returned.
     object: Option<T>,
 }
 
 impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
+    /// Runs the `Search` action: gets the ID for the name, after earlier changes of the name are
+    /// visible.
     async fn search(
         &mut self,
         request: &mut dyn CreateRequest<T>,
@@ -138,6 +151,7 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         request.search().await.map(CreationEvent::Searched)
     }
 
+    /// Runs the `Find` action: locks the ID and looks it up, after earlier changes are visible.
     async fn find(&mut self, id: &str) -> Result<CreationEvent<'_>, Status> {
         self.lock(id)?;
         self.service.unconfirmed.wait(self.name, self.call).await?;
@@ -146,6 +160,7 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         Ok(CreationEvent::Found(self.object.as_ref().map(observe)))
     }
 
+    /// Runs the `Poll` action: waits for the next poll interval, and looks the ID up again.
     async fn poll(
         &mut self,
         id: &str,
@@ -156,6 +171,7 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         Ok(CreationEvent::Found(self.object.as_ref().map(observe)))
     }
 
+    /// Runs the `Create` action: calls the driver, and records that the new object exists.
     async fn create(
         &mut self,
         request: &mut dyn CreateRequest<T>,
@@ -173,10 +189,13 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         Ok(CreationEvent::Created(id, observe(self.object.insert(created))))
     }
 
+    /// Returns the volume or snapshot from the last lookup or creation. Panics if there is none.
     fn object(&mut self) -> &mut T {
         self.object.as_mut().expect("the machine finishes only an object that it has just got")
     }
 
+    /// Locks a name or ID until the call ends, unless the call already has a lock on it. Fails with
+    /// ABORTED if another call has the lock.
     fn lock(&mut self, id: &str) -> Result<(), Status> {
         if !self.locks.contains_key(id) {
             self.locks.insert(id.to_owned(), self.service.declared.locks.try_lock(id)?);
@@ -185,11 +204,14 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
     }
 }
 
+/// Extracts the state that the state machine needs from a volume or snapshot.
 fn observe(object: &impl StorageObject) -> Observation<'_> {
     Observation { state: object.state(), is_busy: object.is_busy() }
 }
 
-/// The sidecars copy the error into an event, which more users see than the log.
+/// Logs that a volume or snapshot may leak, and returns `error` with that warning appended.
+///
+/// The sidecars copy the error into a Kubernetes event, which more users see than the log.
 fn report_leak(kind: &str, name: &str, id: &str, error: &Status) -> Status {
     let message = format!(
         "{}; {kind} {id} is not deleted, because it may have data; delete it in the backend if \

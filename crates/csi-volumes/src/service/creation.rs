@@ -1,4 +1,7 @@
-//! CreateVolume: the volume of this name if there is one, and otherwise a new one.
+//! Handles CreateVolume: returns the existing volume with the requested name, or creates a new one.
+//!
+//! This module validates the request, and implements the steps that are specific to volumes.
+//! `state_machine` decides which step comes next, and `attempt` runs the steps.
 
 use std::collections::BTreeSet;
 
@@ -14,24 +17,29 @@ use super::{ControllerService, require_capability};
 use crate::kind::{SizeRange, min_filesystem_size};
 use crate::{Access, Call, NewVolume, Origin, Snapshot, Volume, Volumes};
 
+/// A validated CreateVolume request, with the state that its steps share.
 struct VolumeRequest<'a, V: Volumes> {
     service: &'a ControllerService<V>,
     call: &'a Call,
+    /// The description of the volume that the driver gets.
     new: NewVolume<V::Parameters>,
     range: SizeRange,
-    /// Where the volume has to be accessible. Empty for anywhere.
+    /// The topologies of which the volume must be accessible in at least one. An empty list allows
+    /// any topology.
     requisite: Vec<Topology>,
     fingerprint: RequestFingerprint,
-    /// Set by `prepare` for a clone or restore.
+    /// The volume to clone or the snapshot to restore. `prepare` looks it up.
     source: Option<ContentSource>,
 }
 
+/// The volume or snapshot whose content is copied to a new volume.
 enum ContentSource {
     Volume(Volume),
     Snapshot(Snapshot),
 }
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles CreateVolume: returns the volume with the requested name, and creates it if needed.
     pub(super) async fn handle_create_volume(
         &self,
         request: CreateVolumeRequest,
@@ -49,6 +57,7 @@ impl<V: Volumes> ControllerService<V> {
 }
 
 impl<'a, V: Volumes> VolumeRequest<'a, V> {
+    /// Parses and validates a CreateVolume request, without looking up anything in the backend.
     fn read(
         service: &'a ControllerService<V>,
         request: CreateVolumeRequest,
@@ -85,7 +94,10 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         Ok(Self { service, call, new, range, requisite, fingerprint, source: None })
     }
 
-    /// Some backends give a clone or restore the size of its source.
+    /// Expands a new clone or restore that is smaller than requested. Some backends give such a
+    /// volume the size of its source.
+    ///
+    /// A volume that may already be in use keeps its size.
     async fn grow_to_request(
         &self,
         volume: &mut Volume,
@@ -111,8 +123,10 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         Ok(())
     }
 
-    /// A backend may choose the zone itself, mostly for a clone or restore. Such a volume would leak
-    /// if we refused it, and the next volume would be in the same zone.
+    /// Returns whether CreateVolume may return this volume, given where the volume is accessible.
+    ///
+    /// A backend may choose the zone itself, mostly for a clone or restore. The service accepts
+    /// such a volume: it would leak otherwise, and the next volume would be in the same zone.
     fn accepts_topology(&self, volume: &Volume, provenance: Provenance) -> bool {
         !self.is_outside_requested_topology(volume)
             || match provenance.creator {
@@ -128,7 +142,8 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
             || volume.topologies.iter().any(is_wanted))
     }
 
-    /// Fails with ALREADY_EXISTS unless this is a repeated call.
+    /// Fails with ALREADY_EXISTS if an existing volume differs from the request in its size,
+    /// source, topology or capabilities.
     async fn check_matches_request(
         &self,
         volume: &Volume,
@@ -239,7 +254,9 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
     }
 }
 
-/// The order of the requisite topologies has no meaning, and can change in a retry.
+/// Hashes a CreateVolume request, so that a retry can be told from another request.
+///
+/// The order of the requisite topologies is ignored, because it can change in a retry.
 fn fingerprint(request: &CreateVolumeRequest) -> RequestFingerprint {
     let TopologyRequirement { requisite, preferred } =
         request.accessibility_requirements.clone().unwrap_or_default();
@@ -257,7 +274,8 @@ fn fingerprint(request: &CreateVolumeRequest) -> RequestFingerprint {
     }
 }
 
-/// Whether a node can be in both topologies. A topology may have fewer segments, such as only a region.
+/// Returns whether a node can be in both topologies. One topology may have fewer segments than the
+/// other, for example only a region.
 fn topologies_overlap(first: &Topology, second: &Topology) -> bool {
     first
         .segments
@@ -265,7 +283,8 @@ fn topologies_overlap(first: &Topology, second: &Topology) -> bool {
         .all(|(key, value)| second.segments.get(key).is_none_or(|other| other == value))
 }
 
-/// The one filesystem that all uses need, if any needs one.
+/// Returns the filesystem type that the volume capabilities need, or `None` if none needs a
+/// filesystem. Fails if they need different types.
 fn common_fs_type(access: &[Access]) -> Result<Option<String>, Status> {
     let mut types = access.iter().filter_map(|access| access.fs_type.as_ref());
     let Some(first) = types.next() else { return Ok(None) };

@@ -1,21 +1,26 @@
-//! What an error code says about the outcome of a call.
+//! Classifies gRPC errors by what they say about the outcome of a call.
 //!
-//! After most codes, Kubernetes believes that nothing was created, and never deletes it.
+//! After most codes, Kubernetes assumes that no volume or snapshot was created, and so never
+//! deletes one. Those errors are *final*. The other errors are *transient*.
 
 use tonic::{Code, Status};
 
-/// Whether Kubernetes gives up after this error if the PVC or snapshot is deleted.
+/// Returns whether an error is final: Kubernetes assumes that nothing was created, and stops
+/// retrying if the PVC or VolumeSnapshot is deleted.
 pub(super) fn is_final(error: &Status) -> bool {
     use Code::*;
     !matches!(error.code(), Cancelled | DeadlineExceeded | Unavailable | Aborted)
 }
 
-/// Whether the backend has surely changed nothing. Drivers often return INTERNAL for an HTTP 500.
+/// Returns whether an error proves that the backend refused the request and changed nothing.
+///
+/// INTERNAL is final but proves nothing, because drivers often return it for an HTTP 500.
 pub(super) fn is_refusal(error: &Status) -> bool {
     is_final(error) && !matches!(error.code(), Code::Internal | Code::Unknown | Code::DataLoss)
 }
 
-/// Makes an error transient, because the creation may have left something. `cause` says why.
+/// Changes the code of an error to UNAVAILABLE, so that Kubernetes retries a creation that may have
+/// left an object behind. The message of `cause` is appended if it is different.
 pub(super) fn to_transient(error: Status, cause: Option<Status>) -> Status {
     match cause.filter(|cause| cause.message() != error.message()) {
         Some(cause) => Status::unavailable(format!("{}; {}", error.message(), cause.message())),

@@ -1,4 +1,4 @@
-//! ControllerExpandVolume.
+//! Handles ControllerExpandVolume, and grows new volumes that the backend has created too small.
 
 use csi_identity::proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpandVolumeResponse};
 use csi_identity::{NodeCapability, VolumeExpansion};
@@ -11,6 +11,7 @@ use crate::volume::to_csi_size;
 use crate::{Call, Volume, Volumes};
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles ControllerExpandVolume: grows a volume to the requested size.
     pub(super) async fn handle_expand_volume(
         &self,
         request: ControllerExpandVolumeRequest,
@@ -41,7 +42,8 @@ impl<V: Volumes> ControllerService<V> {
         })
     }
 
-    /// Returns the new size.
+    /// Calls the driver to grow a volume to at least `size` bytes, and returns the new size. For
+    /// remote storage, it waits until a lookup shows that size.
     pub(super) async fn grow(
         &self,
         volume: &Volume,

@@ -1,4 +1,4 @@
-//! Maps each gRPC call to its handler.
+//! Implements the gRPC `Controller` trait by passing each call to its handler.
 
 use std::collections::HashMap;
 
@@ -12,8 +12,8 @@ use crate::{Call, Volumes};
 
 macro_rules! calls {
     ($($method:ident($request:ident) -> $response:ident = $step:ident $(with $secrets:ident)?;)*) => {
-        /// For a driver that wraps the service. Used like this, it has no local topology, and shares no
-        /// locks with the Node service.
+        /// Lets a driver wrap the service in its own `Controller`. A wrapped service has no local
+        /// topology, and shares no locks with the Node service.
         #[tonic::async_trait]
         impl<V: Volumes> Controller for ControllerService<V> {
             async fn controller_get_capabilities(

@@ -1,4 +1,4 @@
-//! ListVolumes.
+//! Handles ListVolumes, and caches the list of a remote backend between pages.
 
 use std::time::Duration;
 
@@ -12,10 +12,12 @@ use super::{ControllerService, require_capability};
 use crate::pagination::select_page;
 use crate::{Call, Volume, Volumes};
 
-/// How long the pages of one list may come from the same volumes.
+/// The longest time for which later pages of ListVolumes are served from the cached list.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The remote volumes for the next pages. Otherwise each page would cost all pages of the backend.
+/// A cache of a remote backend's volumes for the later pages of one ListVolumes sequence.
+///
+/// Without the cache, each page would have to read the whole list from the backend again.
 #[derive(Default)]
 pub(super) struct VolumeListCache(Mutex<Option<(Instant, Vec<Volume>)>>);
 
@@ -26,6 +28,8 @@ impl VolumeListCache {
 }
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles ListVolumes: returns one page of the finished volumes, with their nodes if the
+    /// driver attaches volumes.
     pub(super) async fn handle_list_volumes(
         &self,
         request: ListVolumesRequest,

@@ -1,4 +1,4 @@
-//! ControllerModifyVolume, and the attributes of new volumes.
+//! Handles ControllerModifyVolume, and sets the attributes of new volumes.
 
 use std::collections::HashMap;
 
@@ -10,9 +10,12 @@ use super::{ControllerService, require_capability};
 use crate::parameters::parse;
 use crate::{Call, Modification, Volume, Volumes};
 
+/// The unparsed parameters of a VolumeAttributesClass.
 type AttributeMap = HashMap<String, String>;
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles ControllerModifyVolume: applies the parameters of a VolumeAttributesClass to a
+    /// volume.
     pub(super) async fn handle_modify_volume(
         &self,
         request: ControllerModifyVolumeRequest,
@@ -25,6 +28,7 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ControllerModifyVolumeResponse {})
     }
 
+    /// Calls the driver to apply the parameters of a VolumeAttributesClass to a volume.
     pub(super) async fn set_attributes(
         &self,
         volume: &Volume,
@@ -35,6 +39,8 @@ impl<V: Volumes> ControllerService<V> {
         self.change_and_confirm("modify_volume", &volume.id, call, work, no_confirmation()).await
     }
 
+    /// Fails with INVALID_ARGUMENT if the parameters of a VolumeAttributesClass are invalid, or if
+    /// the driver supports none. An empty map is always valid.
     pub(super) fn check_attributes(&self, class: &AttributeMap) -> Result<(), Status> {
         match &self.modification {
             _ if class.is_empty() => Ok(()),
@@ -46,10 +52,13 @@ impl<V: Volumes> ControllerService<V> {
     }
 }
 
-/// [`Modification`] without the driver's type for attributes.
+/// A version of [`Modification`] that takes unparsed attributes. The service can store it as a
+/// trait object without knowing the driver's attribute type.
 #[tonic::async_trait]
 pub(super) trait DynModification: Send + Sync {
+    /// Fails if the attributes cannot be parsed into the driver's type.
     fn check(&self, class: &AttributeMap) -> Result<(), Status>;
+    /// Parses the attributes, and passes them to the driver's `modify_volume`.
     async fn set(&self, volume: &Volume, class: &AttributeMap, call: &Call) -> Result<(), Status>;
 }
 

@@ -1,4 +1,9 @@
-//! Keeps the record and the idempotency tokens of each name between calls.
+//! Stores what the service knows about each volume or snapshot name between calls.
+//!
+//! A CreateVolume or CreateSnapshot call takes the record of its name out of the table as a
+//! [`NameEntry`], and puts it back when the entry is dropped. The call holds the lock on the name
+//! during that time, so no other call can miss the record. Records expire, and exist only in
+//! memory.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry::Occupied;
@@ -12,42 +17,52 @@ use tokio::time::Instant;
 
 use super::state_machine::{ID_LIFETIME, NameRecord};
 
-/// How long we expect a retry. It has to exceed any `--retry-interval-max` of the sidecars.
+/// The time for which the record of an unfinished creation is kept for a retry. It must be longer
+/// than any `--retry-interval-max` of the sidecars.
 const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The kind of an object, and its name or ID.
 type Key = (&'static str, String);
 
+/// The creation records of all volume and snapshot names that recent calls have used.
 #[derive(Default)]
 pub(super) struct NameRecords(Mutex<RecordTable>);
 
+/// The creation records by name, with an index that finds the names for an ID.
 #[derive(Default)]
 struct RecordTable {
     records: HashMap<Key, StoredRecord>,
-    /// The names in `records`, by the kind and the last ID of their object.
+    /// The names whose record refers to each volume or snapshot ID.
     by_id: HashMap<Key, Vec<String>>,
 }
 
+/// The creation record of a name while no call is using it.
 struct StoredRecord {
     record: NameRecord,
+    /// The random number from which the name's later idempotency tokens are derived.
     salt: u64,
     expires: Instant,
 }
 
-/// A name that a call works on. Dropping the entry stores its record, also after a panic.
+/// The creation record of a name while a call is using it. Dropping the entry stores the record
+/// again, also after a panic.
 pub(super) struct NameEntry<'a> {
     names: &'a NameRecords,
     pub(super) record: NameRecord,
     pub(super) tokens: IdempotencyTokens,
 }
 
+/// The sequence of idempotency tokens for one volume or snapshot name.
 pub(super) struct IdempotencyTokens {
     key: Key,
+    /// The random number from which all tokens except the first are derived.
     salt: u64,
 }
 
 impl NameRecords {
-    /// The caller has to hold the lock on the name until it drops the entry.
+    /// Takes the record of a name out of the table, or starts a new record if none is stored.
+    ///
+    /// The caller must hold the lock on the name until it drops the entry.
     pub(super) fn entry(&self, kind: &'static str, name: &str) -> NameEntry<'_> {
         let key = (kind, name.to_owned());
         let (record, salt) = match self.0.lock().remove(&key) {
@@ -57,7 +72,8 @@ impl NameRecords {
         NameEntry { names: self, record, tokens: IdempotencyTokens { key, salt } }
     }
 
-    /// The ID no longer belongs to any remembered name. Some backends give it to the next object.
+    /// Makes all stored records forget this ID, because its object was deleted or the ID now
+    /// belongs to a new object. Some backends reuse IDs.
     pub(super) fn release(&self, kind: &'static str, id: &str) {
         let mut state = self.0.lock();
         for name in state.by_id.remove(&(kind, id.to_owned())).unwrap_or_default() {
@@ -87,7 +103,9 @@ impl RecordTable {
         Some(stored)
     }
 
-    /// Reserves capacity for twice the remaining names, so that this rarely runs.
+    /// Removes the expired records, and rebuilds the index of IDs.
+    ///
+    /// The new table has capacity for twice the remaining records, so this cleanup rarely runs.
     fn remove_expired(&mut self, now: Instant) {
         let mut records = take(self).records;
         records.retain(|_, stored| now < stored.expires);
@@ -111,6 +129,9 @@ impl Drop for NameEntry<'_> {
 }
 
 impl IdempotencyTokens {
+    /// Returns the idempotency token, a UUID, to use after `spent_tokens` earlier tokens were used
+    /// up.
+    ///
     /// The first token is the same in every process. Later tokens are random, because a new process
     /// would otherwise have to try each spent token again.
     pub(super) fn get(&self, spent_tokens: u32) -> String {
@@ -132,15 +153,17 @@ mod tests {
 
     use super::*;
 
+    /// Returns the idempotency token of the volume `pvc-1` after this many tokens were spent.
     fn token(names: &NameRecords, spent_tokens: u32) -> String {
         names.entry("volume", "pvc-1").tokens.get(spent_tokens)
     }
 
+    /// Stores a record in which `name` has this ID.
     fn store(names: &NameRecords, kind: &'static str, name: &str, id: &str) {
         names.entry(kind, name).record = NameRecord::with_id(id);
     }
 
-    /// Two versions of a driver have to agree on the token during a rolling update.
+    /// Two versions of a driver must use the same token for a name during a rolling update.
     #[test]
     fn the_first_idempotency_token_of_a_name_is_the_same_in_every_version() {
         assert_eq!(token(&NameRecords::default(), 0), "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
@@ -184,7 +207,7 @@ mod tests {
         }
     }
 
-    /// This takes under a second, and minutes if each release looks at all names.
+    /// This test takes under a second. It would take minutes if each release had to scan all names.
     #[test]
     fn storing_and_releasing_50000_names_stays_fast() {
         let (names, start) = (NameRecords::default(), Instant::now());

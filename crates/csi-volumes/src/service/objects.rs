@@ -1,4 +1,11 @@
-//! What volumes and snapshots have in common: finding one, waiting for it, and changing it.
+//! Finds, waits for, changes and deletes volumes and snapshots. Both are called *objects* here.
+//!
+//! A remote backend can show a change late, or show an older state again. Two records protect the
+//! service from acting on a stale lookup, and [`ControllerService::change_and_confirm`] fills both:
+//!
+//! - After a change with an unknown outcome, lookups first wait for the lag
+//!   (`unconfirmed_changes`).
+//! - After a confirmed change, a lookup that contradicts the change is repeated (`recent_effects`).
 
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -9,34 +16,38 @@ use super::{ControllerService, require_capability};
 use crate::call::PollBackoff;
 use crate::{Call, Snapshot, Volume, Volumes};
 
-/// A volume or a snapshot.
+/// The operations that volumes and snapshots share, so that the same code can handle both.
 #[tonic::async_trait]
 pub(super) trait StorageObject: Clone + Send + Sync + 'static {
+    /// The word for this kind of object in messages and map keys: `volume` or `snapshot`.
     const KIND: &str;
     const IS_SNAPSHOT: bool;
 
     fn id(&self) -> &str;
+    /// Returns whether the creation of the object has succeeded, has failed, or is unfinished.
     fn state(&self) -> ObjectState<'_>;
+    /// Returns whether the object's content is complete. A snapshot that is uploading is not ready.
     fn is_ready(&self) -> bool;
-    /// Whether the backend is changing the object.
+    /// Returns whether the backend is changing the object.
     fn is_busy(&self) -> bool;
-    /// Whether the object's fields show the state before a change with this effect.
+    /// Returns whether this copy of the object is stale, because it does not show `effect`.
     fn contradicts(&self, effect: &ChangeEffect) -> bool;
 
-    /// Asks the driver once. The result may be stale.
+    /// Calls the driver once to find the object with this ID. The result may be stale.
     async fn look_up<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
         call: &Call,
     ) -> Result<Option<Self>, Status>;
 
-    /// Fails if the object must not be deleted.
+    /// Fails if the object is in use, and so must not be deleted.
     async fn check_unused<V: Volumes>(
         &self,
         service: &ControllerService<V>,
         call: &Call,
     ) -> Result<(), Status>;
 
+    /// Calls the driver to delete the object with this ID, without any checks.
     async fn delete<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
@@ -44,11 +55,14 @@ pub(super) trait StorageObject: Clone + Send + Sync + 'static {
     ) -> Result<(), Status>;
 }
 
+/// The creation state of a volume or snapshot, as the driver reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ObjectState<'a> {
-    /// Callers may get its ID.
+    /// The volume is finished, or the snapshot is cut. Callers may get the object's ID.
     Created,
+    /// The driver or the backend has not finished creating the object, or is deleting it.
     Unfinished,
+    /// The object is in an error state. Holds the reason that the driver gave.
     Failed(&'a str),
 }
 
@@ -56,7 +70,8 @@ pub(super) enum ObjectState<'a> {
 pub(super) type ConfirmedChange = Option<(&'static str, ChangeEffect)>;
 
 impl<V: Volumes> ControllerService<V> {
-    /// Looks an object up, and repeats a lookup that contradicts one of our recent changes.
+    /// Looks up a volume or snapshot by its ID. Repeats the lookup while the result contradicts a
+    /// recent change by this service.
     pub(super) async fn find_object<T: StorageObject>(
         &self,
         id: &str,
@@ -70,7 +85,8 @@ impl<V: Volumes> ControllerService<V> {
         self.repeat_while_stale(T::KIND, id, call, || T::look_up(self, id, call), contradicts).await
     }
 
-    /// Repeats a lookup until it agrees with the effects of our recent changes, or their lag has passed.
+    /// Repeats `look_up` until its result agrees with the service's recent changes of the object,
+    /// or until the lag of those changes has passed.
     pub(super) async fn repeat_while_stale<R, F: Future<Output = Result<R, Status>>>(
         &self,
         kind: &'static str,
@@ -92,7 +108,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Finds an object after its earlier changes have ended and are visible.
+    /// Looks up a volume or snapshot, after waiting until its earlier changes are visible and the
+    /// backend is no longer changing it.
     pub(super) async fn find_idle<T: StorageObject>(
         &self,
         id: &str,
@@ -105,7 +122,9 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Repeats a lookup until the object is as expected and not busy. `goal` describes that state.
+    /// Polls a volume or snapshot until `is_reached` accepts it and it is not busy.
+    ///
+    /// `goal` names the expected state for the ABORTED error that is returned at the deadline.
     pub(super) async fn wait_until<T: StorageObject>(
         &self,
         id: &str,
@@ -123,7 +142,9 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Repeats a lookup after transient errors.
+    /// Looks up a volume or snapshot, and retries after transient errors until the deadline.
+    ///
+    /// `goal` names the state that the caller waits for, for the error message.
     pub(super) async fn find_with_retries<T: StorageObject>(
         &self,
         id: &str,
@@ -142,8 +163,10 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Runs a method of the driver that changes something. For remote storage, `confirm` then waits
-    /// until lookups show the change.
+    /// Runs `work`, a driver method that changes a volume or snapshot. For remote storage, it then
+    /// runs `confirm`, which waits until a lookup shows the change.
+    ///
+    /// If the outcome stays unknown, later lookups of `name_or_id` first wait for the lag.
     pub(super) async fn change_and_confirm<R>(
         &self,
         method: &str,
@@ -170,7 +193,8 @@ impl<V: Volumes> ControllerService<V> {
         result
     }
 
-    /// Runs a method of the driver that creates something.
+    /// Runs `work`, a driver method that creates a volume or snapshot. After any error, later
+    /// lookups of `name` first wait for the lag.
     pub(super) async fn run_creation<T>(
         &self,
         method: &str,
@@ -183,7 +207,8 @@ impl<V: Volumes> ControllerService<V> {
         result.inspect_err(|_| drop(self.unconfirmed.begin(name)))
     }
 
-    /// DeleteVolume and DeleteSnapshot.
+    /// Handles DeleteVolume and DeleteSnapshot: locks the ID, deletes the object, and forgets the
+    /// ID.
     pub(super) async fn delete_by_id<T: StorageObject>(
         &self,
         id: &str,
@@ -195,7 +220,7 @@ impl<V: Volumes> ControllerService<V> {
         Ok(())
     }
 
-    /// Deletes an object unless it is in use. Succeeds if it does not exist.
+    /// Deletes a volume or snapshot unless it is in use. Succeeds if it does not exist.
     pub(super) async fn delete_object<T: StorageObject>(
         &self,
         id: &str,
@@ -223,16 +248,20 @@ impl<V: Volumes> ControllerService<V> {
     }
 }
 
-/// For a change that no lookup shows.
+/// Returns at once without a confirmed change. Pass this future as the `confirm` step for a change
+/// that no lookup can show.
 pub(super) async fn no_confirmation() -> Result<ConfirmedChange, Status> {
     Ok(None)
 }
 
+/// Returns the INTERNAL error for a volume or snapshot that is in a failed state.
 pub(super) fn failed_object_error(kind: &str, id: &str, reason: &str) -> Status {
     Status::internal(format!("{kind} {id} has failed: {reason}"))
 }
 
-/// An object that callers may know of.
+/// Returns the volume or snapshot that a lookup found, if callers may use it.
+///
+/// Fails with INTERNAL for a failed object, and with NOT_FOUND for a missing or unfinished object.
 pub(super) fn require_usable<T: StorageObject>(id: &str, found: Option<T>) -> Result<T, Status> {
     if let Some(ObjectState::Failed(reason)) = found.as_ref().map(T::state) {
         return Err(failed_object_error(T::KIND, id, reason));

@@ -1,4 +1,4 @@
-//! The calls about snapshots.
+//! Handles CreateSnapshot, DeleteSnapshot, GetSnapshot and ListSnapshots.
 
 use std::time::SystemTime;
 
@@ -18,6 +18,8 @@ use crate::parameters::parse;
 use crate::{Call, NewSnapshot, NewVolume, Snapshot, SnapshotList, Snapshots, Volume, Volumes};
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles CreateSnapshot: returns the snapshot with the requested name, and takes it if
+    /// needed.
     pub(super) async fn handle_create_snapshot(
         &self,
         request: CreateSnapshotRequest,
@@ -52,6 +54,8 @@ impl<V: Volumes> ControllerService<V> {
         Ok(GetSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
+    /// Handles ListSnapshots: returns one page of the snapshots that are cut and match the filters
+    /// of the request.
     pub(super) async fn handle_list_snapshots(
         &self,
         request: ListSnapshotsRequest,
@@ -87,7 +91,8 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ListSnapshotsResponse { entries: entries.collect(), next_token })
     }
 
-    /// Waits for the end of an upload.
+    /// Returns the snapshot with this ID as the source of a restore. If the snapshot is still
+    /// uploading, this method waits for the end of the upload.
     pub(super) async fn restorable_snapshot(
         &self,
         id: &str,
@@ -104,12 +109,13 @@ impl<V: Volumes> ControllerService<V> {
     }
 }
 
+/// A validated CreateSnapshot request, with the state that its steps share.
 struct SnapshotRequest<'a, V: Snapshots> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     new: NewSnapshot<V::SnapshotParameters>,
     message: &'a CreateSnapshotRequest,
-    /// Set by `prepare`.
+    /// The volume to take the snapshot of. `prepare` looks it up.
     source: Option<Volume>,
 }
 
@@ -156,9 +162,12 @@ impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
     }
 }
 
-/// [`Snapshots`] without the driver's type for their parameters.
+/// A version of [`Snapshots`] that the service can store as a trait object, without knowing the
+/// driver's type for snapshot parameters.
 #[tonic::async_trait]
 pub(super) trait DynSnapshots<V: Volumes>: Send + Sync {
+    /// Parses the parameters of a CreateSnapshot request into the driver's type, and returns the
+    /// steps of the creation.
     fn read<'a>(
         &self,
         service: &'a ControllerService<V>,
@@ -205,7 +214,8 @@ impl<V: Snapshots> DynSnapshots<V> for V {
     }
 }
 
-/// [`SnapshotList`] without the driver's types.
+/// A version of [`SnapshotList`] that the service can store as a trait object, without knowing the
+/// driver's parameter types.
 #[tonic::async_trait]
 pub(super) trait DynSnapshotList: Send + Sync {
     async fn list(&self, source: Option<&str>, call: &Call) -> Result<Vec<Snapshot>, Status>;

@@ -1,11 +1,27 @@
-//! The creation of a volume or snapshot, as a state machine without I/O.
+//! Decides each step in the creation of a volume or snapshot, as a state machine without I/O.
 //!
-//! A [`Record`] lasts from call to call. A [`Machine`] runs one call: it returns an [`Action`], and
-//! gets the result as an [`Event`].
+//! A [`NameRecord`] holds what the process knows about one name, and lasts from call to call. A
+//! [`CreationMachine`] runs one call: it returns a [`CreationAction`], and gets the result of that
+//! action as a [`CreationEvent`]. *Object* means the volume or snapshot.
 //!
-//! **The record alone never permits a deletion.** Between two calls, an operator or another replica may
-//! start to use a volume. The driver's response permits none either, because an idempotency token
-//! can return an old volume. The only evidence is [`Machine::unused`].
+//! A call has up to three phases ([`CallPhase`]):
+//!
+//! 1. `BeforeCreation`: `Search` gets the ID for the name, and `Find` looks it up. A complete
+//!    object goes to `Finish` and `Return`. A missing or unfinished object goes to `Prepare` and
+//!    `Create`.
+//! 2. `AfterCreation`: `Find` and `Poll` wait until the new object is complete. `Finish` and
+//!    `Return` follow.
+//! 3. `AfterError`: after a final error, the machine looks for what the creation has left, and
+//!    deletes an unfinished object.
+//!
+//! Two rules must always hold:
+//!
+//! - **A final error tells Kubernetes that no object exists.** If an object may be left, the call
+//!   returns a transient error, or reports the object as a possible leak.
+//! - **The record alone never permits a deletion.** Between two calls, an operator or another
+//!   replica may start to use a volume. The driver's response permits no deletion either, because
+//!   an idempotency token can return an old volume. The only evidence is a lookup in the same call;
+//!   see [`CreationMachine::unused_ids`].
 
 use std::time::Duration;
 
@@ -15,175 +31,217 @@ use tonic::{Code, Status};
 use super::error_codes::{is_final, is_refusal, to_transient};
 use super::objects::{ObjectState, failed_object_error};
 
-/// How long we trust that a remembered ID belongs to its name. Some backends reuse IDs.
+/// The time for which the service trusts that a remembered ID still belongs to its name. Some
+/// backends reuse IDs.
 pub(super) const ID_LIFETIME: Duration = Duration::from_secs(600);
-/// How long a new object may be missing in lookups, even if the driver declares less lag.
+/// The minimum time for which the service waits for a new object to appear in lookups, even if the
+/// driver declares a shorter lag.
 const MIN_VISIBILITY_DELAY: Duration = Duration::from_secs(30);
-/// How long we wait for a stalled object. Each replacement gets twice as long.
+/// The time for which the service waits for an unfinished object that the driver cannot continue.
+/// The object is then replaced, and each replacement gets twice as long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What this process knows about one name.
+/// Everything that this process remembers about the creation of one volume or snapshot name.
 #[derive(Debug, Default)]
 pub(super) struct NameRecord {
     progress: KnownObject,
-    /// The last request that the driver got for a new object. None if it has left nothing.
+    /// The last request for which the driver was called to create a new object. `None` if there was
+    /// no such call, or if that call has left no object.
     creator: Option<RequestFingerprint>,
-    /// A final error, which its request gets as soon as nothing is left.
+    /// A final error that is held back until the object that its request may have left is gone.
     deferred_error: Option<DeferredError>,
-    /// The number of objects that had this name and no longer exist.
+    /// The number of earlier objects that had this name and no longer exist.
     predecessors: u32,
+    /// The number of idempotency tokens of this name that can no longer create an object.
     spent_tokens: u32,
 }
 
+/// The volume or snapshot that this process knows for a name, if it knows one.
 #[derive(Debug, Default)]
 enum KnownObject {
-    /// We know of no object.
+    /// The process knows of no volume or snapshot with this name.
     #[default]
     Absent,
+    /// A volume or snapshot with this name was created or found.
     Exists {
         id: String,
         stage: ObjectStage,
+        /// The time at which a lookup or a creation last returned the object.
         last_seen: Instant,
     },
-    /// A snapshot disappeared while a caller waited for it. Another snapshot would have other data.
+    /// The snapshot with this ID disappeared while a caller waited for it to become ready. It is
+    /// not taken again, because a new snapshot would have other data.
     Lost {
         id: String,
     },
 }
 
+/// The stage that the creation of an existing volume or snapshot has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ObjectStage {
-    /// The driver has returned the ID, but no lookup has shown the object.
+    /// The driver has returned the ID of a new object, but no lookup has shown the object yet.
     Invisible,
+    /// The object exists, but has never been reported as complete.
     Incomplete,
-    /// The driver creates a duplicate instead of continuing, so we only wait.
+    /// The object is unfinished, and the driver creates a duplicate instead of continuing with it.
+    /// The service only waits for the object, and replaces it after `until`.
     Stalled {
         until: Instant,
     },
-    /// The object may have been complete, and so may have data.
+    /// The object is complete or may have been complete, so it may have data.
     Complete,
-    /// A caller has the ID.
+    /// A response has given the object's ID to a caller. `is_ready` says whether the object was
+    /// ready to use at that time.
     Returned {
         is_ready: bool,
     },
 }
 
+/// A final error of a creation that the caller gets only after the cleanup has finished.
 #[derive(Debug)]
 struct DeferredError {
+    /// The request that has caused the error.
     request: RequestFingerprint,
     error: Status,
+    /// Whether the next creation needs a new idempotency token.
     spends_token: bool,
 }
 
-/// Hashes that tell a retry from another request for the same name.
+/// Hashes of a create request, which tell a retry from another request for the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RequestFingerprint {
+    /// The hash of the request's requisite topologies. 0 for a snapshot.
     pub(super) requisite_topology: u64,
+    /// The hash of the request's other fields, such as its size, parameters and secrets.
     pub(super) other_fields: u64,
 }
 
-/// What does not change during a call.
+/// The inputs of the creation state machine that stay the same during one call.
 pub(super) struct CallContext {
+    /// The word for the object in messages: `volume` or `snapshot`.
     pub(super) kind: &'static str,
-    /// A failed volume was never usable. A snapshot can fail after a caller has got its ID.
+    /// Whether the object is a snapshot. A snapshot can fail after a caller has received its ID,
+    /// whereas a failed volume was never usable.
     pub(super) is_snapshot: bool,
-    /// The lag of remote storage. None for other storage.
+    /// The longest time until a remote backend shows a change, or `None` if the storage is not
+    /// remote.
     pub(super) lag: Option<Duration>,
     pub(super) request: RequestFingerprint,
 }
 
+/// The next step that a CreateVolume or CreateSnapshot call has to run. A `String` is an object's
+/// ID.
 #[derive(Clone, Debug)]
 pub(super) enum CreationAction {
-    /// Ask the driver for the ID of the name.
+    /// Call the driver to get the ID that belongs to the requested name.
     Search,
-    /// Lock the ID until the call ends, and look it up.
+    /// Lock this ID until the call ends, and look up its volume or snapshot.
     Find(String),
-    /// Look the ID up again after a pause.
+    /// Wait for the poll interval, and then look up this ID again.
     Poll(String),
-    /// Check that the request is possible, and look up its source.
+    /// Check that the object can be created, and look up the volume or snapshot to copy from.
     Prepare,
-    /// Call the driver, with the unfinished object if the last lookup has shown one.
+    /// Call the driver to create the object. The driver gets the unfinished object if the last
+    /// lookup has shown one. `spent_tokens` selects the idempotency token.
     Create {
         spent_tokens: u32,
     },
     /// Compare the object with the request, and set its size and attributes.
     Finish(String, Provenance),
-    /// Delete the object, so that the call can return the error.
+    /// Delete the object with this ID, and then return the error to the caller.
     Delete(String, Status),
+    /// Look up a second object that the driver has created for the same name.
     FindDuplicate(String),
+    /// Delete a second object that the driver has created for the same name.
     DeleteDuplicate(String),
-    /// Return the object. This action and the next three actions end the call.
+    /// End the call, and return the volume or snapshot to the caller.
     Return,
-    /// Return a failed snapshot as not ready, so that Kubernetes gets its ID and can delete it.
+    /// End the call, and return a failed snapshot as not ready. Kubernetes then has its ID, and can
+    /// delete it.
     ReturnNotReady,
+    /// End the call with this error.
     Fail(Status),
-    /// Return the error, and warn that the object may leak.
+    /// End the call with this error, and warn that the object with this ID may leak.
     ReportLeak(String, Status),
 }
 
+/// The result of running a [`CreationAction`].
 #[derive(Debug)]
 pub(super) enum CreationEvent<'a> {
+    /// The driver has returned the ID for the requested name, or `None` if the name has no ID yet.
     Searched(Option<String>),
+    /// A lookup has returned the state of the object, or `None` if the object does not exist.
     Found(Option<Observation<'a>>),
+    /// The driver's creating method has returned an object with this ID and state.
     Created(String, Observation<'a>),
+    /// An action without a result value has succeeded.
     Done,
+    /// The action has failed with this error.
     Error(Status),
 }
 
+/// The state of a volume or snapshot in one response of the driver.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation<'a> {
     pub(super) state: ObjectState<'a>,
+    /// Whether the backend is creating, deleting or otherwise changing the object.
     pub(super) is_busy: bool,
 }
 
-/// Where a complete object comes from.
+/// The known history of a complete volume or snapshot. It decides whether a create call may still
+/// change the object, and how strictly the object is compared with the request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Provenance {
     /// Whether the driver's creating method has returned the object in this call.
     pub(super) is_new: bool,
     /// Whether this call has proof that the object has no data.
     pub(super) is_unused: bool,
-    /// Whether an earlier call has returned the object.
+    /// Whether an earlier call has returned the object to a caller.
     pub(super) was_returned: bool,
-    /// The request for which this process has created the object.
+    /// The request for which this process has created the object, if it has created the object.
     pub(super) creator: Option<RequestFingerprint>,
 }
 
+/// The state machine that chooses the steps of one CreateVolume or CreateSnapshot call.
 pub(super) struct CreationMachine<'a> {
     record: &'a mut NameRecord,
     context: CallContext,
     phase: CallPhase,
     /// The result of the search in this phase, after it has run.
     search: Option<Option<String>>,
-    /// The IDs that cannot have data: a lookup in this call has shown them as missing or incomplete,
-    /// and the call has held their locks since.
+    /// The IDs of the objects that cannot have data, and so may be deleted. A lookup in this call
+    /// has shown each object as missing or incomplete, and the call has held its lock since then.
     unused_ids: Vec<String>,
-    /// Whether an earlier request with the current token may have succeeded.
+    /// Whether an earlier request with the current idempotency token may have succeeded.
     is_token_in_use: bool,
 }
 
-/// Why the call looks the object up.
+/// The phase of a create call, which decides what the result of a lookup means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CallPhase {
+    /// The call checks whether the volume or snapshot already exists.
     BeforeCreation,
+    /// The driver has created the object, and the call waits until the object is complete.
     AfterCreation,
+    /// The creation has failed with a final error, and the call looks for an object to clean up.
     AfterError,
 }
 
 impl NameRecord {
-    /// Whether a caller has the complete object, so that no retry is expected.
+    /// Returns whether a caller has received the ready object, so that no retry is expected.
     pub(super) fn is_done(&self) -> bool {
         self.stage() == Some(ObjectStage::Returned { is_ready: true })
     }
 
-    /// A response with the ID is on its way to a caller who is still waiting.
+    /// Records that a response with the object's ID is being sent to a caller that is still
+    /// waiting.
     pub(super) fn mark_returned(&mut self, is_ready: bool) {
         if let KnownObject::Exists { stage, .. } = &mut self.progress {
             *stage = ObjectStage::Returned { is_ready };
         }
     }
 
-    /// The ID of the object, also if it is lost.
+    /// Returns the ID of the object with this name, even if that object is a lost snapshot.
     pub(super) fn last_id(&self) -> Option<&str> {
         match &self.progress {
             KnownObject::Exists { id, .. } | KnownObject::Lost { id } => Some(id),
@@ -191,12 +249,15 @@ impl NameRecord {
         }
     }
 
+    /// Creates a record that remembers only this ID.
     #[cfg(test)]
     pub(super) fn with_id(id: &str) -> Self {
         Self { progress: KnownObject::Lost { id: id.to_owned() }, ..Self::default() }
     }
 
-    /// The object no longer exists, but its token would still return it.
+    /// Records that the object with this name no longer exists.
+    ///
+    /// The idempotency token counts as spent, because it would still return the old object.
     pub(super) fn forget(&mut self) {
         self.progress = KnownObject::Absent;
         self.creator = None;
@@ -204,10 +265,12 @@ impl NameRecord {
         self.spent_tokens += 1;
     }
 
+    /// Records that the object with this name has this ID and stage.
     fn remember(&mut self, id: &str, stage: ObjectStage, now: Instant) {
         self.progress = KnownObject::Exists { id: id.to_owned(), stage, last_seen: now };
     }
 
+    /// Returns the ID of the object with this name, if the object is known to exist.
     fn id(&self) -> Option<String> {
         let KnownObject::Exists { id, .. } = &self.progress else { return None };
         Some(id.clone())
@@ -218,15 +281,18 @@ impl NameRecord {
         Some(stage)
     }
 
+    /// Returns whether the driver last reported the object more than `age` ago. Returns false if no
+    /// object is known.
     fn is_older_than(&self, age: Duration, now: Instant) -> bool {
         matches!(self.progress, KnownObject::Exists { last_seen, .. } if now - last_seen > age)
     }
 
-    /// Whether this process has requested or seen the object.
+    /// Returns whether this process has requested the object from the driver, or has found it.
     fn has_begun_creation(&self) -> bool {
         self.stage().is_some() || self.creator.is_some()
     }
 
+    /// Returns whether the object may have been complete at some time, and so may have data.
     fn was_complete(&self) -> bool {
         self.stage() == Some(ObjectStage::Complete) || self.was_returned()
     }
@@ -237,7 +303,7 @@ impl NameRecord {
 }
 
 impl<'a> CreationMachine<'a> {
-    /// Also returns the first action.
+    /// Creates the state machine for one call, and returns it with the first action.
     pub(super) fn start(
         record: &'a mut NameRecord,
         context: CallContext,
@@ -318,11 +384,15 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
+    /// Returns the action that looks for the object: `Find` for a remembered ID, and otherwise
+    /// `Search`.
+    ///
     /// A remembered ID comes first, because the search may use a stale list.
     fn lookup_action(&self) -> CreationAction {
         self.record.id().map_or(CreationAction::Search, CreationAction::Find)
     }
 
+    /// Returns the next action after the driver has searched for the ID of the name.
     fn on_searched(&mut self, id: Option<String>) -> CreationAction {
         if self.record.id().is_some() && self.record.id() != id {
             self.record.progress = KnownObject::Absent;
@@ -331,6 +401,7 @@ impl<'a> CreationMachine<'a> {
         id.map_or_else(|| self.on_absent(), CreationAction::Find)
     }
 
+    /// Returns the next action after a lookup has found no object with this ID.
     fn on_missing(&mut self, id: String, now: Instant) -> CreationAction {
         let delay = self.context.lag.unwrap_or_default().max(MIN_VISIBILITY_DELAY);
         match self.record.stage() {
@@ -352,7 +423,8 @@ impl<'a> CreationMachine<'a> {
         if self.search.is_none() { CreationAction::Search } else { self.on_absent() }
     }
 
-    /// Neither the remembered ID nor the name has an object.
+    /// Returns the next action after neither the remembered ID nor the search for the name has led
+    /// to an object.
     fn on_absent(&mut self) -> CreationAction {
         if let Some(deferred) = &self.record.deferred_error {
             self.record.spent_tokens += u32::from(deferred.spends_token);
@@ -369,6 +441,7 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
+    /// Updates the record after a lookup has found the object, and returns the next action.
     fn on_found(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
         if self.phase == CallPhase::BeforeCreation
             && self.search.is_none()
@@ -415,6 +488,8 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
+    /// Returns the next action for an object in a failed state. The object is deleted only if it
+    /// cannot have data.
     fn on_failed(&self, error: Status, id: String) -> CreationAction {
         if self.unused_ids.contains(&id) {
             CreationAction::Delete(id, error)
@@ -427,7 +502,10 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// A final error would tell Kubernetes that no object exists, which we do not know.
+    /// Returns the action that ends the call after a search or lookup has failed.
+    ///
+    /// Most errors become transient. A final error would tell Kubernetes that no object exists,
+    /// which the service does not know.
     fn on_lookup_error(&self, error: Status) -> CreationAction {
         use Code::*;
         if let (CallPhase::AfterError, Some(deferred)) = (self.phase, &self.record.deferred_error) {
@@ -447,6 +525,8 @@ impl<'a> CreationMachine<'a> {
         })
     }
 
+    /// Updates the record after the driver's creating method has returned an object, and returns
+    /// the next action.
     fn on_created(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
         let kind = self.context.kind;
         if id.is_empty() {
@@ -485,7 +565,11 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Keeps the object that may have data, or else the object that will be ready first.
+    /// Chooses which of two objects for the same name to keep, and returns the action that looks up
+    /// the other object for deletion.
+    ///
+    /// The service keeps the object that may have data, or else the object that will be ready
+    /// first.
     fn on_duplicate(
         &mut self,
         earlier: String,
@@ -505,6 +589,8 @@ impl<'a> CreationMachine<'a> {
         CreationAction::FindDuplicate(later)
     }
 
+    /// Returns the next action after the `Finish` step has returned a final error. The object is
+    /// deleted only if it cannot have data.
     fn on_finish_error(&self, id: String, error: Status) -> CreationAction {
         let is_unused = self.unused_ids.contains(&id);
         match error.code() {
@@ -528,7 +614,8 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Looks for what a failed creation has left.
+    /// Holds back a final error, and returns the action that looks for an object that the failed
+    /// creation has left.
     fn start_cleanup(&mut self, error: Status, spends_token: bool) -> CreationAction {
         self.defer_error(error, spends_token);
         self.phase = CallPhase::AfterError;
@@ -536,19 +623,25 @@ impl<'a> CreationMachine<'a> {
         self.lookup_action()
     }
 
+    /// Stores a final error in the record, so that it can be returned after the cleanup.
     fn defer_error(&mut self, error: Status, spends_token: bool) {
         self.record.deferred_error =
             Some(DeferredError { request: self.context.request, error, spends_token });
     }
 
-    /// Only remote storage needs a later call to return an error. Other storage tries again instead.
+    /// Removes the deferred error from the record, and returns the error if this call has to report
+    /// it.
+    ///
+    /// A later call reports the error only for remote storage, and only for the same request. On
+    /// other storage, a later call tries the creation again instead.
     fn take_deferred_error(&mut self) -> Option<Status> {
         let DeferredError { request, error, .. } = self.record.deferred_error.take()?;
         let is_remote_retry = self.context.lag.is_some() && request == self.context.request;
         (self.phase == CallPhase::AfterError || is_remote_retry).then_some(error)
     }
 
-    /// Records the stage of the object. A complete object never becomes incomplete again.
+    /// Records and returns the stage of an object that the driver has just reported. A complete
+    /// object never becomes incomplete again.
     fn update_stage(&mut self, id: &str, object: Observation<'_>, now: Instant) -> ObjectStage {
         let stage = match (self.record.stage(), object.state) {
             (Some(stage @ ObjectStage::Returned { .. }), _) => stage,
@@ -560,7 +653,8 @@ impl<'a> CreationMachine<'a> {
         stage
     }
 
-    /// Whether the driver says that the object has never been complete.
+    /// Returns whether the driver's report means that the object has never been complete. A failed
+    /// snapshot does not count, because a snapshot can fail later.
     fn is_unusable(&self, object: Observation<'_>) -> bool {
         match object.state {
             ObjectState::Created => false,
@@ -569,6 +663,7 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
+    /// Returns the `Finish` action for a complete object, with the known history of that object.
     fn finish_action(&self, id: String) -> CreationAction {
         let is_new = self.phase == CallPhase::AfterCreation;
         let is_unused = self.unused_ids.contains(&id);
@@ -583,6 +678,7 @@ impl<'a> CreationMachine<'a> {
         )
     }
 
+    /// Returns the action that ends the call with ABORTED, so that a retry continues the creation.
     fn still_unfinished_action(&self, id: &str) -> CreationAction {
         CreationAction::Fail(Status::aborted(format!(
             "{} {id} is still being created",

@@ -1,4 +1,13 @@
-//! Cancels the methods of a driver that hang, and reports those that keep running.
+//! Cancels the methods of a driver that hang, and reports the methods that cannot be cancelled.
+//!
+//! Each method of the driver runs with two timers:
+//!
+//! - After its timeout, the method is *cancelled* by dropping its future. A lookup always has a
+//!   timeout. A change has one only for remote storage.
+//! - If the method still has not returned much later, it is *stuck*. A separate watchdog task
+//!   reports that in the log, the metrics and the plugin's readiness, until the method returns.
+//!
+//! Neither timer fires during [`Call::uninterrupted`].
 
 use std::fmt::Write;
 use std::future::pending;
@@ -15,28 +24,37 @@ use tonic::Status;
 
 use crate::Call;
 
+/// The minimum time that a driver method runs before it is reported as stuck.
 const MIN_STUCK_TIMEOUT: Duration = Duration::from_secs(120);
-/// A lookup can begin after the deadline, such as in the cleanup of a failed creation.
+/// The minimum time that a lookup gets before it is cancelled. A lookup can start after the call's
+/// deadline, for example in the cleanup of a failed creation.
 const MIN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The name of our part in the readiness of the plugin.
+/// The component name under which stuck methods appear in the plugin's readiness.
 const READINESS_COMPONENT: &str = "controller calls";
 
+/// Runs the methods of a driver, cancels those that time out, and reports those that are stuck.
 #[derive(Default)]
 pub(super) struct MethodSupervisor {
-    /// For methods that change something. None if they must not be cancelled.
+    /// The timeout for driver methods that change something, or `None` if they must never be
+    /// cancelled.
     pub(super) time_limit: Option<Duration>,
     reports: Arc<SupervisorReports>,
 }
 
+/// The stuck and cancelled driver methods, as the plugin's metrics and readiness show them.
 #[derive(Default)]
 struct SupervisorReports {
+    /// The handle for changing the plugin's readiness. It is set when the service is added to a
+    /// plugin.
     readiness: OnceLock<ReadinessHandle>,
-    /// A description of each stuck method, the oldest first.
+    /// A description of each driver method that is stuck now, oldest first.
     stuck: Mutex<Vec<String>>,
+    /// The total number of driver methods that were cancelled after a timeout.
     cancelled: AtomicU64,
 }
 
 impl MethodSupervisor {
+    /// Publishes stuck and cancelled methods in the metrics and the readiness of `plugin`.
     pub(super) fn report_to(&self, plugin: &Plugin) {
         let reports = Arc::clone(&self.reports);
         reports.readiness.get_or_init(|| plugin.readiness());
@@ -55,7 +73,7 @@ impl MethodSupervisor {
         });
     }
 
-    /// Runs a method that changes nothing, and so can be cancelled at any time.
+    /// Runs a driver method that changes nothing, and cancels it at the call's deadline.
     pub(super) async fn run_lookup<T>(
         &self,
         method: &str,
@@ -66,6 +84,7 @@ impl MethodSupervisor {
         self.run(method, subject, call, Some(call.time_left().max(MIN_LOOKUP_TIMEOUT)), work).await
     }
 
+    /// Runs a driver method that changes something. It is cancelled only if a time limit is set.
     pub(super) async fn run_change<T>(
         &self,
         method: &str,
@@ -76,6 +95,8 @@ impl MethodSupervisor {
         self.run(method, subject, call, self.time_limit, work).await
     }
 
+    /// Runs a driver method with a watchdog, and cancels the method after `timeout` if one is
+    /// given. `method` and `subject` describe the method in messages.
     async fn run<T>(
         &self,
         method: &str,
@@ -101,7 +122,8 @@ impl MethodSupervisor {
         }
     }
 
-    /// Reports a method as stuck from some time on, until this future is dropped.
+    /// Returns a watchdog future that reports a driver method as stuck after the method has run too
+    /// long. Dropping the future withdraws the report.
     fn watch_for_stuck_method(
         &self,
         what: String,
@@ -122,20 +144,26 @@ impl MethodSupervisor {
     }
 }
 
-/// Withdraws its report when it is dropped.
+/// A guard that reports one driver method as stuck until the guard is dropped.
 struct StuckReport {
     reports: Arc<SupervisorReports>,
+    /// The message that says which method is stuck, and for how long.
     text: String,
+    /// Whether the stuck method makes the plugin not ready, so that the driver is restarted.
+    /// Otherwise the plugin is only degraded.
     needs_restart: bool,
 }
 
 impl StuckReport {
+    /// Adds a method to the list of stuck methods, until the returned guard is dropped.
     fn report(reports: Arc<SupervisorReports>, text: String, needs_restart: bool) -> Self {
         let stuck = Self { reports, text, needs_restart };
         stuck.update(|all| all.push(stuck.text.clone()));
         stuck
     }
 
+    /// Applies `change` to the list of stuck methods, and shows the oldest entry in the plugin's
+    /// readiness.
     fn update(&self, change: impl FnOnce(&mut Vec<String>)) {
         let mut all = self.reports.stuck.lock();
         change(&mut all);
@@ -166,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    /// The watchdog alone, as if the method blocked its thread.
+    /// This test runs only the watchdog, as if the method had blocked its thread.
     #[tokio::test(start_paused = true)]
     async fn a_stuck_driver_method_makes_the_plugin_not_ready_only_if_it_has_a_time_limit() {
         let reason = "controller calls: attach_volume(a) has not returned for more than 2m";

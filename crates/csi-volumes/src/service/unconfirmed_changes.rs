@@ -1,4 +1,8 @@
-//! The changes that lookups may not show yet, because the backend lags.
+//! Tracks changes with an unknown outcome, and delays lookups until the backend must show them.
+//!
+//! Each change starts with a [`ChangeGuard`]. If the outcome becomes known, the guard is confirmed
+//! and leaves no trace. If the guard is dropped instead, the change may still take effect. The next
+//! call for that volume or snapshot then waits for the backend's lag before its first lookup.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -9,15 +13,18 @@ use tonic::Status;
 
 use crate::Call;
 
+/// The recent changes whose outcome is unknown, and that a lagging backend may not show yet.
 pub(super) struct UnconfirmedChanges {
+    /// The longest time until all lookups show a change.
     lag: Duration,
-    /// Another process may have changed anything until then, such as the leader of a standby replica.
+    /// The time of the first call that this process has served. Until then, another process may
+    /// have changed anything, for example the previous leader.
     first_call: OnceLock<Instant>,
-    /// The name or ID and the time of each change with an unknown outcome.
     changes: Mutex<Vec<(String, Instant)>>,
 }
 
-/// A change in progress. Its outcome is unknown if it is dropped, which includes a panic.
+/// A guard for a change in progress. If it is dropped without [`confirm`](Self::confirm), for
+/// example in a panic, it records that the outcome of the change is unknown.
 pub(super) struct ChangeGuard<'a> {
     unconfirmed: &'a UnconfirmedChanges,
     subject: Option<&'a str>,
@@ -30,11 +37,12 @@ impl UnconfirmedChanges {
         Self { lag, first_call: OnceLock::new(), changes: Mutex::default() }
     }
 
+    /// Starts to track a change of the volume or snapshot with this name or ID.
     pub(super) fn begin<'a>(&'a self, subject: &'a str) -> ChangeGuard<'a> {
         ChangeGuard { unconfirmed: self, subject: Some(subject), accepted: None }
     }
 
-    /// How long lookups of this name or ID may still be stale.
+    /// Returns how much longer lookups of this name or ID may be stale.
     pub(super) fn remaining_lag(&self, subject: &str) -> Duration {
         let changes = self.changes.lock();
         let last =
@@ -43,7 +51,8 @@ impl UnconfirmedChanges {
         self.lag.saturating_sub(last.unwrap_or(first_call).elapsed())
     }
 
-    /// Waits until lookups of this name or ID can be trusted.
+    /// Waits until lookups of this name or ID can be trusted. Fails with ABORTED if the deadline of
+    /// the call comes first.
     pub(super) async fn wait(&self, subject: &str, call: &Call) -> Result<(), Status> {
         let wait = self.remaining_lag(subject);
         if wait.is_zero() {
@@ -60,7 +69,7 @@ impl UnconfirmedChanges {
 }
 
 impl ChangeGuard<'_> {
-    /// The outcome is known.
+    /// Ends a change whose outcome is known, so that later lookups do not have to wait.
     pub(super) fn confirm(mut self) {
         self.subject = None;
     }

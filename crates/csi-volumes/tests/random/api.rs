@@ -1,4 +1,5 @@
-//! Takes the place of the example's HTTP client: a network that is slow, loses responses and hangs.
+//! Replaces the example's HTTP client with a simulated network that is slow, loses responses and
+//! hangs.
 
 use std::future::pending;
 
@@ -13,12 +14,17 @@ use super::backend::SimulatedCloud;
 pub(crate) type Result<T> = std::result::Result<T, Status>;
 pub(crate) type Map = std::collections::HashMap<String, String>;
 
+/// The API client that the example's driver uses in this test. It sends requests to the simulated
+/// cloud.
 pub(crate) struct Cloud {
     pub(crate) backend: SimulatedCloud,
+    /// The zone for new volumes whose request has no topology.
     pub(crate) zone: String,
 }
 
 impl Cloud {
+    /// Sends a request to the simulated cloud, and parses the response. The token `wrong` gets HTTP
+    /// 401.
     pub(crate) async fn send<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,
@@ -36,6 +42,8 @@ impl Cloud {
     }
 }
 
+/// Passes one request to the simulated cloud and returns its response, with random delays, rate
+/// limits, hangs and lost responses.
 async fn deliver(
     backend: SimulatedCloud,
     method: Method,

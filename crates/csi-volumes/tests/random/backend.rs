@@ -1,4 +1,10 @@
-//! The simulated cloud. It protects nothing, and notes when a request does harm.
+//! Simulates a cloud with volumes and snapshots.
+//!
+//! The cloud does not protect its data. It executes a harmful request, such as the deletion of an
+//! attached volume, and records a violated invariant.
+//!
+//! Each object is a list of versions with start times. A lagging read returns an older version, and
+//! a slow change adds a version that starts in the future.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,63 +20,84 @@ use super::api::Method;
 use super::plan::FaultPlan;
 use super::sidecars::STUCK_STATUS;
 
+/// A response of the simulated cloud: a JSON body, or an HTTP error status with its message.
 type Response = Result<Value, (u16, &'static str)>;
 
-/// A zone that never has free space, and the error for it.
+/// The name of a zone that never has free space.
 pub(super) const FULL_ZONE: &str = "c";
+/// The error message for a creation in [`FULL_ZONE`].
 pub(super) const ZONE_IS_FULL: &str = "zone c is full";
 
+/// The number of objects on one page of a list from the simulated cloud.
 const PAGE_SIZE: usize = 50;
+/// The maximum number of volumes that can be attached to one server.
 const ATTACH_LIMIT: usize = 3;
 
+/// A handle to the simulated cloud. It also keeps the history of the run, and the first violated
+/// invariant.
 #[derive(Clone)]
 pub(crate) struct SimulatedCloud(Arc<CloudInner>);
 
+/// The data that all handles to one [`SimulatedCloud`] share.
 struct CloudInner {
     plan: FaultPlan,
     start: Instant,
     rng: Mutex<Rng>,
     state: Mutex<CloudState>,
+    /// The log of all calls and requests so far, which is printed if the test fails.
     history: Mutex<Vec<String>>,
     violation: Mutex<Option<Violation>>,
 }
 
+/// The objects of the simulated cloud, and what the test knows about their use.
 #[derive(Default)]
 struct CloudState {
-    /// By ID: each version with the time at which it begins, which may be in the future.
+    /// The versions of each volume and snapshot, by ID. Each version has the time at which it
+    /// starts, which may be in the future. `None` means that the object is deleted.
     items: BTreeMap<String, Vec<(Instant, Option<CloudObject>)>>,
-    /// The first response for each idempotency token.
+    /// The first response for each idempotency token. A retry with that token gets the same
+    /// response.
     tokens: BTreeMap<String, Response>,
-    /// By name: the token that a new process sends.
+    /// The first idempotency token for each name. A restarted driver sends this token again.
     first_tokens: BTreeMap<String, Value>,
-    /// The IDs that a PV or VolumeSnapshotContent refers to.
+    /// The IDs of the objects that a PV or VolumeSnapshotContent refers to. They must not be
+    /// deleted.
     referenced: BTreeSet<String>,
     /// The IDs that the service has reported as possible leaks.
     reported: BTreeSet<String>,
     deleted_servers: BTreeSet<String>,
-    /// Volume and node for each attachment that a pod uses.
+    /// The attachments that a running pod uses, each as a volume ID and a node.
     in_use: BTreeSet<(String, String)>,
+    /// The time until which each server is locked by an attach or detach.
     locked_servers: BTreeMap<String, Instant>,
-    /// The volume and server of each attach or detach that was sent just before its volume got stuck.
+    /// The attaches and detaches that arrived just after their volume got stuck, each as a volume
+    /// ID and a server.
     overtaken: BTreeSet<(String, String)>,
 }
 
-/// A volume or a snapshot.
+/// One version of a volume or snapshot in the simulated cloud. It is also the JSON of API
+/// responses.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct CloudObject {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) status: &'static str,
     pub(super) size: u64,
+    /// The servers that the volume is attached to.
     pub(super) servers: Vec<String>,
     created: f64,
+    /// Whether the object was created with the first idempotency token of its name, which survives
+    /// a restart of the driver.
     #[serde(skip)]
     pub(super) has_first_token: bool,
     zone: Value,
+    /// The ID of the snapshot that this volume was restored from, or null.
     snapshot: Value,
+    /// The ID of the volume that this snapshot was taken of, or null.
     volume: Value,
 }
 
+/// An invariant that a run has violated, with the last lines of the history before the violation.
 pub(super) struct Violation {
     pub(super) invariant: &'static str,
     pub(super) history: Vec<String>,
@@ -87,24 +114,29 @@ impl SimulatedCloud {
         &self.0.plan
     }
 
+    /// Returns a random duration between zero and `longest`.
     pub(super) fn random_duration(&self, longest: Duration) -> Duration {
         longest.mul_f64(self.0.rng.lock().f64())
     }
 
-    /// Whether a fault with this probability happens now.
+    /// Decides randomly whether a fault with this probability happens now. No fault happens after
+    /// the fault period.
     pub(super) fn fault_happens(&self, probability: f64) -> bool {
         self.0.rng.lock().f64() < probability && self.has_faults()
     }
 
+    /// Returns whether the run is still in the period in which faults happen.
     pub(super) fn has_faults(&self) -> bool {
         self.0.start.elapsed() < self.plan().fault_period
     }
 
+    /// Appends a line to the history of the run, with the simulated time.
     pub(super) fn log(&self, line: String) {
         self.0.history.lock().push(format!("{:8.2} {line}", self.0.start.elapsed().as_secs_f64()));
     }
 
-    /// Keeps the first violation, with the end of its history.
+    /// Records a violation of `invariant` unless `holds` is true. Only the first violation of a run
+    /// is kept.
     pub(super) fn check(&self, holds: bool, invariant: &'static str) {
         if !holds {
             let history = self.0.history.lock();
@@ -117,27 +149,31 @@ impl SimulatedCloud {
         self.0.violation.lock().take().map_or(Ok(()), Err)
     }
 
+    /// Records whether a running pod uses a volume on a node.
     pub(super) fn set_in_use(&self, volume: &str, node: &str, is_in_use: bool) {
         let (in_use, pair) = (&mut self.0.state.lock().in_use, (volume.into(), node.into()));
         _ = if is_in_use { in_use.insert(pair) } else { in_use.remove(&pair) };
     }
 
+    /// Records whether a PV or VolumeSnapshotContent refers to the object with this ID.
     pub(super) fn set_referenced(&self, id: &str, is_referenced: bool) {
         let referenced = &mut self.0.state.lock().referenced;
         _ = if is_referenced { referenced.insert(id.into()) } else { referenced.remove(id) };
     }
 
+    /// Records that the service has reported the object with this ID as a possible leak.
     pub(super) fn report_leak(&self, id: &str) {
         self.0.state.lock().reported.insert(id.into());
     }
 
-    /// The volumes of the server still list it.
+    /// Deletes a server. The volumes that were attached to the server still list it.
     pub(super) fn delete_server(&self, server: &str) {
         self.log(format!("{server} is deleted"));
         self.0.state.lock().deleted_servers.insert(server.into());
     }
 
-    /// Changes an item without the driver, after its running change. It has `status` for some time.
+    /// Changes an object without the driver, after any running change has ended. The object has
+    /// `status` for the duration `time`, and then its normal status again.
     pub(super) fn edit(
         &self,
         id: &str,
@@ -157,6 +193,7 @@ impl SimulatedCloud {
         ]);
     }
 
+    /// Deletes an object at once, as an operator would in the console of the cloud.
     pub(super) fn delete_by_hand(&self, id: &str) {
         self.log(format!("an operator deletes {id}"));
         self.0.state.lock().items.get_mut(id).unwrap().push((Instant::now(), None));
@@ -169,8 +206,8 @@ impl SimulatedCloud {
             .any(|item| item.status == status)
     }
 
-    /// Whether a volume got the status directly after an attach or detach on the server, and still
-    /// had that status at `since`. The driver then cannot see the end of its change.
+    /// Returns whether a volume got `status` directly after an attach or detach on this server, and
+    /// still had that status at `since`. The driver then cannot see that its change has ended.
     pub(super) fn got_stuck_right_after_change_on(
         &self,
         server: &str,
@@ -193,8 +230,11 @@ impl SimulatedCloud {
         state.items.values().any(|versions| (0..versions.len()).any(|at| hides(&versions[at..])))
     }
 
-    /// Whether a volume got stuck between the driver's lookup and its request for the server, and was still
-    /// stuck at `since`. The outcome of that request is unknown, because the cloud's 423 becomes UNAVAILABLE.
+    /// Returns whether a volume got stuck between the driver's lookup and its request for this
+    /// server, and was still stuck at `since`.
+    ///
+    /// The outcome of that request is unknown to the driver, because the cloud's 423 becomes
+    /// UNAVAILABLE.
     pub(super) fn got_stuck_before_request_on(&self, server: &str, since: Instant) -> bool {
         let state = self.0.state.lock();
         let is_stuck =
@@ -202,18 +242,20 @@ impl SimulatedCloud {
         state.overtaken.iter().any(|(id, changed)| changed == server && is_stuck(id))
     }
 
-    /// The item as the slowest replica shows it.
+    /// Returns the version of an object that a lookup on the slowest replica shows now.
     pub(super) fn object_on_slowest_replica(&self, id: &str) -> Option<CloudObject> {
         self.0.state.lock().item(id, self.plan().lookup_lag)
     }
 
-    /// The items that will remain, and that the service has not reported.
+    /// Returns the objects that will remain after all running changes, and that the service has not
+    /// reported as leaks.
     pub(super) fn unreported_objects(&self) -> Vec<CloudObject> {
         let state = self.0.state.lock();
         state.final_objects().filter(|item| !state.reported.contains(&item.id)).cloned().collect()
     }
 
-    /// Checks that the name has no item except the one that the caller knows.
+    /// Records a violation of `invariant` if an unreported object with this name exists, other than
+    /// the object with the ID `known`.
     pub(super) fn check_no_other_object(
         &self,
         name: &str,
@@ -224,16 +266,17 @@ impl SimulatedCloud {
         self.check(!self.unreported_objects().iter().any(is_other), invariant);
     }
 
-    /// The item as it really is.
+    /// Returns the real state of an object at this moment, without any lag.
     pub(super) fn current_object(&self, id: &str) -> Option<CloudObject> {
         self.0.state.lock().item(id, Duration::ZERO)
     }
 
-    /// The items as they will be when the cloud has finished its work.
+    /// Returns all objects as they will be after the cloud has finished its running changes.
     pub(super) fn final_objects(&self) -> Vec<CloudObject> {
         self.0.state.lock().final_objects().cloned().collect()
     }
 
+    /// Executes one API request, and returns the response.
     pub(super) fn respond(&self, method: &Method, path: &str, data: &Value) -> Response {
         let (state, plan) = (&mut *self.0.state.lock(), self.plan());
         let not_found = (404, "not found");
@@ -252,13 +295,16 @@ impl SimulatedCloud {
         }
     }
 
-    /// Chooses the replica for one read: the fastest, the slowest, or one in between.
+    /// Returns the fraction of the full lag that one read has: 0 for the fastest replica, 1 for the
+    /// slowest, or a random value in between.
     fn share_of_lag(&self) -> f64 {
         let mut rng = self.0.rng.lock();
         let between = rng.f64();
         rng.choice([0.0, 1.0, between]).unwrap()
     }
 
+    /// Creates a volume or snapshot, unless the idempotency token is known. A known token gets its
+    /// first response again.
     fn create_once(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
         let token = data["token"].as_str().filter(|_| self.plan().has_tokens);
         if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
@@ -271,6 +317,7 @@ impl SimulatedCloud {
         response
     }
 
+    /// Starts to create a volume or snapshot, or refuses the request.
     fn create(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
         let (plan, is_volume) = (self.plan(), kind == "volumes");
         let name = data["name"].as_str().unwrap().to_owned();
@@ -317,6 +364,7 @@ impl SimulatedCloud {
         Ok(state.begin(item.clone(), "creating", time, Some(item)))
     }
 
+    /// Starts to delete, modify, resize, attach or detach an object, or refuses the request.
     fn change(
         &self,
         state: &mut CloudState,
@@ -391,15 +439,19 @@ impl SimulatedCloud {
 }
 
 impl CloudState {
+    /// Returns the version of an object that was current `lag` ago.
     fn item(&self, id: &str, lag: Duration) -> Option<CloudObject> {
         let now = Instant::now();
         self.items.get(id)?.iter().rfind(|(time, _)| *time + lag <= now)?.1.clone()
     }
 
+    /// Returns the last version of each object that is not deleted in the end.
     fn final_objects(&self) -> impl Iterator<Item = &CloudObject> {
         self.items.values().filter_map(|versions| versions.last()?.1.as_ref())
     }
 
+    /// Returns one page of the volumes or snapshots, as a replica with this fraction of the list
+    /// lag shows them.
     fn list(&self, kind: &str, query: &Value, plan: &FaultPlan, share_of_lag: f64) -> Value {
         // Only the first token survives a restart. For other items, the declared lag has to be true.
         let lag = |id: &str| {
@@ -416,7 +468,8 @@ impl CloudState {
         json!({"items": items.chunks(PAGE_SIZE).nth(page - 1).unwrap_or_default(), "next": next})
     }
 
-    /// Gives an item a status for some time, and then replaces it. Returns what it is now.
+    /// Starts a slow change: the object has `status` for the duration `time`, and then becomes
+    /// `end`. Returns the current version as JSON.
     fn begin(
         &mut self,
         item: CloudObject,

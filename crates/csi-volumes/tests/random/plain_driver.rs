@@ -1,4 +1,5 @@
-//! A driver that uses only what the first release of the crate had, and checks nothing itself.
+//! Defines a driver for the simulated cloud that uses only the API of the first release of this
+//! crate.
 
 use std::time::UNIX_EPOCH;
 
@@ -9,8 +10,10 @@ use tonic::Code;
 
 use super::api::{Cloud, Map, Method, Result};
 
+/// A driver that does not declare its storage as remote, and checks nothing itself.
 pub(super) struct PlainDriver(Cloud);
 
+/// A volume or snapshot in a response of the simulated cloud.
 #[derive(Deserialize)]
 struct CloudObject {
     id: String,
@@ -44,6 +47,7 @@ impl PlainDriver {
         self.0.send(method, path, &body, &Map::new()).await
     }
 
+    /// Fetches a volume or snapshot by its ID, or returns `None` after NOT_FOUND.
     async fn get(&self, kind: &str, id: &str) -> Result<Option<CloudObject>> {
         match self.send(Method::GET, &[kind, id], json!({})).await {
             Err(error) if error.code() == Code::NotFound => Ok(None),
@@ -51,6 +55,7 @@ impl PlainDriver {
         }
     }
 
+    /// Returns the ID of the first volume or snapshot with this name.
     async fn search(&self, kind: &str, name: &str) -> Result<Option<String>> {
         let page: Value =
             self.0.send(Method::GET, &[kind], &json!({"name": name}), &Map::new()).await?;

@@ -1,53 +1,79 @@
-//! The habits and faults of the cloud for one seed.
+//! Chooses the behavior and the faults of the simulated cloud for one seed.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 
+/// The settings of one simulated run: how the cloud behaves, and how often each fault happens.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FaultPlan {
     pub(super) seed: u64,
+    /// The number of PVCs that users create at the start of the run.
     pub(super) pvcs: u64,
-    /// The time limit of the sidecars.
+    /// The timeout of each call from the sidecars to the driver.
     pub(super) timeout: Duration,
-    /// The first and the longest backoff of the sidecars.
+    /// The first and the longest delay between the retries of the sidecars.
     pub(super) backoff: [Duration; 2],
-    /// Faults and restarts stop after this time.
+    /// The time from the start of the run after which faults and restarts stop.
     pub(super) fault_period: Duration,
 
     // The longest times
+    /// The longest time that a request or a response travels over the network.
     pub(super) latency: Duration,
+    /// The longest time that the cloud takes to create a volume.
     pub(super) creation_time: Duration,
+    /// The longest time that the cloud takes to upload a snapshot.
     pub(super) upload_time: Duration,
-    /// Of an attach, detach, resize or deletion after its response.
+    /// The longest time that an attach, detach, resize or deletion continues after its response.
     pub(super) change_time: Duration,
 
+    /// The longest time until a list shows a change.
     pub(super) list_lag: Duration,
+    /// The longest time until a lookup by ID shows a change.
     pub(super) lookup_lag: Duration,
     /// Whether each read has its own lag, as with replicas, so that reads can go back in time.
     pub(super) has_replicas: bool,
+    /// Whether the cloud validates the IOPS of a volume when it creates the volume.
     pub(super) takes_iops_at_creation: bool,
+    /// Whether the cloud recognizes a retried creation by its idempotency token.
     pub(super) has_tokens: bool,
-    /// Whether a token that was refused gets the same refusal again.
+    /// Whether the cloud repeats its refusal of a creation for each retry with the same idempotency
+    /// token.
     pub(super) remembers_refusals: bool,
+    /// Whether a restored volume is in the zone of its snapshot, regardless of the request.
     pub(super) restores_in_source_zone: bool,
+    /// Whether the cloud refuses an attach or detach while another runs on the same server.
     pub(super) locks_servers: bool,
+    /// Whether a restored volume gets the size of its snapshot, regardless of the request.
     pub(super) ignores_restore_size: bool,
 
     // Probabilities
+    /// The probability that a request gets HTTP 429.
     pub(super) rate_limit: f64,
+    /// The probability that the response to any request except a creation is lost.
     pub(super) lost_response: f64,
+    /// The probability that the response to a creation is lost.
     pub(super) lost_creation: f64,
+    /// The probability that a read request never gets a response.
     pub(super) hanging_lookup: f64,
+    /// The probability that a request that changes something never gets a response.
     pub(super) hanging_change: f64,
+    /// The probability that the cloud accepts a creation or change, but fails to complete it.
     pub(super) failure: f64,
+    /// The probability that the cloud refuses a creation because of its quota.
     pub(super) quota: f64,
+    /// The probability that a call causes the driver to be killed and restarted.
     pub(super) restart: f64,
+    /// The probability that a PVC first requests a zone without free space.
     pub(super) full_zone: f64,
+    /// The probability that a PVC or VolumeSnapshot first has a wrong secret.
     pub(super) wrong_secret: f64,
+    /// The probability that a volume is attached to a machine that is then deleted.
     pub(super) deleted_machine: f64,
+    /// The probability that a volume stays locked for a long time after a pod has used it.
     pub(super) stuck_volume: f64,
-    /// That an operator imports a volume, or causes another CreateVolume for a used volume.
+    /// The probability that an operator imports a volume, or causes another CreateVolume for a
+    /// volume in use.
     pub(super) operator: f64,
 
     /// Whether a second volume may exist for a name until CreateVolume succeeds.
@@ -55,6 +81,7 @@ pub(super) struct FaultPlan {
 }
 
 impl FaultPlan {
+    /// Generates a random plan. The same seed always gives the same plan.
     pub(super) fn from_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
         let list_lag = random_seconds(rng, [0.0, 0.0, 2.0, 8.0, 40.0]);
@@ -99,7 +126,8 @@ impl FaultPlan {
         if rng.u8(..6) == 0 { plan.responsive() } else { plan }
     }
 
-    /// A cloud that attaches and detaches at once, so that any delay comes from the service.
+    /// Returns this plan with a cloud that attaches and detaches at once, so that any delay comes
+    /// from the service.
     pub(super) fn responsive(&self) -> Self {
         Self {
             latency: Duration::from_millis(10),
@@ -114,8 +142,8 @@ impl FaultPlan {
         }
     }
 
-    /// Only what the service can handle for a driver that declares nothing and ignores
-    /// `new.unfinished`.
+    /// Returns this plan without the faults that only a remote service can handle. It suits a
+    /// driver that declares no `Remote` and ignores `new.unfinished`.
     pub(super) fn without_remote_faults(self) -> Self {
         Self {
             change_time: Duration::ZERO,
@@ -133,11 +161,14 @@ impl FaultPlan {
         }
     }
 
-    /// With tokens, the driver does not need to know how much the lists lag.
+    /// Returns the lag that the driver declares to the service. With idempotency tokens, this lag
+    /// does not have to cover lists.
     pub(super) fn declared_lag(&self) -> Duration {
         self.latency + if self.has_tokens { self.lookup_lag } else { self.list_lag }
     }
 
+    /// Returns the variants of this plan that have one fault, one special behavior or one PVC less.
+    /// They are used to shrink a failing run.
     pub(super) fn simpler_plans(&self) -> Vec<Self> {
         let changes: [fn(&mut Self); 22] = [
             |plan| plan.pvcs = (plan.pvcs - 1).max(1),
@@ -172,10 +203,12 @@ impl FaultPlan {
     }
 }
 
+/// Picks one of the given numbers of seconds at random.
 fn random_seconds<const N: usize>(rng: &mut Rng, choices: [f64; N]) -> Duration {
     Duration::from_secs_f64(rng.choice(choices).unwrap())
 }
 
+/// Picks the probability of a fault at random. Half of the results are 0.
 fn random_probability(rng: &mut Rng) -> f64 {
     rng.choice([0.0, 0.0, 0.05, 0.3]).unwrap()
 }

@@ -1,4 +1,5 @@
-//! The CreateVolume calls for one PVC, with a scheduler, and an operator who interferes.
+//! Simulates the CreateVolume calls for one PVC, with a scheduler that chooses zones and an
+//! operator who interferes.
 
 use std::time::Duration;
 
@@ -12,23 +13,33 @@ use super::controller::ZONE;
 use super::sidecars::{LONGEST_CALL, Sidecars, is_final, reported_leak, rpc};
 use crate::{MIB, at_least, string_map};
 
+/// The invariant that a call succeeds only after the cloud has really made the change.
 pub(super) const SUCCESS_MEANS_DONE: &str = "a call succeeds only when the cloud has done its work";
+/// The invariant that no two volumes or snapshots have the same name.
 pub(super) const ONE_FOR_EACH_NAME: &str = "one volume or snapshot for each name";
+/// The invariant that a final error leaves no unreported volume or snapshot.
 pub(super) const NO_LEAK: &str = "nothing leaks after a final error";
 
-/// The failures after which somebody corrects the VolumeAttributesClass.
+/// The number of failed CreateVolume calls after which the user corrects the VolumeAttributesClass.
 const FAILURES_BEFORE_CORRECTION: u32 = 8;
-/// For a deletion, a spent token, a creation and a resize, each of which can outlast its call.
+/// The number of retries that CreateVolume may need after the faults have stopped. It allows for a
+/// deletion, a spent token, a creation and a resize, each of which can outlast its call.
 const MAX_RETRIES: u32 = 8;
 
+/// The simulated provisioning of one PVC.
 pub(super) struct Provisioning {
     pub(super) sidecars: Sidecars,
     pub(super) rng: Rng,
+    /// The current CreateVolume request. Its zone, secrets and attributes can change between
+    /// retries.
     pub(super) message: CreateVolumeRequest,
 }
 
 impl Provisioning {
-    /// Returns the ID in the PV. None if the PVC is deleted first, after `patience` failures.
+    /// Retries CreateVolume until the PVC has a PV, and returns the volume ID in that PV.
+    ///
+    /// After `max_failures` failures, the user deletes the PVC at the next final error. The result
+    /// is then `None`, unless an operator has imported the volume.
     pub(super) async fn run(&mut self, max_failures: u32) -> Option<String> {
         let (backend, name) = (self.sidecars.backend.clone(), self.message.name.clone());
         let plan = backend.plan();
@@ -103,7 +114,8 @@ impl Provisioning {
         imported
     }
 
-    /// CreateVolume comes again for a used volume, as after a restore of etcd. It may differ.
+    /// Sends CreateVolume again for a volume that has been used, as after a restore of etcd. The
+    /// new requests may differ from the original request.
     pub(super) async fn repeat(&mut self, id: &str) {
         let backend = self.sidecars.backend.clone();
         if self.rng.bool() && backend.current_object(id).is_some_and(|item| item.has_first_token) {
@@ -134,6 +146,8 @@ impl Provisioning {
         sleep(LONGEST_CALL).await;
     }
 
+    /// Checks the invariants for an error of CreateVolume: a final error leaves no volume behind,
+    /// and a refusal belongs to the current request.
     fn check_error(&self, error: &Status) {
         let backend = &self.sidecars.backend;
         if is_final(error) {
@@ -160,6 +174,7 @@ impl Provisioning {
         backend.check(is_own, "a refusal applies to its request");
     }
 
+    /// Changes the request or the cloud after an error, as the scheduler or an operator would.
     fn react_to(&mut self, error: &Status) {
         match error.code() {
             Code::Internal if let Some(id) = reported_leak(error) => {
@@ -173,7 +188,8 @@ impl Provisioning {
         }
     }
 
-    /// An operator finds the volume of the pending PVC in the cloud's console, and writes a PV for it.
+    /// Simulates an operator who finds the volume of the pending PVC in the cloud's console, and
+    /// writes a PV for it. Returns the ID of that volume, if it is available.
     async fn import(&self) -> Option<String> {
         let backend = &self.sidecars.backend;
         sleep(LONGEST_CALL).await;
@@ -185,11 +201,14 @@ impl Provisioning {
         Some(id)
     }
 
+    /// Sets the topology of the request to a random zone, or to none.
     fn choose_zone(&mut self) {
         self.message.accessibility_requirements =
             self.rng.choice([None, Some("a"), Some("b")]).unwrap().and_then(in_zone);
     }
 
+    /// Sets the VolumeAttributesClass of the request at random: none, a valid class, or a class
+    /// that the cloud refuses.
     fn choose_attributes(&mut self) {
         let iops = self.rng.choice([None, None, Some("100"), Some("99999")]).unwrap();
         self.message.mutable_parameters =
@@ -201,6 +220,7 @@ impl Provisioning {
     }
 }
 
+/// Returns the topology requirement for a volume that must be in this zone.
 fn in_zone(zone: &str) -> Option<TopologyRequirement> {
     let requisite = vec![Topology { segments: [(ZONE.into(), zone.into())].into() }];
     Some(TopologyRequirement { preferred: requisite.clone(), requisite })

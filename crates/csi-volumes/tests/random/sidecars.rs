@@ -1,4 +1,5 @@
-//! Calls the driver with a time limit and a backoff, and restarts it.
+//! Simulates the sidecars, which call the driver with a timeout and a backoff. It also kills and
+//! restarts the driver.
 
 use std::fmt::Debug;
 use std::pin::Pin;
@@ -16,18 +17,20 @@ use super::api::Cloud;
 use super::backend::SimulatedCloud;
 use super::plan::FaultPlan;
 
-/// Starts a process of the driver.
+/// A function that creates the Controller service of a newly started driver process.
 pub(super) type StartDriver = fn(Cloud, &FaultPlan) -> Arc<dyn Controller>;
+/// A method of the gRPC `Controller` trait, with the request type `Q` and the response type `R`.
 type Method<Q, R> =
     for<'a> fn(
         &'a dyn Controller,
         Request<Q>,
     ) -> Pin<Box<dyn Future<Output = Result<Response<R>, Status>> + Send + 'a>>;
 
-/// The longest timeout, a change that hangs, and a cleanup.
+/// The longest time that a call may run in the driver. It covers the longest timeout of the
+/// sidecars, a change that hangs, and a cleanup.
 pub(super) const LONGEST_CALL: Duration = Duration::from_secs(180);
 
-/// The status of a volume that the cloud does not release for a long time.
+/// The status of a volume that the cloud keeps locked for a long time.
 pub(super) const STUCK_STATUS: &str = "maintenance";
 
 macro_rules! rpc {
@@ -41,31 +44,35 @@ macro_rules! rpc {
 }
 pub(super) use rpc;
 
+/// The simulated sidecars, through which the test makes all calls to the driver.
 #[derive(Clone)]
 pub(super) struct Sidecars {
     pub(super) backend: SimulatedCloud,
     plan: FaultPlan,
     start: StartDriver,
+    /// The running driver process, or `None` if the driver has not started yet or was killed.
     process: Arc<Mutex<Option<DriverProcess>>>,
 }
 
+/// A simulated driver process. Dropping it aborts its running calls, as a kill would.
 struct DriverProcess {
     service: Arc<dyn Controller>,
     calls: JoinSet<()>,
 }
 
-/// One kind of call, and the final codes that the specification has for it in this workload.
+/// A gRPC method, with the final error codes that the CSI specification allows for it in this test.
 pub(super) struct Rpc<Q, R> {
     pub(super) name: &'static str,
     pub(super) method: Method<Q, R>,
     pub(super) final_codes: &'static [Code],
 }
 
+/// Returns whether the sidecars take an error as final, and so assume that nothing was created.
 pub(super) fn is_final(error: &Status) -> bool {
     !matches!(error.code(), Code::Aborted | Code::Unavailable | Code::DeadlineExceeded)
 }
 
-/// The ID that an error reports as a possible leak.
+/// Returns the ID of the volume or snapshot that an error message reports as a possible leak.
 pub(super) fn reported_leak(error: &Status) -> Option<&str> {
     error.message().split_once(" is not deleted")?.0.rsplit(' ').next()
 }
@@ -75,12 +82,16 @@ impl Sidecars {
         Self { backend, plan, start, process: Arc::default() }
     }
 
+    /// Sleeps for the exponential backoff that follows this number of earlier failures.
     pub(super) async fn backoff(&self, failures: u32) {
         let [first, longest] = self.plan.backoff;
         sleep((first * (1 << failures.min(11))).min(longest)).await;
     }
 
-    /// The call goes on in the driver after the caller has given up.
+    /// Sends one call to the driver, and checks the invariants for its duration and error code.
+    ///
+    /// After a timeout, the call continues in the driver. `subject` is a name, an ID, or an ID and
+    /// a node separated by a space.
     pub(super) async fn call<Q: Send + 'static, R: Debug + Send + 'static>(
         &self,
         rpc: &Rpc<Q, R>,
@@ -136,6 +147,7 @@ impl Sidecars {
         result
     }
 
+    /// Repeats a call with a backoff until it succeeds. Returns `None` if all `attempts` fail.
     pub(super) async fn retry<Q: Clone + Send + 'static, R: Debug + Send + 'static>(
         &self,
         rpc: &Rpc<Q, R>,
@@ -152,6 +164,7 @@ impl Sidecars {
         None
     }
 
+    /// Runs `action` on the driver process, and first starts a process if none is running.
     fn with_process(&self, action: impl FnOnce(&mut DriverProcess)) {
         action(self.process.lock().get_or_insert_with(|| {
             let cloud = Cloud { backend: self.backend.clone(), zone: "a".into() };
@@ -159,7 +172,8 @@ impl Sidecars {
         }));
     }
 
-    /// Mostly in the middle of a request. The next call starts a new process.
+    /// Kills the driver after a random delay, usually in the middle of a request. The next call
+    /// starts a new process.
     pub(super) async fn kill(self) {
         let longest =
             if self.backend.fault_happens(0.7) { self.plan.latency * 4 } else { self.plan.timeout };

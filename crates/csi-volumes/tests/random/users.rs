@@ -1,4 +1,4 @@
-//! The lives of PVCs, and what has to be true after each call.
+//! Simulates users who create, use and delete PVCs, and checks the invariants after each call.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -16,8 +16,12 @@ use super::sidecars::{STUCK_STATUS, Sidecars, is_final, rpc};
 use crate::{MIB, at_least, capability, create_request, from_snapshot, string_map};
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+/// A number of attempts or failures that is never reached, so that a call is retried until it
+/// succeeds.
 const UNLIMITED: u32 = u32::MAX;
 
+/// Runs all PVCs of the plan from creation to deletion. Then checks that all work has ended, and
+/// that no unreported object is left.
 pub(super) async fn run(sidecars: &Sidecars) {
     let (backend, mut pvcs) = (&sidecars.backend, JoinSet::new());
     let plan = backend.plan();
@@ -33,12 +37,15 @@ pub(super) async fn run(sidecars: &Sidecars) {
     backend.check(backend.unreported_objects().is_empty(), "nothing is left at the end");
 }
 
+/// A simulated user who makes random choices for a PVC, its pods or its snapshot.
 struct User {
     sidecars: Sidecars,
     rng: Rng,
 }
 
 impl User {
+    /// Creates a PVC, uses it with pods, may expand it and take a snapshot of it, and then deletes
+    /// it. With `source`, the PVC is restored from that snapshot.
     fn run_pvc(
         mut self,
         name: String,
@@ -80,7 +87,8 @@ impl User {
         })
     }
 
-    /// Pods use the volume one after the other, on this node or on any.
+    /// Runs up to two pods one after another, each of which attaches and then detaches the volume.
+    /// The pods run on `node`, or on random nodes if it is `None`.
     async fn run_pods(mut self, id: String, node: Option<&'static &'static str>, mode: Mode) {
         let backend = self.sidecars.backend.clone();
         if node.is_none() && backend.fault_happens(backend.plan().deleted_machine) {
@@ -116,6 +124,9 @@ impl User {
         }
     }
 
+    /// Attaches the volume to a machine, deletes the machine, and retries the detach until it
+    /// succeeds.
+    ///
     /// The cloud lists the machine until an operator sees the error and removes the attachment.
     async fn pod_on_deleted_machine(&self, id: &str, mode: Mode) {
         let (backend, node) = (&self.sidecars.backend, format!("spot-for-{id}"));
@@ -139,6 +150,8 @@ impl User {
         );
     }
 
+    /// Tries to attach a volume to a node up to `attempts` times, and returns whether that
+    /// succeeded. After a success, the cloud must show the attachment.
     async fn attach(&self, id: &str, node: &str, mode: Mode, attempts: u32) -> bool {
         let message = ControllerPublishVolumeRequest {
             volume_id: id.into(),
@@ -157,6 +170,8 @@ impl User {
         is_ok
     }
 
+    /// Retries a detach until it succeeds, and checks that the volume is then really detached from
+    /// the node.
     async fn detach(&self, id: &str, node: &str) {
         let rpc = rpc!(controller_unpublish_volume);
         self.sidecars
@@ -170,7 +185,7 @@ impl User {
         );
     }
 
-    /// Expands and modifies the volume.
+    /// Expands the volume to `size` bytes and checks its new size, and then changes its IOPS.
     async fn expand_and_modify(mut self, id: String, size: i64) {
         self.random_delay().await;
         let (volume_id, capacity_range) = (id.clone(), at_least(size));
@@ -255,23 +270,28 @@ impl User {
         self.check(self.final_object(&id).is_none(), SUCCESS_MEANS_DONE);
     }
 
+    /// Returns another user with its own random sequence, for work that runs concurrently.
     fn fork(&mut self) -> Self {
         Self { sidecars: self.sidecars.clone(), rng: self.rng.fork() }
     }
 
-    /// The failures after which the user deletes the object.
+    /// Chooses at random after how many failed calls the user gives up and deletes the object.
     fn choose_max_failures(&mut self) -> u32 {
         self.rng.choice([0, 2, UNLIMITED, UNLIMITED]).unwrap()
     }
 
+    /// Sleeps for a random time of up to 20 seconds.
     async fn random_delay(&mut self) {
         sleep(Duration::from_secs(self.rng.choice([0, 0, 1, 20]).unwrap())).await;
     }
 
+    /// Returns the object with this ID as it will be after the cloud has finished its running
+    /// changes.
     fn final_object(&self, id: &str) -> Option<CloudObject> {
         self.sidecars.backend.final_objects().into_iter().find(|item| item.id == id)
     }
 
+    /// Records a violation of `invariant` unless `holds` is true.
     fn check(&self, holds: bool, invariant: &'static str) {
         self.sidecars.backend.check(holds, invariant);
     }

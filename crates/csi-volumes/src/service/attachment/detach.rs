@@ -1,4 +1,7 @@
-//! ControllerUnpublishVolume.
+//! Handles ControllerUnpublishVolume. The parent module describes the locks.
+//!
+//! A detach normally waits until the volume is idle. But a volume can be stuck in an attach that
+//! only a detach ends, so a volume that stays busy for half of the call is detached anyway.
 
 use csi_identity::proto::csi::v1::{
     ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse,
@@ -42,8 +45,11 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ControllerUnpublishVolumeResponse {})
     }
 
-    /// Calls the driver's `detach_volume`, and waits for the result. `is_detached` says that the volume
-    /// lists no node.
+    /// Calls the driver to detach a volume from a node, and waits until the backend shows the
+    /// result.
+    ///
+    /// `has_no_nodes` says that the volume lists no node, so NOT_FOUND from the driver is a
+    /// success.
     async fn detach_from(
         &self,
         volume: &Volume,
@@ -76,8 +82,10 @@ impl<V: Volumes> ControllerService<V> {
         Ok(())
     }
 
-    /// Returns the idle volume. If it stays busy for half of the call, it may be stuck in an attach that
-    /// only a detach ends, so the driver gets the detach early.
+    /// Waits until a volume is idle, and returns it. If the volume stays busy for half of the call,
+    /// this method detaches it without waiting further.
+    ///
+    /// Such a volume may be stuck in an attach that only a detach can end.
     async fn wait_or_detach_stuck(
         &self,
         id: &str,
@@ -104,7 +112,8 @@ impl<V: Volumes> ControllerService<V> {
         })
     }
 
-    /// Detaches a busy volume if it lists the node, unless that detach is running already.
+    /// Detaches a busy volume from a node that the volume lists, unless that detach is already
+    /// running.
     async fn detach_busy(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
         let AttachmentState { nodes, last_changes, running_detaches, .. } = &self.attachment_state;
         let running_since = running_detaches.lock().get(&attachment_key(&volume.id, node)).copied();
@@ -129,7 +138,7 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Whether a finished volume has the node among its nodes.
+    /// Returns whether a volume is finished and is attached to `node`.
     async fn is_attached_to(
         &self,
         volume: &Volume,
@@ -144,7 +153,10 @@ impl<V: Volumes> ControllerService<V> {
                 .any(|listed| listed == node))
     }
 
-    /// NOT_FOUND from a detach means success, unless the backend still lists a deleted machine.
+    /// Fails if a volume still lists `node` after the driver's detach has returned NOT_FOUND.
+    ///
+    /// That error usually means that the volume is detached. But a backend can keep listing a
+    /// machine that was deleted.
     async fn check_not_listed(
         &self,
         id: &str,

@@ -1,17 +1,28 @@
-//! The table of transitions.
+//! Tests the creation state machine with a table of transitions.
 //!
-//! A row is a list of `EVENT > ACTION`. The event `call` starts a call, and `other-call` starts a
-//! call with another request. `wait SECONDS` lets time pass.
+//! A row has a title and a list of steps of the form `EVENT > ACTION`. The event `call` starts a
+//! call, and `other-call` starts a call with another request. `wait SECONDS` lets time pass. A name
+//! in capitals stands for the steps of the constant with that name.
 
 use super::*;
 
+/// The steps of a call that finds no object, and then calls the driver to create one.
 const REQUESTED: &str = "call > search, no-id > prepare, done > create 0";
+/// The steps of a call in which the backend has accepted the creation of object `a`, which is still
+/// pending.
 const ACCEPTED: &str = "REQUESTED, created a pending > find a";
+/// The steps of a call that finds the unfinished object `a`, and calls the driver to continue with
+/// it.
 const RESUMED: &str = "call > search, id a > find a, unfinished > prepare, done > create 0";
+/// The steps of a call that finds the complete object `a`.
 const EXISTING: &str = "call > search, id a > find a, complete > finish a";
+/// The steps of a call whose creation is refused, and whose cleanup is then interrupted.
 const REFUSED: &str = "REQUESTED, ResourceExhausted > search, Aborted > fail Unavailable";
+/// The steps of a call in which the driver creates the duplicate `b` instead of continuing with
+/// `a`.
 const STALLED: &str = "RESUMED, created b unfinished > find-duplicate b";
 
+/// The test cases for volumes on remote storage, each as a title and its steps.
 #[rustfmt::skip]
 const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a slow creation", "ACCEPTED, missing > poll a, pending > poll a, complete > finish a, done > return"),
@@ -57,6 +68,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("an old ID is confirmed", "EXISTING, Aborted > fail Aborted, wait 601, call > find a, failed > search, id a > find a, failed > leak a Internal"),
 ];
 
+/// The test cases for volumes on storage that is not remote, each as a title and its steps.
 #[rustfmt::skip]
 const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a creation needs no second lookup", "REQUESTED, created a complete > finish a, done > return"),
@@ -78,6 +90,7 @@ const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a returned volume is not a duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
 ];
 
+/// The test cases for snapshots on remote storage, each as a title and its steps.
 #[rustfmt::skip]
 const SNAPSHOTS: &[(&str, &str)] = &[
     ("it fails before it is cut", "ACCEPTED, pending > poll a, failed > delete a"),
@@ -100,6 +113,8 @@ fn the_creation_state_machine_returns_the_expected_action_for_each_event() {
     }
 }
 
+/// Feeds the events of one table row to the state machine, and asserts that each event leads to the
+/// expected action.
 fn check_row(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
     let context = |other_fields| {
         let request = RequestFingerprint { requisite_topology: 0, other_fields };
@@ -126,6 +141,8 @@ fn check_row(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
     }
 }
 
+/// Splits a table row into its steps, and replaces each name of a constant with the steps of that
+/// constant.
 fn expand_steps(row: &str) -> Vec<&str> {
     let expand = |step| match step {
         "REQUESTED" => expand_steps(REQUESTED),
@@ -139,6 +156,7 @@ fn expand_steps(row: &str) -> Vec<&str> {
     row.split(", ").flat_map(expand).collect()
 }
 
+/// Parses the event of a table step, such as `missing`, `id a`, or the name of a gRPC code.
 fn parse_event(text: &str) -> CreationEvent<'static> {
     if let Some(code) = (1..=16).map(Code::from).find(|code| format!("{code:?}") == text) {
         return CreationEvent::Error(Status::new(code, text));
@@ -163,6 +181,7 @@ fn parse_observation(text: &str) -> Observation<'static> {
     Observation { state, is_busy: text == "pending" }
 }
 
+/// Formats an action in the notation of the table, such as `find a`.
 fn describe_action(action: &CreationAction) -> String {
     match action {
         CreationAction::Search => "search".into(),
