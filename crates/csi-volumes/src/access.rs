@@ -36,8 +36,12 @@ impl Access {
 /// The default describes a directory that one node writes to. Use it in a unit test.
 impl Default for Access {
     fn default() -> Self {
-        let (is_block, fs_type, mount_options) = Default::default();
-        Self { mode: Mode::SingleNodeWriter, is_block, fs_type, mount_options }
+        Self {
+            mode: Mode::SingleNodeWriter,
+            is_block: false,
+            fs_type: None,
+            mount_options: Vec::new(),
+        }
     }
 }
 

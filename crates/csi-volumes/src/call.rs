@@ -64,9 +64,9 @@ impl Call {
         struct RunningGuard<'a>(&'a Mutex<UninterruptedWork>);
         impl Drop for RunningGuard<'_> {
             fn drop(&mut self) {
-                let mut sections = self.0.lock();
-                sections.running -= 1;
-                sections.last_end = Some(Instant::now());
+                let mut work_state = self.0.lock();
+                work_state.running -= 1;
+                work_state.last_end = Some(Instant::now());
             }
         }
 
@@ -98,15 +98,19 @@ impl Call {
 
     /// Sleeps until `timeout` has passed since `start`. Uninterrupted work restarts the timeout, so
     /// this method never returns while such work is running.
-    pub(crate) async fn sleep_until_overdue(&self, start: Instant, limit: Duration) {
-        let mut from = start;
+    pub(crate) async fn sleep_until_overdue(&self, start: Instant, timeout: Duration) {
+        let mut timer_start = start;
         loop {
-            sleep(limit.saturating_sub(from.elapsed())).await;
+            sleep(timeout.saturating_sub(timer_start.elapsed())).await;
             let UninterruptedWork { running, last_end } = *self.uninterrupted.lock();
-            match last_end.filter(|end| *end > from) {
-                _ if running > 0 => from = Instant::now(),
-                Some(end) => from = end,
-                None => return,
+            if running > 0 {
+                timer_start = Instant::now();
+            } else if let Some(end) = last_end
+                && end > timer_start
+            {
+                timer_start = end;
+            } else {
+                return;
             }
         }
     }
@@ -182,7 +186,8 @@ mod tests {
 
         #[test]
         fn the_grpc_timeout_of_a_client_is_read_precisely_and_capped_at_two_minutes(nanos: u64, shift in 0..64) {
-            let (timeout, mut request) = (Duration::from_nanos(nanos >> shift), tonic::Request::new(()));
+            let timeout = Duration::from_nanos(nanos >> shift);
+            let mut request = tonic::Request::new(());
             request.set_timeout(timeout);
             let read = Call::new(request.metadata(), HashMap::new()).timeout;
             let expected = timeout.min(MAX_TIMEOUT);
@@ -193,7 +198,7 @@ mod tests {
         fn a_grpc_timeout_is_accepted_only_with_one_to_eight_digits_and_a_unit(text in "[-+0-9é]{0,10}[HMSmunsé]?") {
             let digits = text.trim_end_matches(['H', 'M', 'S', 'm', 'u', 'n']);
             let is_valid = digits != text && (1..=8).contains(&digits.len())
-                && digits.chars().all(|it| it.is_ascii_digit());
+                && digits.chars().all(|digit| digit.is_ascii_digit());
             prop_assert_eq!(parse_grpc_timeout(&text).is_some(), is_valid);
         }
     }

@@ -228,7 +228,7 @@ pub trait Snapshots: Volumes {
     async fn create_snapshot(
         &self,
         new: &NewSnapshot<Self::SnapshotParameters>,
-        of: &Volume,
+        source: &Volume,
         call: &Call,
     ) -> Result<Snapshot, Status>;
 
@@ -251,7 +251,7 @@ pub trait Snapshots: Volumes {
     async fn restore_snapshot(
         &self,
         new: &NewVolume<Self::Parameters>,
-        from: &Snapshot,
+        source: &Snapshot,
         call: &Call,
     ) -> Result<Volume, Status>;
 
@@ -302,7 +302,7 @@ pub trait Clones: Volumes {
     async fn clone_volume(
         &self,
         new: &NewVolume<Self::Parameters>,
-        from: &Volume,
+        source: &Volume,
         call: &Call,
     ) -> Result<Volume, Status>;
 }

@@ -58,8 +58,14 @@ impl Kind {
     /// volume is in use on this node if an entry of [`csi_identity::Mounts`] has a `root` that ends
     /// with `ID/data`.
     pub fn directory() -> Self {
-        let (file_systems, has_raw_block, is_multi_node) = Default::default();
-        Self { file_systems, has_raw_block, is_multi_node, min: 1, max: MAX_CSI_SIZE, unit: 1 }
+        Self {
+            file_systems: None,
+            has_raw_block: false,
+            is_multi_node: false,
+            min: 1,
+            max: MAX_CSI_SIZE,
+            unit: 1,
+        }
     }
 
     /// Allows PVCs with `volumeMode: Block`. This has an effect only for disks.
@@ -106,13 +112,16 @@ impl Kind {
 
     /// Chooses the size of a volume that fits `range` and the limits of this kind, and that holds
     /// at least `content_size` bytes. Fails with OUT_OF_RANGE if no size fits.
-    pub(crate) fn choose_size(&self, range: SizeRange, content: u64) -> Result<u64, Status> {
-        let wanted = match range.required {
-            0 => DEFAULT_SIZE.min(range.limit.min(self.max) / self.unit * self.unit),
-            required => required,
+    pub(crate) fn choose_size(&self, range: SizeRange, content_size: u64) -> Result<u64, Status> {
+        let limit = range.limit.min(self.max);
+        let wanted = if range.required == 0 {
+            let largest_allowed = limit / self.unit * self.unit;
+            DEFAULT_SIZE.min(largest_allowed)
+        } else {
+            range.required
         };
-        let size = wanted.max(content).max(self.min).checked_next_multiple_of(self.unit);
-        let (size, limit) = (size.unwrap_or(u64::MAX), range.limit.min(self.max));
+        let needed = wanted.max(content_size).max(self.min);
+        let size = needed.checked_next_multiple_of(self.unit).unwrap_or(u64::MAX);
         if size > limit {
             let reason = format!("the volume needs {size} bytes, but at most {limit} are allowed");
             return Err(Status::out_of_range(reason));
@@ -121,7 +130,7 @@ impl Kind {
     }
 
     pub(crate) fn default_fs_type(&self) -> Option<&str> {
-        self.file_systems.as_ref()?.first().map(|name| &**name)
+        self.file_systems.as_ref()?.first().map(String::as_str)
     }
 
     pub(crate) fn is_multi_node(&self) -> bool {
@@ -143,11 +152,11 @@ impl Kind {
         class_fs_type: &str,
     ) -> Result<Access, Status> {
         let mode = capability.access_mode.unwrap_or_default().mode();
+        if mode == Mode::Unknown {
+            return invalid_argument("volume_capability has no access mode");
+        }
         let mut access = Access { mode, ..Access::default() };
         match &capability.access_type {
-            _ if mode == Mode::Unknown => {
-                return invalid_argument("volume_capability has no access mode");
-            }
             None => return invalid_argument("volume_capability has no access type"),
             Some(AccessType::Block(_)) if self.has_raw_block && self.is_disk() => {
                 access.is_block = true;
@@ -163,13 +172,17 @@ impl Kind {
                 access.mount_options = mount.mount_flags.clone();
             }
         }
-        let reason = match &access.fs_type {
-            _ if !access.is_multi_node() => return Ok(access),
-            _ if !self.is_multi_node => "a volume can only be used on one node".to_owned(),
-            Some(fs) if !access.is_read_only() => {
-                format!("{fs} is corrupted if several nodes mount it while one writes")
-            }
-            _ => return Ok(access),
+        if !access.is_multi_node() {
+            return Ok(access);
+        }
+        let reason = if !self.is_multi_node {
+            "a volume can only be used on one node".to_owned()
+        } else if let Some(fs) = &access.fs_type
+            && !access.is_read_only()
+        {
+            format!("{fs} is corrupted if several nodes mount it while one writes")
+        } else {
+            return Ok(access);
         };
         let mode = mode.as_str_name();
         invalid_argument(format!("access mode {mode} does not work: {reason}; use ReadWriteOnce"))
@@ -179,7 +192,7 @@ impl Kind {
     /// empty. Returns `None` if the volumes are directories.
     fn resolve_fs_type(&self, name: &str) -> Result<Option<String>, Status> {
         let Some(known) = &self.file_systems else { return Ok(None) };
-        match known.iter().find(|it| name.is_empty() || it.eq_ignore_ascii_case(name)) {
+        match known.iter().find(|fs_type| name.is_empty() || fs_type.eq_ignore_ascii_case(name)) {
             Some(found) => Ok(Some(found.clone())),
             None if known.is_empty() => {
                 invalid_argument("volumes have no filesystem; use volumeMode Block")
@@ -198,7 +211,7 @@ pub fn smallest_size(fs_type: &str) -> Option<u64> {
     match fs_type {
         // In a smaller ext4, the journal leaves no free space.
         "ext4" => Some(16 << 20),
-        // xfsprogs refuses to create a smaller one.
+        // xfsprogs refuses to create a smaller XFS.
         "xfs" => Some(300 << 20),
         _ => None,
     }
@@ -223,12 +236,13 @@ impl SizeRange {
     /// Converts the capacity range of a request. Fails with INVALID_ARGUMENT for a negative size.
     pub(crate) fn parse(range: Option<CapacityRange>) -> Result<Self, Status> {
         let CapacityRange { required_bytes, limit_bytes } = range.unwrap_or_default();
-        let (Ok(required), Ok(limit)) = (required_bytes.try_into(), limit_bytes.try_into()) else {
+        if required_bytes < 0 || limit_bytes < 0 {
             return invalid_argument(format!(
                 "invalid capacity_range {required_bytes} to {limit_bytes}: expected 0 or more bytes"
             ));
-        };
-        Ok(Self { required, limit: if limit == 0 { u64::MAX } else { limit } })
+        }
+        let limit = if limit_bytes == 0 { u64::MAX } else { limit_bytes.cast_unsigned() };
+        Ok(Self { required: required_bytes.cast_unsigned(), limit })
     }
 
     /// Returns whether a volume of `size` bytes is smaller than required. Returns false for 0,
@@ -278,7 +292,11 @@ mod tests {
         ] {
             let size = SizeRange::parse(Some(range(required, limit)));
             let size = size.and_then(|range| kind.choose_size(range, content));
-            assert_eq!(size.map_err(|it| it.code()), expected, "{required} {limit} {content}");
+            assert_eq!(
+                size.map_err(|error| error.code()),
+                expected,
+                "{required} {limit} {content}"
+            );
         }
     }
 
@@ -292,7 +310,7 @@ mod tests {
             (1 << 21, 0, Err(Code::OutOfRange)),
         ] {
             let size = kind.grown_size(8192, range(required, limit));
-            assert_eq!(size.map_err(|it| it.code()), expected, "{required} {limit}");
+            assert_eq!(size.map_err(|error| error.code()), expected, "{required} {limit}");
         }
     }
 

@@ -2,32 +2,39 @@
 
 use tonic::Status;
 
+/// One page of a ListVolumes or ListSnapshots result.
+pub(crate) struct Page<T> {
+    pub(crate) entries: Vec<T>,
+    /// The `starting_token` for the next page, or an empty string on the last page.
+    pub(crate) next_token: String,
+}
+
 /// Sorts `entries` by ID, and returns the page that `starting_token` selects. A `max_entries` of 0
 /// means no limit.
 ///
 /// A token holds the last ID of the previous page, so the list may change between two pages.
 pub(crate) fn select_page<T>(
-    mut all: Vec<T>,
-    id: impl Fn(&T) -> &str,
-    token: &str,
-    max: i32,
-) -> Result<(Vec<T>, String), Status> {
-    let after = match token.strip_prefix("after:") {
+    mut entries: Vec<T>,
+    id_of: impl Fn(&T) -> &str,
+    starting_token: &str,
+    max_entries: i32,
+) -> Result<Page<T>, Status> {
+    let previous_id = match starting_token.strip_prefix("after:") {
         Some(id) => id,
-        None if token.is_empty() => "",
-        None => return Err(Status::aborted(format!("invalid starting_token {token:?}"))),
+        None if starting_token.is_empty() => "",
+        None => return Err(Status::aborted(format!("invalid starting_token {starting_token:?}"))),
     };
-    let max = usize::try_from(max).map_err(|_| {
-        Status::invalid_argument(format!("invalid max_entries {max}: expected 0 or more"))
+    let max_entries = usize::try_from(max_entries).map_err(|_| {
+        Status::invalid_argument(format!("invalid max_entries {max_entries}: expected 0 or more"))
     })?;
-    all.retain(|it| id(it) > after);
-    all.sort_unstable_by(|a, b| id(a).cmp(id(b)));
-    if max == 0 || all.len() <= max {
-        return Ok((all, String::new()));
+    entries.retain(|entry| id_of(entry) > previous_id);
+    entries.sort_unstable_by(|left, right| id_of(left).cmp(id_of(right)));
+    if max_entries == 0 || entries.len() <= max_entries {
+        return Ok(Page { entries, next_token: String::new() });
     }
-    all.truncate(max);
-    let next = format!("after:{}", id(&all[max - 1]));
-    Ok((all, next))
+    entries.truncate(max_entries);
+    let next_token = format!("after:{}", id_of(&entries[max_entries - 1]));
+    Ok(Page { entries, next_token })
 }
 
 #[cfg(test)]
@@ -46,18 +53,21 @@ mod tests {
             ids in hash_set("(after:)?[a-cé:]{1,3}", 0..20),
             max in 0..5,
         ) {
-            let (mut left, mut seen, mut token) = (Vec::from_iter(ids.clone()), vec![], String::new());
+            let mut remaining = Vec::from_iter(ids.clone());
+            let mut listed = vec![];
+            let mut token = String::new();
             loop {
-                let (entries, next) = select_page(left.clone(), |it| it, &token, max).unwrap();
+                let Page { entries, next_token } =
+                    select_page(remaining.clone(), |id| id, &token, max).unwrap();
                 prop_assert!(max == 0 || entries.len() <= max as usize);
-                left.retain(|it| Some(it) != entries.last());
-                seen.extend(entries);
-                token = next;
+                remaining.retain(|id| Some(id) != entries.last());
+                listed.extend(entries);
+                token = next_token;
                 if token.is_empty() {
                     break;
                 }
             }
-            prop_assert!(seen.is_sorted() && seen.len() == ids.len(), "{seen:?}");
+            prop_assert!(listed.is_sorted() && listed.len() == ids.len(), "{listed:?}");
         }
     }
 }

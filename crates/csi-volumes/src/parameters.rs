@@ -28,7 +28,7 @@ pub(crate) fn parse<T: DeserializeOwned>(
 ) -> Result<T, Status> {
     let mut entries: Vec<_> =
         parameters.iter().map(|(key, text)| Parameter { key, text }).collect();
-    // So that the same mistake is reported each time.
+    // The entries are sorted, so that a class with several mistakes always gives the same error.
     entries.sort_unstable_by_key(|entry| entry.key);
     T::deserialize(ParametersDeserializer { entries, extra_keys })
         .map_err(|ParameterError(reason)| Status::invalid_argument(reason))
@@ -98,8 +98,8 @@ impl ParametersDeserializer<'_> {
         };
         if let Some(Parameter { key, .. }) = self.entries.iter().find(|entry| !is_known(entry.key))
         {
-            let own = fields.iter().filter(|field| !field.starts_with(RESERVED_PREFIX));
-            let expected = join_with_or(&Vec::from_iter(self.extra_keys.iter().chain(own)));
+            let driver_keys = fields.iter().filter(|field| !field.starts_with(RESERVED_PREFIX));
+            let expected = join_with_or(&Vec::from_iter(self.extra_keys.iter().chain(driver_keys)));
             return Err(ParameterError(format!("unknown parameter {key:?}; expected {expected}")));
         }
         self.entries.retain(|entry| fields.contains(&entry.key));
@@ -111,7 +111,7 @@ impl<'de> Deserializer<'de> for ParametersDeserializer<'_> {
     type Error = ParameterError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
-        visitor.visit_map(ParameterMapAccess { rest: self.entries.into_iter(), current: None })
+        visitor.visit_map(ParameterMapAccess { remaining: self.entries.into_iter(), current: None })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -154,7 +154,7 @@ impl<'de> Deserializer<'de> for ParametersDeserializer<'_> {
 /// Passes the parameters to serde one at a time, and adds the key to each error about a value. This
 /// includes the errors of the driver's own types.
 struct ParameterMapAccess<'a> {
-    rest: std::vec::IntoIter<Parameter<'a>>,
+    remaining: std::vec::IntoIter<Parameter<'a>>,
     /// The parameter whose key serde has just read, and whose value serde reads next.
     current: Option<Parameter<'a>>,
 }
@@ -166,8 +166,9 @@ impl<'de> de::MapAccess<'de> for ParameterMapAccess<'_> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, ParameterError> {
-        self.current = self.rest.next();
-        self.current.map(|entry| seed.deserialize(entry.key.into_deserializer())).transpose()
+        self.current = self.remaining.next();
+        let Some(entry) = self.current else { return Ok(None) };
+        seed.deserialize(entry.key.into_deserializer()).map(Some)
     }
 
     fn next_value_seed<V: de::DeserializeSeed<'de>>(
@@ -188,6 +189,7 @@ struct Parameter<'a> {
     text: &'a str,
 }
 
+/// Implements the deserializer methods that parse the text of a parameter as an integer.
 macro_rules! deserialize_integers {
     ($($method:ident $visit:ident $type:ident;)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
@@ -222,7 +224,7 @@ impl<'de> Deserializer<'de> for Parameter<'_> {
     }
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ParameterError> {
-        let number = self.text.trim().parse().ok().filter(|it: &f64| it.is_finite());
+        let number = self.text.trim().parse().ok().filter(|number: &f64| number.is_finite());
         visitor.visit_f64(number.ok_or_else(|| ParameterError("expected a number".to_owned()))?)
     }
 
@@ -274,7 +276,7 @@ mod tests {
         tier: Option<Tier>,
         server: Option<IpAddr>,
         #[serde(rename = "csi.storage.k8s.io/pvc/name")]
-        claim: Option<String>,
+        pvc_name: Option<String>,
     }
 
     #[derive(Debug, PartialEq, Deserialize)]
@@ -299,7 +301,7 @@ mod tests {
             ("fsType=xfs csi.storage.k8s.io/pv/name=pv", disk()),
             ("thin=True iops=7", Disk { thin: true, max_iops: Some(7), ..disk() }),
             ("tier=slow", Disk { tier: Some(Tier::Slow), ..disk() }),
-            ("csi.storage.k8s.io/pvc/name=data", Disk { claim: Some("data".into()), ..disk() }),
+            ("csi.storage.k8s.io/pvc/name=data", Disk { pvc_name: Some("data".into()), ..disk() }),
         ] {
             assert_eq!(read(&format!("pool=1 {text}")), Ok(expected));
         }

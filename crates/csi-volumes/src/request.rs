@@ -71,8 +71,10 @@ impl<P> NewVolume<P> {
     /// INVALID_ARGUMENT if the attributes do not fit `A`. The service has checked that they fit
     /// [`Modification::Attributes`](crate::Modification::Attributes).
     pub fn attributes<A: DeserializeOwned>(&self) -> Result<Option<A>, Status> {
-        let has_attributes = !self.mutable_parameters.is_empty();
-        has_attributes.then(|| parse(&self.mutable_parameters, &[])).transpose()
+        if self.mutable_parameters.is_empty() {
+            return Ok(None);
+        }
+        parse(&self.mutable_parameters, &[]).map(Some)
     }
 }
 

@@ -252,7 +252,7 @@ impl<V: Volumes> ControllerService<V> {
     /// Returns the controller capabilities that the service advertises.
     fn capabilities(&self) -> Vec<ControllerCapability> {
         use ControllerCapability::*;
-        let all = [
+        let candidates = [
             (CreateDeleteVolume, true),
             (CreateDeleteSnapshot, self.snapshots.is_some()),
             (CloneVolume, self.clones.is_some()),
@@ -269,13 +269,20 @@ impl<V: Volumes> ControllerService<V> {
             (ListSnapshots, self.snapshot_list.is_some()),
             (GetSnapshot, self.snapshot_list.is_some()),
         ];
-        all.into_iter().filter(|(_, has)| *has).map(|(capability, _)| capability).collect()
+        candidates
+            .into_iter()
+            .filter(|(_, is_enabled)| *is_enabled)
+            .map(|(capability, _)| capability)
+            .collect()
     }
 
     /// Returns whether the plugin's Node service has a capability. Returns true if its capabilities
     /// are unknown, which is the case unless the driver has written its own Node service.
     fn node_service_supports(&self, capability: NodeCapability) -> bool {
-        self.declared.node_capabilities.as_ref().is_none_or(|all| all.contains(&capability))
+        self.declared
+            .node_capabilities
+            .as_ref()
+            .is_none_or(|capabilities| capabilities.contains(&capability))
     }
 
     async fn handle_delete_volume(
@@ -305,20 +312,21 @@ impl<V: Volumes> ControllerService<V> {
                 self.parse_capabilities(&request.volume_capabilities, &request.parameters)?;
             self.check_access(&access, Some(&volume), call).await
         };
-        let (is_confirmed, message) = match check.await {
-            Ok(()) => (true, String::new()),
+        match check.await {
+            Ok(()) => {}
             Err(error) if error.code() == Code::InvalidArgument => {
-                (false, error.message().to_owned())
+                let message = error.message().to_owned();
+                return Ok(ValidateVolumeCapabilitiesResponse { confirmed: None, message });
             }
             Err(error) => return Err(error),
-        };
-        let confirmed = is_confirmed.then_some(Confirmed {
+        }
+        let confirmed = Some(Confirmed {
             volume_capabilities: request.volume_capabilities,
             volume_context: request.volume_context,
             parameters: request.parameters,
             mutable_parameters: request.mutable_parameters,
         });
-        Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
+        Ok(ValidateVolumeCapabilitiesResponse { confirmed, message: String::new() })
     }
 
     /// Handles GetCapacity: returns the free space for a StorageClass in a topology.
@@ -330,19 +338,21 @@ impl<V: Volumes> ControllerService<V> {
         request: GetCapacityRequest,
         call: &Call,
     ) -> Result<Response<GetCapacityResponse>, Status> {
-        let (driver, topology) =
-            (require_capability(&self.capacity)?, request.accessible_topology.as_ref());
-        let (mut space, mut metadata) = (Space::new(0).largest_volume(0), MetadataMap::new());
+        let driver = require_capability(&self.capacity)?;
+        let topology = request.accessible_topology.as_ref();
+        let mut space = Space::new(0).largest_volume(0);
+        let mut metadata = MetadataMap::new();
         if topology.is_none_or(|topology| self.can_create_in(topology)) {
             let parameters = self.parse_parameters(&request.parameters).ok();
-            let space_there = driver.capacity(parameters.as_ref(), topology, call);
-            match self.supervisor.run_lookup("capacity", "", call, space_there).await {
+            let lookup = driver.capacity(parameters.as_ref(), topology, call);
+            match self.supervisor.run_lookup("capacity", "", call, lookup).await {
                 Err(refusal) if refusal.code() == Code::NotFound => {
                     // Some clients refuse long metadata.
-                    let reason = &refusal.message()[..refusal.message().floor_char_boundary(512)];
+                    let message = refusal.message();
+                    let reason = &message[..message.floor_char_boundary(512)];
                     metadata.insert_bin(NO_CAPACITY, MetadataValue::from_bytes(reason.as_bytes()));
                 }
-                response => space = response?,
+                result => space = result?,
             }
         }
         let response = GetCapacityResponse {
@@ -360,8 +370,12 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Parses the parameters of a StorageClass into the driver's type.
-    fn parse_parameters(&self, class: &HashMap<String, String>) -> Result<V::Parameters, Status> {
-        parameters::parse(class, if self.kind.is_disk() { &[FS_TYPE_KEY] } else { &[] })
+    fn parse_parameters(
+        &self,
+        class_parameters: &HashMap<String, String>,
+    ) -> Result<V::Parameters, Status> {
+        let extra_keys: &[&str] = if self.kind.is_disk() { &[FS_TYPE_KEY] } else { &[] };
+        parameters::parse(class_parameters, extra_keys)
     }
 
     /// Validates the volume capabilities of a request. The StorageClass parameters supply the
@@ -369,11 +383,13 @@ impl<V: Volumes> ControllerService<V> {
     fn parse_capabilities(
         &self,
         capabilities: &[VolumeCapability],
-        class: &HashMap<String, String>,
+        class_parameters: &HashMap<String, String>,
     ) -> Result<Vec<Access>, Status> {
         capabilities
             .iter()
-            .map(|capability| self.kind.parse_capability(capability, parameters::fs_type(class)))
+            .map(|capability| {
+                self.kind.parse_capability(capability, parameters::fs_type(class_parameters))
+            })
             .collect()
     }
 
@@ -381,11 +397,11 @@ impl<V: Volumes> ControllerService<V> {
     /// is created.
     async fn check_access(
         &self,
-        all: &[Access],
+        accesses: &[Access],
         volume: Option<&Volume>,
         call: &Call,
     ) -> Result<(), Status> {
-        for access in all {
+        for access in accesses {
             let id = volume.map_or("", |volume| &volume.id);
             let check = self.driver.check_access(access, volume, call);
             self.supervisor.run_lookup("check_access", id, call, check).await?;
@@ -398,8 +414,11 @@ impl<V: Volumes> ControllerService<V> {
     ///
     /// The topology may name only some of the node's segments, such as its zone.
     fn can_create_in(&self, topology: &Topology) -> bool {
-        self.declared.local_topology.as_ref().is_none_or(|here| {
-            topology.segments.iter().all(|(key, value)| here.segments.get(key) == Some(value))
+        self.declared.local_topology.as_ref().is_none_or(|local_topology| {
+            topology
+                .segments
+                .iter()
+                .all(|(key, value)| local_topology.segments.get(key) == Some(value))
         })
     }
 }
@@ -422,6 +441,8 @@ impl<V: Volumes> StorageService for ControllerService<V> {
 
 /// Returns the driver's implementation of an optional capability, or UNIMPLEMENTED if the
 /// capability is not enabled.
-fn require_capability<T: ?Sized>(part: &Option<Arc<T>>) -> Result<&T, Status> {
-    part.as_deref().ok_or_else(|| Status::unimplemented("the driver does not have this capability"))
+fn require_capability<T: ?Sized>(implementation: &Option<Arc<T>>) -> Result<&T, Status> {
+    implementation
+        .as_deref()
+        .ok_or_else(|| Status::unimplemented("the driver does not have this capability"))
 }

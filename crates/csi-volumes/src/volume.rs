@@ -146,15 +146,17 @@ impl Volume {
 
     /// Converts the volume to its CSI message. A volume without topologies gets `local_topology`,
     /// which is the node of a driver for local volumes.
-    pub(crate) fn into_message(self, local: Option<&Topology>) -> csi::Volume {
-        let is_local = self.topologies.is_empty();
-        let local = local.filter(|_| is_local).cloned();
+    pub(crate) fn into_message(self, local_topology: Option<&Topology>) -> csi::Volume {
+        let mut accessible_topology = self.topologies;
+        if accessible_topology.is_empty() {
+            accessible_topology.extend(local_topology.cloned());
+        }
         csi::Volume {
             volume_id: self.id,
             capacity_bytes: to_csi_size(self.size),
             volume_context: self.context,
             content_source: self.origin.and_then(Origin::into_message),
-            accessible_topology: self.topologies.into_iter().chain(local).collect(),
+            accessible_topology,
         }
     }
 }

@@ -9,17 +9,19 @@ use super::*;
 /// expansion.
 async fn capabilities(server: &mut TestServer) -> (Vec<ControllerCapability>, bool) {
     let response = server.client.controller_get_capabilities(ControllerGetCapabilitiesRequest {});
-    let all = response.await.unwrap().into_inner().capabilities.into_iter().map(|it| {
-        let controller_service_capability::Type::Rpc(rpc) = it.r#type.unwrap();
-        rpc.r#type()
-    });
+    let advertised =
+        response.await.unwrap().into_inner().capabilities.into_iter().map(|capability| {
+            let controller_service_capability::Type::Rpc(rpc) = capability.r#type.unwrap();
+            rpc.r#type()
+        });
     let client = csi_identity::Client::new(server.endpoint.clone(), Duration::from_secs(10));
-    (all.collect(), format!("{:?}", client.capabilities().await.unwrap()).contains("Online"))
+    (advertised.collect(), format!("{:?}", client.capabilities().await.unwrap()).contains("Online"))
 }
 
 /// Calls ControllerExpandVolume to grow the volume `id-a` to `size` bytes.
 async fn expand(server: &TestServer, size: i64) -> Result<ControllerExpandVolumeResponse, Status> {
-    let (volume_id, capacity_range) = ("id-a".into(), at_least(size));
+    let volume_id = "id-a".into();
+    let capacity_range = at_least(size);
     let request = ControllerExpandVolumeRequest { volume_id, capacity_range, ..Default::default() };
     Ok(server.client.clone().controller_expand_volume(request).await?.into_inner())
 }
@@ -32,7 +34,7 @@ async fn the_service_advertises_and_serves_only_the_enabled_capabilities() {
     let expected = vec![CreateDeleteVolume, SingleNodeMultiWriter];
     assert_eq!(capabilities(&mut server).await, (expected, false));
     assert_fails(server.snapshot("monday", "id-a").await, Code::Unimplemented, "SNAPSHOT");
-    for (wanted, text) in [
+    for (request, text) in [
         (
             CreateVolumeRequest { volume_content_source: from_volume("b"), ..create_request("a") },
             "clone",
@@ -52,10 +54,10 @@ async fn the_service_advertises_and_serves_only_the_enabled_capabilities() {
             "Attributes",
         ),
     ] {
-        assert_fails(server.create(wanted).await, Code::InvalidArgument, text);
+        assert_fails(server.create(request).await, Code::InvalidArgument, text);
     }
-    let (all, expands) = capabilities(&mut TestServer::start().await).await;
-    assert!(all.len() == 12 && expands, "{all:?}");
+    let (advertised, has_online_expansion) = capabilities(&mut TestServer::start().await).await;
+    assert!(advertised.len() == 12 && has_online_expansion, "{advertised:?}");
 }
 
 #[tokio::test]
@@ -75,8 +77,8 @@ async fn the_controller_omits_capabilities_that_the_node_service_lacks() {
     struct EmptyNodeService;
     impl Node for EmptyNodeService {}
 
-    let mut server = TestServer::start_with(|it, driver| {
-        it.with(service_with_all_capabilities(driver)).node_with([], EmptyNodeService)
+    let mut server = TestServer::start_with(|plugin, driver| {
+        plugin.with(service_with_all_capabilities(driver)).node_with([], EmptyNodeService)
     })
     .await;
     server.create(create_request("a")).await.unwrap();
@@ -98,10 +100,10 @@ async fn a_plugin_with_two_controller_services_fails_to_start() {
 async fn create_snapshot_is_idempotent_and_an_unfinished_snapshot_cannot_be_restored() {
     let mut server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
-    for (code, left) in [(Code::Internal, 0), (Code::Unavailable, 1)] {
+    for (code, remaining_count) in [(Code::Internal, 0), (Code::Unavailable, 1)] {
         server.driver.state().fault = Some(CreationFault::FailsHalfway(code));
         assert_fails(server.snapshot("monday", "id-a").await, code, "the cloud fails");
-        assert_eq!(server.driver.state().snapshots.len(), left);
+        assert_eq!(server.driver.state().snapshots.len(), remaining_count);
     }
     let restore = CreateVolumeRequest {
         volume_content_source: from_snapshot("monday"),
@@ -130,10 +132,12 @@ async fn list_snapshots_filters_by_snapshot_id_and_by_source_volume() {
     for (id, source, expected) in
         [("", "", "ab"), ("b", "", "b"), ("", "id-a", "a"), ("b", "id-a", ""), ("c", "", "")]
     {
-        let (snapshot_id, source_volume_id) = (id.into(), source.into());
+        let snapshot_id = id.into();
+        let source_volume_id = source.into();
         let request = ListSnapshotsRequest { snapshot_id, source_volume_id, ..Default::default() };
         let entries = server.client.list_snapshots(request).await.unwrap().into_inner().entries;
-        let ids: String = entries.into_iter().map(|it| it.snapshot.unwrap().snapshot_id).collect();
+        let ids: String =
+            entries.into_iter().map(|entry| entry.snapshot.unwrap().snapshot_id).collect();
         assert_eq!(ids, expected, "{id} {source}");
     }
 }
@@ -184,9 +188,9 @@ async fn create_volume_and_modify_volume_apply_the_volume_attributes_class() {
         CreateVolumeRequest { mutable_parameters: string_map("iops", "0"), ..create_request("a") };
     assert_fails(server.create(refused).await, Code::InvalidArgument, "too slow");
     assert!(server.driver.state().volumes.is_empty());
-    let wanted =
+    let request =
         CreateVolumeRequest { mutable_parameters: string_map("iops", "1"), ..create_request("a") };
-    let volume_id = server.create(wanted).await.unwrap().volume_id;
+    let volume_id = server.create(request).await.unwrap().volume_id;
     assert_eq!(server.driver.state().speeds["id-a"], 1);
     let mutable_parameters = string_map("iops", "2");
     let request =

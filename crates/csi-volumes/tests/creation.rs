@@ -30,7 +30,7 @@ async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_th
     let smaller = CreateVolumeRequest { capacity_range: at_least(MIB), ..create_request("a") };
     assert_eq!(server.create(smaller).await.unwrap(), volume);
     let limit = Some(CapacityRange { required_bytes: 0, limit_bytes: MIB });
-    for (wanted, text) in [
+    for (request, text) in [
         (
             CreateVolumeRequest { capacity_range: at_least(33 * MIB), ..create_request("a") },
             "another size",
@@ -45,7 +45,7 @@ async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_th
         ),
         (request_with_mount_option("a"), "other capabilities: unknown option fast"),
     ] {
-        assert_fails(server.create(wanted).await, Code::AlreadyExists, text);
+        assert_fails(server.create(request).await, Code::AlreadyExists, text);
     }
     assert_eq!(server.driver.state().requests.len(), 1);
 }
@@ -54,8 +54,9 @@ async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_th
 async fn the_driver_gets_the_parsed_size_fs_type_parameters_and_topologies() {
     let server = TestServer::start().await;
     let zone = |name| Topology { segments: string_map("zone", name).into_iter().collect() };
-    let (requisite, preferred) = (vec![zone("a"), zone("b")], vec![zone("b")]);
-    let wanted = CreateVolumeRequest {
+    let requisite = vec![zone("a"), zone("b")];
+    let preferred = vec![zone("b")];
+    let request = CreateVolumeRequest {
         parameters: string_map("thin", "true")
             .into_iter()
             .chain(string_map("fsType", "XFS"))
@@ -63,7 +64,7 @@ async fn the_driver_gets_the_parsed_size_fs_type_parameters_and_topologies() {
         accessibility_requirements: Some(TopologyRequirement { requisite, preferred }),
         ..create_request("a")
     };
-    server.create(wanted).await.unwrap();
+    server.create(request).await.unwrap();
     let new = server.driver.state().requests.remove(0);
     assert_eq!((new.size, new.fs_type.as_deref()), (300 << 20, Some("xfs")));
     assert_eq!((new.parameters.thin, new.topologies), (true, vec![zone("b"), zone("a")]));
@@ -72,19 +73,19 @@ async fn the_driver_gets_the_parsed_size_fs_type_parameters_and_topologies() {
 #[tokio::test]
 async fn invalid_create_requests_are_rejected_before_the_driver_creates_anything() {
     let server = TestServer::start().await;
-    let single = |fs_type| capability(fs_type, Mode::SingleNodeWriter);
+    let single_node = |fs_type| capability(fs_type, Mode::SingleNodeWriter);
     let source = |volume_content_source| CreateVolumeRequest {
         volume_content_source,
         ..create_request("a")
     };
-    for (wanted, code, text) in [
+    for (request, code, text) in [
         (
-            request_with_capabilities("a", &[single("ntfs")]),
+            request_with_capabilities("a", &[single_node("ntfs")]),
             Code::InvalidArgument,
             "expected ext4 or xfs",
         ),
         (
-            request_with_capabilities("a", &[single(""), single("xfs")]),
+            request_with_capabilities("a", &[single_node(""), single_node("xfs")]),
             Code::InvalidArgument,
             "both ext4 and xfs",
         ),
@@ -111,7 +112,7 @@ async fn invalid_create_requests_are_rejected_before_the_driver_creates_anything
         (source(from_snapshot("b")), Code::NotFound, "snapshot b"),
         (source(Some(VolumeContentSource::default())), Code::InvalidArgument, "has no volume ID"),
     ] {
-        assert_fails(server.create(wanted).await, code, text);
+        assert_fails(server.create(request).await, code, text);
     }
     assert!(server.driver.state().requests.is_empty());
 }
@@ -134,21 +135,23 @@ async fn create_and_validate_accept_only_the_access_modes_that_the_volume_kind_a
     ] {
         let case = format!("{kind:?} {fs_type} {mode:?}");
         let build = |plugin: Plugin, driver| plugin.with(ControllerService::new(driver, kind));
-        let (mut server, access) =
-            (TestServer::start_with(build).await, [capability(fs_type, mode)]);
-        let created =
-            server.create(request_with_capabilities("a", &access)).await.map_err(|it| it.code());
+        let mut server = TestServer::start_with(build).await;
+        let access = [capability(fs_type, mode)];
+        let created = server
+            .create(request_with_capabilities("a", &access))
+            .await
+            .map_err(|error| error.code());
         assert_eq!(created.err(), (!is_allowed).then_some(Code::InvalidArgument), "{case}");
 
         let volume_id = server.create(create_request("b")).await.unwrap().volume_id;
         let volume_capabilities = access.to_vec();
-        let question = ValidateVolumeCapabilitiesRequest {
+        let request = ValidateVolumeCapabilitiesRequest {
             volume_id,
             volume_capabilities,
             ..Default::default()
         };
         let response =
-            server.client.validate_volume_capabilities(question).await.unwrap().into_inner();
+            server.client.validate_volume_capabilities(request).await.unwrap().into_inner();
         assert_eq!(
             [response.confirmed.is_some(), response.message.is_empty()],
             [is_allowed; 2],
@@ -163,11 +166,12 @@ async fn a_clone_or_restore_reports_its_source_and_is_at_least_as_large() {
     server.create(create_request("a")).await.unwrap();
     server.snapshot("monday", "id-a").await.unwrap();
     for (name, source) in [("b", from_volume("id-a")), ("c", from_snapshot("monday"))] {
-        let (volume_content_source, capacity_range) = (source.clone(), at_least(MIB));
-        let wanted =
+        let volume_content_source = source.clone();
+        let capacity_range = at_least(MIB);
+        let request =
             CreateVolumeRequest { volume_content_source, capacity_range, ..create_request(name) };
         for _ in 0..2 {
-            let copy = server.create(wanted.clone()).await.unwrap();
+            let copy = server.create(request.clone()).await.unwrap();
             assert_eq!((&copy.content_source, copy.capacity_bytes), (&source, 32 * MIB));
         }
     }
@@ -192,7 +196,7 @@ async fn an_unfinished_volume_is_hidden_from_other_calls_and_completed_by_a_retr
 
 #[tokio::test]
 async fn a_failed_creation_returns_a_final_error_only_if_no_volume_is_left() {
-    for (fault, cannot_delete, code, left) in [
+    for (fault, cannot_delete, code, remaining_count) in [
         (CreationFault::FailsHalfway(Code::ResourceExhausted), false, Code::ResourceExhausted, 0),
         (CreationFault::FailsHalfway(Code::Internal), true, Code::Unavailable, 1),
         (CreationFault::FailsAtTheEnd(Code::Internal), false, Code::Unavailable, 1),
@@ -201,7 +205,7 @@ async fn a_failed_creation_returns_a_final_error_only_if_no_volume_is_left() {
         server.driver.state().fault = Some(fault);
         server.driver.state().cannot_delete = cannot_delete;
         assert_fails(server.create(create_request("a")).await, code, "the cloud fails");
-        assert_eq!(server.driver.state().volumes.len(), left);
+        assert_eq!(server.driver.state().volumes.len(), remaining_count);
     }
 }
 
@@ -214,15 +218,17 @@ async fn create_volume_fails_if_the_new_id_differs_from_the_id_that_volume_id_re
 
 #[tokio::test]
 async fn deleting_a_volume_while_it_is_being_created_returns_aborted() {
-    let (server, barrier) = (TestServer::start().await, Arc::new(Barrier::new(2)));
+    let server = TestServer::start().await;
+    let barrier = Arc::new(Barrier::new(2));
     server.driver.state().fault = Some(CreationFault::WaitsAtBarrier(Arc::clone(&barrier)));
-    let meanwhile = async {
+    let delete_during_creation = async {
         barrier.wait().await;
         let deleted = server.delete("id-a").await;
         barrier.wait().await;
         deleted
     };
-    let (created, deleted) = tokio::join!(server.create(create_request("a")), meanwhile);
+    let (created, deleted) =
+        tokio::join!(server.create(create_request("a")), delete_during_creation);
     assert_fails(deleted, Code::Aborted, "another operation on id-a");
     server.delete(&created.unwrap().volume_id).await.unwrap();
 }
@@ -262,16 +268,16 @@ async fn a_local_driver_creates_volumes_and_reports_capacity_only_for_its_own_no
     let node = |name| Topology {
         segments: string_map("topology.disk.acme.io/node", name).into_iter().collect(),
     };
-    let on = |requisite| CreateVolumeRequest {
+    let request_on = |requisite| CreateVolumeRequest {
         accessibility_requirements: Some(TopologyRequirement { requisite, preferred: vec![] }),
         ..create_request("a")
     };
     assert_fails(
-        server.create(on(vec![node("node-2")])).await,
+        server.create(request_on(vec![node("node-2")])).await,
         Code::ResourceExhausted,
         "this node",
     );
-    let volume = server.create(on(vec![node("node-2"), node("node-1")])).await.unwrap();
+    let volume = server.create(request_on(vec![node("node-2"), node("node-1")])).await.unwrap();
     assert_eq!(volume.accessible_topology, [node("node-1")]);
     for (name, expected) in [("node-1", 100), ("node-2", 0)] {
         let request =

@@ -50,7 +50,8 @@ impl TestServer {
     /// Starts a server for the plugin that `build` returns. `build` gets an empty plugin and the
     /// driver.
     async fn start_with(build: impl FnOnce(Plugin, MemoryDriver) -> Plugin) -> Self {
-        let (driver, socket_dir) = (MemoryDriver::default(), tempfile::tempdir().unwrap());
+        let driver = MemoryDriver::default();
+        let socket_dir = tempfile::tempdir().unwrap();
         let plugin = build(Plugin::new("disk.acme.io", "1.2.3").unwrap(), driver.clone());
         let endpoint = Endpoint::from_path(socket_dir.path().join("csi.sock")).unwrap();
         let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
@@ -70,7 +71,8 @@ impl TestServer {
 
     /// Calls CreateSnapshot with this name for the volume with the ID `volume`.
     async fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Status> {
-        let (name, source_volume_id) = (name.into(), volume.into());
+        let name = name.into();
+        let source_volume_id = volume.into();
         let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
         Ok(self.client.clone().create_snapshot(request).await?.into_inner().snapshot.unwrap())
     }

@@ -87,7 +87,8 @@ impl Volumes for MemoryDriver {
         new: &NewVolume<StorageClassParameters>,
         _: &Call,
     ) -> Result<Volume, Status> {
-        let (id, fault) = (format!("id-{}", new.name), self.state().fault.take());
+        let id = format!("id-{}", new.name);
+        let fault = self.state().fault.take();
         self.state().requests.push(new.clone());
         let finished = Volume::finished(&id, new.size).origin(new.origin.clone());
         let (volume, error) = match fault {
@@ -95,15 +96,18 @@ impl Volumes for MemoryDriver {
             Some(CreationFault::FailsAtTheEnd(code)) => (finished, Some(code)),
             Some(CreationFault::StaysUnfinished) => (Volume::unfinished(&id), None),
             Some(CreationFault::ReturnsOtherId) => (Volume::finished("other", new.size), None),
-            Some(CreationFault::WaitsAtBarrier(test)) => {
-                test.wait().await;
-                test.wait().await;
+            Some(CreationFault::WaitsAtBarrier(barrier)) => {
+                barrier.wait().await;
+                barrier.wait().await;
                 (finished, None)
             }
             None => (finished, None),
         };
         self.state().volumes.insert(id, volume.clone());
-        error.map_or(Ok(volume), |code| Err(Status::new(code, "the cloud fails")))
+        match error {
+            Some(code) => Err(Status::new(code, "the cloud fails")),
+            None => Ok(volume),
+        }
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
@@ -158,7 +162,7 @@ impl Snapshots for MemoryDriver {
     async fn create_snapshot(
         &self,
         new: &NewSnapshot,
-        of: &Volume,
+        source: &Volume,
         _: &Call,
     ) -> Result<Snapshot, Status> {
         let mut state = self.state();
@@ -166,7 +170,7 @@ impl Snapshots for MemoryDriver {
             state.snapshots.insert(new.name.clone(), Snapshot::unfinished(&new.name));
             return Err(Status::new(code, "the cloud fails"));
         }
-        let snapshot = Snapshot::finished(&new.name, &of.id, of.size, SystemTime::now());
+        let snapshot = Snapshot::finished(&new.name, &source.id, source.size, SystemTime::now());
         state.snapshots.insert(new.name.clone(), snapshot.clone());
         Ok(snapshot)
     }
@@ -203,7 +207,9 @@ impl Attachment for MemoryDriver {
     }
 
     async fn detach_volume(&self, volume: &Volume, node: &str, _: &Call) -> Result<(), Status> {
-        self.state().attached.retain(|it| *it != (volume.id.clone(), node.to_owned()));
+        self.state()
+            .attached
+            .retain(|attachment| *attachment != (volume.id.clone(), node.to_owned()));
         Ok(())
     }
 
@@ -234,7 +240,7 @@ impl Capacity for MemoryDriver {
         _: Option<&Topology>,
         _: &Call,
     ) -> Result<Space, Status> {
-        Ok(Space::new(if class.is_some_and(|it| it.thin) { u64::MAX } else { 100 }))
+        Ok(Space::new(if class.is_some_and(|class| class.thin) { u64::MAX } else { 100 }))
     }
 }
 

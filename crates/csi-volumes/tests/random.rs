@@ -93,11 +93,10 @@ fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
 /// violated.
 fn shrink(plan: FaultPlan, violation: Violation, start: StartDriver) -> (FaultPlan, Violation) {
     for simpler in plan.simpler_plans() {
-        match run_plan(&simpler, start) {
-            Err(same) if same.invariant == violation.invariant => {
-                return shrink(simpler, same, start);
-            }
-            _ => {}
+        if let Err(simpler_violation) = run_plan(&simpler, start)
+            && simpler_violation.invariant == violation.invariant
+        {
+            return shrink(simpler, simpler_violation, start);
         }
     }
     (plan, violation)

@@ -62,9 +62,10 @@ async fn attaches_of_one_volume_run_in_parallel_only_for_remote_storage() {
     {
         let driver = SlowDriver::with_volume();
         driver.delay("attach", Duration::from_secs(2));
-        let (service, start) = (service(&driver), Instant::now());
-        let (first, second) =
-            (attach(&service, "fast/a", "node-1"), attach(&service, "fast/a", "node-2"));
+        let service = service(&driver);
+        let start = Instant::now();
+        let first = attach(&service, "fast/a", "node-1");
+        let second = attach(&service, "fast/a", "node-2");
         tokio::try_join!(first, second).unwrap();
         assert_eq!(start.elapsed().as_secs(), seconds);
     }
@@ -77,7 +78,8 @@ async fn one_call_per_node_runs_attaches_to_the_same_node_one_after_another() {
         let driver = SlowDriver::with_volume();
         driver.state().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]));
         driver.delay("attach", Duration::from_secs(2));
-        let (service, start) = (driver.service().remote(remote), Instant::now());
+        let service = driver.service().remote(remote);
+        let start = Instant::now();
         tokio::try_join!(attach(&service, "fast/a", "node-1"), attach(&service, "b", "node-1"))
             .unwrap();
         assert_eq!(start.elapsed().as_secs(), seconds);
@@ -114,7 +116,8 @@ async fn a_snapshot_whose_upload_fails_is_not_taken_again() {
 #[tokio::test(start_paused = true)]
 async fn a_lookup_that_hangs_is_cancelled_at_the_deadline_of_the_call() {
     let driver = SlowDriver::with_volume();
-    let (service, start) = (driver.service(), Instant::now());
+    let service = driver.service();
+    let start = Instant::now();
     driver.delay("find", HOUR);
     assert_fails(detach(&service, "node-1").await, Code::DeadlineExceeded, "find_volume(fast/a)");
     assert_eq!(start.elapsed().as_secs(), 15);
@@ -130,8 +133,8 @@ async fn a_slow_attach_is_cancelled_only_if_storage_is_remote_and_the_work_may_b
         let driver = SlowDriver::with_volume();
         driver.state().is_uninterrupted = is_uninterrupted;
         driver.delay("attach", HOUR);
-        let (service, start) =
-            (if is_remote { driver.remote_service() } else { driver.service() }, Instant::now());
+        let service = if is_remote { driver.remote_service() } else { driver.service() };
+        let start = Instant::now();
         let result = attach(&service, "fast/a", "node-1").await;
         assert_eq!((start.elapsed().as_secs(), result.is_ok()), (seconds, seconds == 3600));
     }
@@ -143,7 +146,8 @@ async fn offline_expansion_fails_until_the_volume_is_detached() {
     let service = driver.remote_service();
     let build = |plugin: Plugin, _| plugin.with(service).volume_expansion(VolumeExpansion::Offline);
     let server = TestServer::start_with(build).await;
-    let (volume_id, capacity_range) = ("fast/a".into(), at_least(64 * MIB));
+    let volume_id = "fast/a".into();
+    let capacity_range = at_least(64 * MIB);
     let message = ControllerExpandVolumeRequest { volume_id, capacity_range, ..Default::default() };
     let expand = async || server.client.clone().controller_expand_volume(message.clone()).await;
     attach(&driver.remote_service(), "fast/a", "node-1").await.unwrap();
@@ -157,11 +161,14 @@ async fn all_pages_of_list_volumes_are_served_from_one_backend_request() {
     let driver = SlowDriver::default();
     let volume = |id: String| (id.clone(), Volume::finished(id, 0).nodes(["node-1"]));
     driver.state().volumes.extend((0..200).map(|number| volume(number.to_string())));
-    let (service, mut starting_token, mut count) = (driver.remote_service(), String::new(), 0);
+    let service = driver.remote_service();
+    let mut starting_token = String::new();
+    let mut count = 0;
     for _ in 0..4 {
         let message = ListVolumesRequest { starting_token, max_entries: 50 };
         let page = service.list_volumes(with_15_s_timeout(message)).await.unwrap().into_inner();
-        (count, starting_token) = (count + page.entries.len(), page.next_token);
+        count += page.entries.len();
+        starting_token = page.next_token;
     }
     assert_eq!((count, &*starting_token, &*driver.state().calls), (200, "", &["list"][..]));
 }

@@ -74,8 +74,8 @@ impl SlowDriver {
 
     /// Creates a driver that has one finished, detached volume: `fast/a` in zone `a`.
     pub(crate) fn with_volume() -> Self {
-        let (driver, zone) =
-            (Self::default(), Topology { segments: [("zone".into(), "a".into())].into() });
+        let driver = Self::default();
+        let zone = Topology { segments: [("zone".into(), "a".into())].into() };
         let volume = Volume::finished("fast/a", 32 << 20).nodes([""; 0]).topologies([zone]);
         driver.state().volumes.insert("fast/a".into(), volume);
         driver
@@ -103,7 +103,7 @@ impl SlowDriver {
 
     /// Returns how often this driver method has been called.
     pub(crate) fn call_count(&self, method: &str) -> usize {
-        self.state().calls.iter().filter(|it| **it == method).count()
+        self.state().calls.iter().filter(|name| **name == method).count()
     }
 
     /// Records a call of a driver method, and sleeps for the delay that the test has set for that
@@ -158,11 +158,14 @@ impl Volumes for SlowDriver {
         }
         let SlowDriverState { volumes, ids, starts_unfinished, zone, .. } = &mut *self.state();
         if let Some(ids) = ids {
-            id = (1..99).map(|it| it.to_string()).find(|id| !volumes.contains_key(id)).unwrap();
+            id = (1..99)
+                .map(|number| number.to_string())
+                .find(|id| !volumes.contains_key(id))
+                .unwrap();
             ids.entry(new.name.clone()).or_insert(id.clone());
         }
-        let is_last = new.unfinished.is_some() || !new.parameters.contains_key("steps");
-        let volume = if is_last && !*starts_unfinished {
+        let is_last_step = new.unfinished.is_some() || !new.parameters.contains_key("steps");
+        let volume = if is_last_step && !*starts_unfinished {
             Volume::finished(&id, new.size).nodes([""; 0]).topologies(zone.clone())
         } else {
             Volume::unfinished(&id)
@@ -174,7 +177,9 @@ impl Volumes for SlowDriver {
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
         let SlowDriverState { volumes, ids, .. } = &mut *self.state();
         volumes.remove(id);
-        ids.iter_mut().for_each(|ids| ids.retain(|_, known| known != id));
+        if let Some(ids) = ids {
+            ids.retain(|_, known| known != id);
+        }
         Ok(())
     }
 
@@ -193,11 +198,14 @@ impl Attachment for SlowDriver {
         call: &Call,
     ) -> Result<StringMap, Status> {
         self.simulate_call("attach", call).await;
-        self.edit_volume(volume, |it| it.nodes.get_or_insert_default().push(node.into()));
+        self.edit_volume(volume, |stored| stored.nodes.get_or_insert_default().push(node.into()));
         let is_busy = self.state().attaches_slowly;
-        self.edit_volume(volume, |it| *it = it.clone().busy(is_busy));
+        self.edit_volume(volume, |stored| *stored = stored.clone().busy(is_busy));
         let mut state = self.state();
-        state.attach_errors.pop().map_or(Ok(state.attach_context.clone()), Err)
+        match state.attach_errors.pop() {
+            Some(error) => Err(error),
+            None => Ok(state.attach_context.clone()),
+        }
     }
 
     async fn attached_nodes(&self, _: &Volume, _: &Call) -> Result<Vec<String>, Status> {
@@ -206,11 +214,15 @@ impl Attachment for SlowDriver {
 
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
         self.simulate_call("detach", call).await;
-        self.state().detach_error.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = self.state().detach_error.clone() {
+            return Err(error);
+        }
         if self.state().detach_ends_attach {
             self.edit_volume(volume, |volume| *volume = Volume::finished(&volume.id, volume.size));
         }
-        self.edit_volume(volume, |it| it.nodes.get_or_insert_default().retain(|it| it != node));
+        self.edit_volume(volume, |stored| {
+            stored.nodes.get_or_insert_default().retain(|listed| listed != node);
+        });
         Ok(())
     }
 
@@ -230,7 +242,7 @@ impl Attachment for SlowDriver {
 #[tonic::async_trait]
 impl Expansion for SlowDriver {
     async fn expand_volume(&self, volume: &Volume, size: u64, _: &Call) -> Result<u64, Status> {
-        self.edit_volume(volume, |it| it.size = size);
+        self.edit_volume(volume, |stored| stored.size = size);
         Ok(size)
     }
 }
@@ -248,7 +260,10 @@ impl Snapshots for SlowDriver {
     type SnapshotParameters = ();
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
-        Ok((!self.state().has_stale_lists).then(|| name.to_owned()))
+        if self.state().has_stale_lists {
+            return Ok(None);
+        }
+        Ok(Some(name.to_owned()))
     }
 
     async fn find_snapshot(&self, _: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
@@ -258,11 +273,11 @@ impl Snapshots for SlowDriver {
     async fn create_snapshot(
         &self,
         new: &NewSnapshot,
-        of: &Volume,
+        source: &Volume,
         call: &Call,
     ) -> Result<Snapshot, Status> {
         self.simulate_call("snapshot", call).await;
-        let snapshot = Snapshot::uploading(&new.name, &of.id, of.size, SystemTime::now());
+        let snapshot = Snapshot::uploading(&new.name, &source.id, source.size, SystemTime::now());
         Ok(self.state().snapshot.get_or_insert(snapshot).clone())
     }
 
@@ -314,7 +329,8 @@ pub(crate) async fn attach(
 
 /// Detaches the volume `fast/a` from a node.
 pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), Status> {
-    let (volume_id, node_id) = ("fast/a".into(), node.into());
+    let volume_id = "fast/a".into();
+    let node_id = node.into();
     let message = ControllerUnpublishVolumeRequest { volume_id, node_id, ..Default::default() };
     service.controller_unpublish_volume(with_15_s_timeout(message)).await.map(drop)
 }
@@ -322,13 +338,9 @@ pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), 
 /// Calls CreateSnapshot for the snapshot `monday` of the volume `fast/a`, and returns whether the
 /// snapshot is ready to use.
 pub(crate) async fn snapshot_and_check_ready(service: &impl Controller) -> Result<bool, Status> {
-    let (name, source_volume_id) = ("monday".into(), "fast/a".into());
+    let name = "monday".into();
+    let source_volume_id = "fast/a".into();
     let message = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
-    Ok(service
-        .create_snapshot(with_15_s_timeout(message))
-        .await?
-        .into_inner()
-        .snapshot
-        .unwrap()
-        .ready_to_use)
+    let response = service.create_snapshot(with_15_s_timeout(message)).await?;
+    Ok(response.into_inner().snapshot.unwrap().ready_to_use)
 }

@@ -40,11 +40,14 @@ async fn recreating_a_deleted_volume_does_not_return_another_volume_that_reuses_
         driver.state().ids = Some(HashMap::new());
         let service = driver.service();
         assert_eq!(create(&service, request_in_pool("a")).await.unwrap(), "1");
-        let other = driver.service();
-        let (deletes, creates) =
-            if is_deleted_by_hand { (&other, &service) } else { (&service, &other) };
-        delete(deletes, "1").await.unwrap();
-        assert_eq!(create(creates, request_in_pool("b")).await.unwrap(), "1");
+        let other_service = driver.service();
+        let (deleting_service, creating_service) = if is_deleted_by_hand {
+            (&other_service, &service)
+        } else {
+            (&service, &other_service)
+        };
+        delete(deleting_service, "1").await.unwrap();
+        assert_eq!(create(creating_service, request_in_pool("b")).await.unwrap(), "1");
         assert_eq!(create(&service, request_in_pool("a")).await.unwrap(), "2");
     }
 }
@@ -73,7 +76,8 @@ async fn create_volume_with_another_size_neither_deletes_nor_grows_the_existing_
             "not yet created",
         );
         put_volume(&driver, Volume::finished("fast/a", 32 << 20).nodes(nodes));
-        let (capacity_range, volume_content_source) = (at_least(64 * MIB), source);
+        let capacity_range = at_least(64 * MIB);
+        let volume_content_source = source;
         let message =
             CreateVolumeRequest { capacity_range, volume_content_source, ..request_in_pool("a") };
         assert_fails(create(&service, message).await, Code::AlreadyExists, "another size");

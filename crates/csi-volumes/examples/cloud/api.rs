@@ -40,7 +40,7 @@ impl Cloud {
         data: &Value,
         secrets: &Map,
     ) -> Result<T> {
-        // An ID can be any text. A URL has escapes for all others.
+        // An ID can be any text. A URL can escape every ID except these two.
         if path.contains(&".") || path.contains(&"..") {
             return Err(Status::not_found("no such ID"));
         }
@@ -49,13 +49,18 @@ impl Cloud {
         let token = secrets.get("token").unwrap_or(&self.token);
         let request = self.http.request(method.clone(), url).bearer_auth(token);
         let request = if method == Method::GET { request.query(data) } else { request.json(data) };
-        let lost = |error| Status::unavailable(format!("{:#}", anyhow::Error::new(error)));
-        let response = request.timeout(Duration::from_secs(90)).send().await.map_err(lost)?;
+        let to_unavailable =
+            |error| Status::unavailable(format!("{:#}", anyhow::Error::new(error)));
+        let response =
+            request.timeout(Duration::from_secs(90)).send().await.map_err(to_unavailable)?;
         match response.status().as_u16() {
-            200..300 => response.json().await.map_err(lost),
+            200..300 => response.json().await.map_err(to_unavailable),
             // This cloud uses 403 for quotas and for the attach limit.
-            403 => Err(Status::resource_exhausted(response.text().await.map_err(lost)?)),
-            status => Err(csi_volumes::http_error(status, &response.text().await.map_err(lost)?)),
+            403 => Err(Status::resource_exhausted(response.text().await.map_err(to_unavailable)?)),
+            status => Err(csi_volumes::http_error(
+                status,
+                &response.text().await.map_err(to_unavailable)?,
+            )),
         }
     }
 }

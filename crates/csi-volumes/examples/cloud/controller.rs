@@ -55,7 +55,7 @@ fn to_volume(item: Item) -> Volume {
         "creating" | "deleting" => Volume::pending(item.id),
         // The service deletes a failed volume. In this cloud, only a creation can end with `error`.
         "error" => Volume::failed(item.id, "the cloud could not create it"),
-        // The others are attaching, detaching and resizing.
+        // Any status other than `available` means attaching, detaching or resizing.
         status => Volume::finished(item.id, item.size).busy(status != "available"),
     };
     let zone = item.zone.map(|zone| Topology { segments: [(ZONE.into(), zone)].into() });
@@ -65,7 +65,8 @@ fn to_volume(item: Item) -> Volume {
 
 /// Converts a snapshot of the cloud to the type of csi-volumes, according to its status.
 fn to_snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
-    let (volume, time) = (volume.unwrap_or_default(), Duration::from_secs_f64(created));
+    let volume = volume.unwrap_or_default();
+    let time = Duration::from_secs_f64(created);
     match &*status {
         "available" => Snapshot::finished(id, volume, size, UNIX_EPOCH + time),
         // This cloud cuts a snapshot before it responds.
@@ -121,7 +122,7 @@ impl Volumes for Cloud {
     }
 
     async fn create_volume(&self, new: &NewDisk, call: &Call) -> Result<Volume> {
-        let zone = new.topologies.first().and_then(|place| place.segments.get(ZONE));
+        let zone = new.topologies.first().and_then(|topology| topology.segments.get(ZONE));
         let iops = new.attributes::<Speed>()?.map(|speed| speed.iops);
         let body = json!({
             "name": new.name, "token": new.idempotency_token, "size": new.size, "iops": iops,
@@ -142,8 +143,14 @@ impl Volumes for Cloud {
 
 #[tonic::async_trait]
 impl Attachment for Cloud {
-    async fn attach_volume(&self, disk: &Volume, to: &str, _: &Access, call: &Call) -> Result<Map> {
-        let body = json!({"server": to, "cache": disk.context.get("cache")});
+    async fn attach_volume(
+        &self,
+        disk: &Volume,
+        node: &str,
+        _: &Access,
+        call: &Call,
+    ) -> Result<Map> {
+        let body = json!({"server": node, "cache": disk.context.get("cache")});
         self.change(Method::POST, &["volumes", &disk.id, "attach"], body, call).await?;
         Ok(Map::new())
     }
@@ -186,10 +193,10 @@ impl Snapshots for Cloud {
     async fn create_snapshot(
         &self,
         new: &NewDiskSnapshot,
-        of: &Volume,
+        source: &Volume,
         call: &Call,
     ) -> Result<Snapshot> {
-        let body = json!({"name": new.name, "token": new.idempotency_token, "volume": of.id});
+        let body = json!({"name": new.name, "token": new.idempotency_token, "volume": source.id});
         self.send(Method::POST, &["snapshots"], &body, &call.secrets).await.map(to_snapshot)
     }
 

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::error_codes::{is_final, is_refusal};
-use super::objects::{ObjectState, StorageObject, require_usable};
+use super::objects::{ConfirmedChange, ObjectState, StorageObject, require_usable};
 use super::recent_effects::ChangeEffect;
 use super::{ControllerService, require_capability};
 use crate::{Access, Call, Volume, Volumes};
@@ -43,18 +43,50 @@ const MAX_NODE_WAIT: Duration = Duration::from_secs(300);
 /// running.
 #[derive(Default)]
 pub(super) struct AttachmentState {
-    volumes: Locks,
-    /// On a node, or on a volume and a node.
-    nodes: Locks,
+    /// The locks that order the attaches and detaches of each volume.
+    volume_locks: Locks,
+    /// The locks on each node, and on each pair of a volume and a node.
+    node_locks: Locks,
     /// For each node, the last attach or detach on that node, if the backend may still be running
     /// it.
-    last_changes: Mutex<HashMap<String, (String, Instant)>>,
-    /// Whether `attach_volume` has ever returned a publish context. None until it has succeeded.
-    has_context: Mutex<Option<bool>>,
-    /// The volume and node of each attach with an unknown outcome, unless the storage is remote.
-    unknown: Mutex<HashSet<[String; 2]>>,
+    last_changes: Mutex<HashMap<String, NodeChange>>,
+    /// Whether the driver's `attach_volume` has ever returned a non-empty publish context. `None`
+    /// until an attach has succeeded.
+    returns_publish_context: Mutex<Option<bool>>,
+    /// The attaches whose outcome is unknown. Only used for storage that is not remote.
+    uncertain_attaches: Mutex<HashSet<AttachmentKey>>,
     /// The detaches that the backend has accepted but not finished, each with its start time.
-    running_detaches: Mutex<HashMap<[String; 2], Instant>>,
+    running_detaches: Mutex<HashMap<AttachmentKey, Instant>>,
+}
+
+/// Identifies the attachment of one volume to one node.
+#[derive(PartialEq, Eq, Hash)]
+struct AttachmentKey {
+    volume_id: String,
+    node: String,
+}
+
+/// An attach or detach on a node that the backend may not have finished.
+#[derive(Clone)]
+struct NodeChange {
+    volume_id: String,
+    /// The time at which the change started, or at which its call gave up waiting.
+    since: Instant,
+}
+
+/// The locks on a volume that an attach or detach holds until its call ends.
+struct AttachmentLocks {
+    _volume_id: Lock,
+    _volume_attachments: Lock,
+    _volume_and_node: Lock,
+}
+
+/// A volume that is ready for an attach or detach, together with the lock on the node.
+struct VolumeWithNodeLock {
+    /// The lock on the node, or `None` if the call does not need that lock.
+    node_lock: Option<Lock>,
+    /// The idle volume, or `None` if it does not exist.
+    volume: Option<Volume>,
 }
 
 impl<V: Volumes> ControllerService<V> {
@@ -68,37 +100,49 @@ impl<V: Volumes> ControllerService<V> {
         if request.readonly {
             return Err(Status::invalid_argument("readonly needs the capability PUBLISH_READONLY"));
         }
-        let (id, node, call) = (&request.volume_id, &request.node_id, &mut call.clone());
+        let id = &request.volume_id;
+        let node = &request.node_id;
+        let call = &mut call.clone();
         call.volume_context = request.volume_context;
-        let access =
-            self.kind.parse_capability(&request.volume_capability.unwrap_or_default(), "")?;
+        let capability = request.volume_capability.unwrap_or_default();
+        let access = self.kind.parse_capability(&capability, "")?;
         let _locks = self.lock_attachment(id, node, access.is_multi_node(), call).await?;
         let volume = self.find_idle(id, call).await?;
-        let (_node_lock, volume) = self.lock_node(id, volume, node, call).await?;
+        let VolumeWithNodeLock { node_lock: _node_lock, volume } =
+            self.lock_node(id, volume, node, call).await?;
         self.attachment_state.running_detaches.lock().remove(&attachment_key(id, node));
         let volume = with_pv_attributes(require_usable(id, volume)?, call);
         self.check_access(std::slice::from_ref(&access), Some(&volume), call).await?;
         let nodes = self.find_nodes(&volume, call).await?;
-        let is_repeated = nodes.contains(node);
-        if let Some(other) = nodes.first().filter(|_| !is_repeated && !access.is_multi_node()) {
-            return Err(still_attached_error(id, other));
+        let is_attached = nodes.contains(node);
+        if !is_attached
+            && !access.is_multi_node()
+            && let Some(other_node) = nodes.first()
+        {
+            return Err(still_attached_error(id, other_node));
         }
         let publish_context = match self.remote {
-            Some(_) => self.attach_remote(volume, node, &access, is_repeated, call).await?,
-            None => self.attach_directly(&volume, node, &access, is_repeated, call).await?,
+            Some(_) => self.attach_remote(volume, node, &access, is_attached, call).await?,
+            None => self.attach_directly(&volume, node, &access, is_attached, call).await?,
         };
         Ok(ControllerPublishVolumeResponse { publish_context })
     }
 
     /// Fails with FAILED_PRECONDITION if the volume is attached to any node.
     pub(super) async fn check_detached(&self, volume: &Volume, call: &Call) -> Result<(), Status> {
-        // No caller has its ID, and the driver may be unable to look at it.
-        let is_hidden = volume.state() == ObjectState::Unfinished && volume.nodes.is_none();
-        if self.attachment.is_none() || is_hidden && self.remote.is_none() {
+        if self.attachment.is_none() {
             return Ok(());
         }
-        let nodes = self.find_nodes_unless_deleted(volume, call).await?;
-        nodes.first().map_or(Ok(()), |node| Err(still_attached_error(&volume.id, node)))
+        // No caller has the ID of an unfinished volume, and the driver may be unable to look up its
+        // nodes.
+        let is_unfinished = volume.state() == ObjectState::Unfinished;
+        if is_unfinished && volume.nodes.is_none() && self.remote.is_none() {
+            return Ok(());
+        }
+        match self.find_nodes_unless_deleted(volume, call).await?.first() {
+            Some(node) => Err(still_attached_error(&volume.id, node)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the IDs of the nodes that a volume is attached to. Calls the driver only if the
@@ -133,12 +177,14 @@ impl<V: Volumes> ControllerService<V> {
         volume: &Volume,
         call: &Call,
     ) -> Result<Vec<String>, Status> {
-        match self.find_nodes(volume, call).await {
-            Err(error) if error.code() == Code::NotFound => self
-                .find_object::<Volume>(&volume.id, call)
-                .await?
-                .map_or(Ok(Vec::new()), |_| Err(error)),
-            nodes => nodes,
+        let error = match self.find_nodes(volume, call).await {
+            Err(error) if error.code() == Code::NotFound => error,
+            result => return result,
+        };
+        // NOT_FOUND can also be about a missing server, so the volume is looked up again.
+        match self.find_object::<Volume>(&volume.id, call).await? {
+            Some(_) => Err(error),
+            None => Ok(Vec::new()),
         }
     }
 
@@ -151,27 +197,30 @@ impl<V: Volumes> ControllerService<V> {
         volume: &Volume,
         node: &str,
         access: &Access,
-        is_repeated: bool,
+        is_attached: bool,
         call: &Call,
     ) -> Result<PublishContext, Status> {
         let work = require_capability(&self.attachment)?.attach_volume(volume, node, access, call);
         let result = self.supervisor.run_change("attach_volume", &volume.id, call, work).await;
-        let pair = attachment_key(&volume.id, node);
-        let mut unknown = self.attachment_state.unknown.lock();
-        let mut has_context = self.attachment_state.has_context.lock();
+        let key = attachment_key(&volume.id, node);
+        let mut uncertain_attaches = self.attachment_state.uncertain_attaches.lock();
+        let mut returns_context = self.attachment_state.returns_publish_context.lock();
         match result {
             Ok(context) => {
-                unknown.remove(&pair);
-                *has_context.get_or_insert(false) |= !context.is_empty();
+                uncertain_attaches.remove(&key);
+                *returns_context = Some(*returns_context == Some(true) || !context.is_empty());
                 Ok(context)
             }
-            // The code means that another node has the volume, but it is this node.
-            Err(error) if is_repeated && error.code() == Code::FailedPrecondition => {
-                let needs_context = has_context.unwrap_or(!unknown.contains(&pair));
+            // This code means that another node has the volume, but the volume is on this node. The
+            // attach can succeed anyway, unless the node needs a publish context.
+            Err(error) if is_attached && error.code() == Code::FailedPrecondition => {
+                let needs_context = returns_context.unwrap_or(!uncertain_attaches.contains(&key));
                 if needs_context { Err(error) } else { Ok(PublishContext::new()) }
             }
             Err(error) => {
-                unknown.extend((!is_refusal(&error)).then_some(pair));
+                if !is_refusal(&error) {
+                    uncertain_attaches.insert(key);
+                }
                 Err(error)
             }
         }
@@ -184,26 +233,30 @@ impl<V: Volumes> ControllerService<V> {
         mut volume: Volume,
         node: &str,
         access: &Access,
-        is_repeated: bool,
+        is_attached: bool,
         call: &Call,
     ) -> Result<PublishContext, Status> {
-        let (driver, id) = (require_capability(&self.attachment)?, &volume.id.clone());
-        let mut returned = PublishContext::new();
-        if !is_repeated {
-            let mut attached = None;
+        let driver = require_capability(&self.attachment)?;
+        let id = &volume.id.clone();
+        let mut context_from_attach = PublishContext::new();
+        if !is_attached {
+            let mut attached_volume = None;
             let work = driver.attach_volume(&volume, node, access, call);
             let confirm = async {
-                attached = self.wait_for_node(id, node, true, call).await?;
+                attached_volume = self.wait_for_node(id, node, true, call).await?;
+                if attached_volume.is_none() {
+                    return Ok(None);
+                }
                 let effect = ChangeEffect::AttachedTo(node.to_owned());
-                Ok(attached.is_some().then_some((Volume::KIND, effect)))
+                Ok(Some(ConfirmedChange { kind: Volume::KIND, effect }))
             };
             let change = self.change_and_confirm("attach_volume", id, call, work, confirm);
-            returned = self.track_change(node, id, change).await?;
-            volume = with_pv_attributes(require_usable(id, attached)?, call);
+            context_from_attach = self.track_change(node, id, change).await?;
+            volume = with_pv_attributes(require_usable(id, attached_volume)?, call);
         }
         let lookup = driver.publish_context(&volume, node, access, call);
         let context = self.supervisor.run_lookup("publish_context", id, call, lookup).await?;
-        match returned.keys().find(|key| !context.contains_key(*key)) {
+        match context_from_attach.keys().find(|key| !context.contains_key(*key)) {
             None => Ok(context),
             Some(key) => Err(Status::internal(format!(
                 "attach_volume returns {key:?}, which a retried call would lack; return it from \
@@ -218,23 +271,19 @@ impl<V: Volumes> ControllerService<V> {
         &self,
         id: &str,
         node: &str,
-        is_attached: bool,
+        expects_attached: bool,
         call: &Call,
     ) -> Result<Option<Volume>, Status> {
-        let goal =
-            format!("{} node {node}", if is_attached { "attached to" } else { "detached from" });
+        let relation = if expects_attached { "attached to" } else { "detached from" };
+        let goal = format!("{relation} node {node}");
         let mut backoff = call.poll_backoff();
         loop {
             let Some(volume) = self.wait_until::<Volume>(id, call, &goal, |_| true).await? else {
                 return Ok(None);
             };
-            if self
-                .find_nodes_unless_deleted(&volume, call)
-                .await?
-                .iter()
-                .any(|attached| attached == node)
-                == is_attached
-            {
+            let nodes = self.find_nodes_unless_deleted(&volume, call).await?;
+            let is_attached = nodes.iter().any(|listed| listed == node);
+            if is_attached == expects_attached {
                 return Ok(Some(volume));
             }
             backoff.wait(format!("volume {id} is not yet {goal}")).await?;
@@ -250,17 +299,22 @@ impl<V: Volumes> ControllerService<V> {
         &self,
         id: &str,
         node: &str,
-        is_parallel: bool,
+        allows_other_nodes: bool,
         call: &Call,
-    ) -> Result<[Lock; 3], Status> {
-        let AttachmentState { volumes, nodes, .. } = &self.attachment_state;
-        let unchanged = self.declared.locks.share(id, Duration::ZERO).await?;
-        let volume = match &self.remote {
-            Some(_) if is_parallel => volumes.share(id, call.max_wait()).await?,
-            _ => volumes.lock(id, call.max_wait()).await?,
+    ) -> Result<AttachmentLocks, Status> {
+        let AttachmentState { volume_locks, node_locks, .. } = &self.attachment_state;
+        let id_lock = self.declared.locks.share(id, Duration::ZERO).await?;
+        let attachments_lock = if self.remote.is_some() && allows_other_nodes {
+            volume_locks.share(id, call.max_wait()).await?
+        } else {
+            volume_locks.lock(id, call.max_wait()).await?
         };
-        let pair = nodes.lock(&format!("{id} and node {node}"), call.max_wait()).await?;
-        Ok([unchanged, volume, pair])
+        let pair_lock = node_locks.lock(&format!("{id} and node {node}"), call.max_wait()).await?;
+        Ok(AttachmentLocks {
+            _volume_id: id_lock,
+            _volume_attachments: attachments_lock,
+            _volume_and_node: pair_lock,
+        })
     }
 
     /// Locks the node if the driver allows only one call per node, and returns the lock with an
@@ -273,25 +327,25 @@ impl<V: Volumes> ControllerService<V> {
         mut volume: Option<Volume>,
         node: &str,
         call: &Call,
-    ) -> Result<(Option<Lock>, Option<Volume>), Status> {
-        let AttachmentState { nodes, last_changes, .. } = &self.attachment_state;
-        let key = format!("node {node}");
+    ) -> Result<VolumeWithNodeLock, Status> {
+        let AttachmentState { node_locks, last_changes, .. } = &self.attachment_state;
+        let lock_name = format!("node {node}");
         loop {
             if !self.has_one_call_per_node() || node.is_empty() || volume.is_none() {
-                return Ok((None, volume));
+                return Ok(VolumeWithNodeLock { node_lock: None, volume });
             }
-            if let Ok(lock) = nodes.try_lock(&key)
+            if let Ok(lock) = node_locks.try_lock(&lock_name)
                 && !last_changes.lock().contains_key(node)
             {
-                return Ok((Some(lock), volume));
+                return Ok(VolumeWithNodeLock { node_lock: Some(lock), volume });
             }
-            let lock = nodes.lock(&key, call.max_wait()).await?;
+            let lock = node_locks.lock(&lock_name, call.max_wait()).await?;
             self.wait_for_last_change(node, call).await?;
             // The volume may have changed while the call waited for the node.
             if self.unconfirmed.remaining_lag(id).is_zero() {
                 let volume = self.find_object::<Volume>(id, call).await?;
                 if !volume.as_ref().is_some_and(Volume::is_busy) {
-                    return Ok((Some(lock), volume));
+                    return Ok(VolumeWithNodeLock { node_lock: Some(lock), volume });
                 }
             }
             drop(lock);
@@ -317,15 +371,18 @@ impl<V: Volumes> ControllerService<V> {
             return change.await;
         }
         let last_changes = &self.attachment_state.last_changes;
-        let record =
-            || last_changes.lock().insert(node.to_owned(), (id.to_owned(), Instant::now()));
-        // In case of a panic.
-        record();
+        let record_change = || {
+            let change = NodeChange { volume_id: id.to_owned(), since: Instant::now() };
+            last_changes.lock().insert(node.to_owned(), change);
+        };
+        // The change is recorded before it starts, so that the record exists even after a panic.
+        record_change();
         let result = change.await;
-        if result.as_ref().err().is_none_or(is_refusal) {
-            last_changes.lock().remove(node);
+        let is_outcome_unknown = result.as_ref().is_err_and(|error| !is_refusal(error));
+        if is_outcome_unknown {
+            record_change();
         } else {
-            record();
+            last_changes.lock().remove(node);
         }
         result
     }
@@ -336,10 +393,11 @@ impl<V: Volumes> ControllerService<V> {
     /// node forever.
     async fn wait_for_last_change(&self, node: &str, call: &Call) -> Result<(), Status> {
         let last_changes = &self.attachment_state.last_changes;
-        let last = last_changes.lock().get(node).cloned();
-        if let Some((id, _)) = last.filter(|(_, since)| since.elapsed() < MAX_NODE_WAIT)
-            && let Err(error) = self.find_idle::<Volume>(&id, call).await
-            // The secrets of this call may not be for that volume.
+        let last_change = last_changes.lock().get(node).cloned();
+        // A final error is ignored, because the secrets of this call may not work for that volume.
+        if let Some(change) = last_change
+            && change.since.elapsed() < MAX_NODE_WAIT
+            && let Err(error) = self.find_idle::<Volume>(&change.volume_id, call).await
             && !is_final(&error)
         {
             return Err(Status::aborted(format!("waiting for node {node}: {}", error.message())));
@@ -353,13 +411,13 @@ impl AttachmentState {
     /// Forgets any unfinished attach or detach of a volume on a node. Call this after the volume is
     /// detached from the node.
     fn forget(&self, id: &str, node: &str) {
-        self.unknown.lock().remove(&attachment_key(id, node));
+        self.uncertain_attaches.lock().remove(&attachment_key(id, node));
         self.running_detaches.lock().remove(&attachment_key(id, node));
     }
 }
 
-fn attachment_key(id: &str, node: &str) -> [String; 2] {
-    [id.to_owned(), node.to_owned()]
+fn attachment_key(volume_id: &str, node: &str) -> AttachmentKey {
+    AttachmentKey { volume_id: volume_id.to_owned(), node: node.to_owned() }
 }
 
 /// Adds the `volumeAttributes` of the PV to the context of a volume. Values that the driver has

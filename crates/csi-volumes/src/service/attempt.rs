@@ -45,7 +45,7 @@ impl<V: Volumes> ControllerService<V> {
     pub(super) async fn find_or_create<T: StorageObject>(
         &self,
         name: &str,
-        source: Option<&str>,
+        source_id: Option<&str>,
         request: &mut dyn CreateRequest<T>,
         call: &Call,
     ) -> Result<T, Status> {
@@ -57,12 +57,15 @@ impl<V: Volumes> ControllerService<V> {
             object: None,
         };
         attempt.lock(name)?;
-        // A snapshot may have the name of its volume.
-        if let Some(source) = source.filter(|source| *source != name) {
-            let lock = self.declared.locks.share(source, Duration::ZERO).await?;
-            attempt.locks.insert(source.to_owned(), lock);
+        // A snapshot may have the same name as its source volume, which is then locked already.
+        if let Some(source_id) = source_id
+            && source_id != name
+        {
+            let lock = self.declared.locks.share(source_id, Duration::ZERO).await?;
+            attempt.locks.insert(source_id.to_owned(), lock);
         }
-        // Declared after the locks, so that the record is stored before the name is unlocked.
+        // The entry is declared after the locks and so is dropped before them. That stores the
+        // record before the name is unlocked.
         let entry = &mut self.names.entry(T::KIND, name);
         let context = CallContext {
             kind: T::KIND,
@@ -110,10 +113,10 @@ impl<V: Volumes> ControllerService<V> {
                     return Err(report_leak(T::KIND, name, id, error));
                 }
             };
-            action =
-                machine.next(action, result.unwrap_or_else(CreationEvent::Error), Instant::now());
+            let event = result.unwrap_or_else(CreationEvent::Error);
+            action = machine.next(action, event, Instant::now());
         }
-        // After the deadline, the caller may not get the response.
+        // After the deadline, the caller may never get the response, and so may not know the ID.
         if !call.time_left().is_zero() {
             entry.record.mark_returned(attempt.object().is_ready());
         }
@@ -183,10 +186,11 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         self.service.names.release(T::KIND, &id);
         self.service.recent.add(T::KIND, &id, ChangeEffect::Exists, Instant::now());
         if is_resumed {
-            // Until the lag is over, a lookup may show the state before this step.
-            drop(self.service.unconfirmed.begin(&id));
+            // Until the lag has passed, a lookup may still show the object as unfinished.
+            self.service.unconfirmed.record(&id);
         }
-        Ok(CreationEvent::Created(id, observe(self.object.insert(created))))
+        let created = self.object.insert(created);
+        Ok(CreationEvent::Created(id, observe(created)))
     }
 
     /// Returns the volume or snapshot from the last lookup or creation. Panics if there is none.

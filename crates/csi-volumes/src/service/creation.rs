@@ -69,21 +69,21 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         new.access =
             service.parse_capabilities(&request.volume_capabilities, &request.parameters)?;
         new.fs_type = common_fs_type(&new.access)?;
-        new.origin = Origin::from_message(request.volume_content_source)
-            .filter(|origin| origin.id() != Some(""))
-            .ok_or_else(|| {
-                Status::invalid_argument("volume_content_source has no volume ID or snapshot ID")
-            })?;
+        new.origin = match Origin::from_message(request.volume_content_source) {
+            Some(origin) if origin.id() != Some("") => origin,
+            _ => {
+                let reason = "volume_content_source has no volume ID or snapshot ID";
+                return Err(Status::invalid_argument(reason));
+            }
+        };
         let range = SizeRange::parse(request.capacity_range)?;
-        // A size that does not fit is an error only if the volume does not exist.
-        new.size = service
-            .kind
-            .choose_size(range, min_filesystem_size(new.fs_type.as_deref()))
-            .unwrap_or_default();
+        // An invalid size is not an error yet, because the volume may already exist.
+        let min_size = min_filesystem_size(new.fs_type.as_deref());
+        new.size = service.kind.choose_size(range, min_size).unwrap_or_default();
         let TopologyRequirement { requisite, preferred } =
             request.accessibility_requirements.unwrap_or_default();
         new.topologies = match &service.declared.local_topology {
-            Some(here) => vec![here.clone()],
+            Some(local_topology) => vec![local_topology.clone()],
             None => {
                 let others = requisite.iter().filter(|topology| !preferred.contains(topology));
                 preferred.iter().chain(others).cloned().collect()
@@ -104,23 +104,32 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         provenance: Provenance,
     ) -> Result<(), Status> {
         let Self { service, call, new, range, .. } = self;
-        let is_being_created = new.origin != Origin::Empty
-            && volume.origin.as_ref().is_none_or(|origin| *origin == new.origin)
-            && self.accepts_topology(volume, provenance)
-            && !provenance.was_returned
+        let is_requested_copy = new.origin != Origin::Empty
+            && !self.has_other_origin(volume)
+            && self.accepts_topology(volume, provenance);
+        let is_being_created = !provenance.was_returned
             && (provenance.creator.is_some() || provenance.is_unused || service.remote.is_some());
-        if !(is_being_created && range.needs_more_than(volume.size) && service.expansion.is_some())
-        {
+        let should_grow = is_requested_copy
+            && is_being_created
+            && range.needs_more_than(volume.size)
+            && service.expansion.is_some();
+        if !should_grow {
             return Ok(());
         }
         match service.check_detached(volume, call).await {
-            // The volume is in use, so its creation has ended long ago.
+            // The volume is attached, so its creation ended long ago.
             Err(error) if error.code() == Code::FailedPrecondition => return Ok(()),
-            checked => checked?,
+            result => result?,
         }
-        volume.size =
-            service.grow(volume, service.kind.choose_size(*range, volume.size)?, call).await?;
+        let size = service.kind.choose_size(*range, volume.size)?;
+        volume.size = service.grow(volume, size, call).await?;
         Ok(())
+    }
+
+    /// Returns whether the driver reports another content source for the volume than the request
+    /// has.
+    fn has_other_origin(&self, volume: &Volume) -> bool {
+        volume.origin.as_ref().is_some_and(|origin| *origin != self.new.origin)
     }
 
     /// Returns whether CreateVolume may return this volume, given where the volume is accessible.
@@ -128,18 +137,23 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
     /// A backend may choose the zone itself, mostly for a clone or restore. The service accepts
     /// such a volume: it would leak otherwise, and the next volume would be in the same zone.
     fn accepts_topology(&self, volume: &Volume, provenance: Provenance) -> bool {
-        !self.is_outside_requested_topology(volume)
-            || match provenance.creator {
-                Some(creator) => creator.requisite_topology == self.fingerprint.requisite_topology,
-                None => self.new.origin != Origin::Empty,
-            }
+        if !self.is_outside_requested_topology(volume) {
+            return true;
+        }
+        match provenance.creator {
+            Some(creator) => creator.requisite_topology == self.fingerprint.requisite_topology,
+            None => self.new.origin != Origin::Empty,
+        }
     }
 
     fn is_outside_requested_topology(&self, volume: &Volume) -> bool {
-        let is_wanted = |has| self.requisite.iter().any(|needs| topologies_overlap(has, needs));
-        !(self.requisite.is_empty()
-            || volume.topologies.is_empty()
-            || volume.topologies.iter().any(is_wanted))
+        if self.requisite.is_empty() || volume.topologies.is_empty() {
+            return false;
+        }
+        let is_requested = |topology| {
+            self.requisite.iter().any(|requisite| topologies_overlap(topology, requisite))
+        };
+        !volume.topologies.iter().any(is_requested)
     }
 
     /// Fails with ALREADY_EXISTS if an existing volume differs from the request in its size,
@@ -150,18 +164,21 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         provenance: Provenance,
     ) -> Result<(), Status> {
         let Self { service, call, new, range, .. } = self;
-        let difference = match service.check_access(&new.access, Some(volume), call).await {
-            _ if !range.allows(volume.size) => format!("another size: {} bytes", volume.size),
-            _ if volume.origin.as_ref().is_some_and(|origin| *origin != new.origin) => {
-                "another source".to_owned()
+        let access_result = service.check_access(&new.access, Some(volume), call).await;
+        let difference = if !range.allows(volume.size) {
+            format!("another size: {} bytes", volume.size)
+        } else if self.has_other_origin(volume) {
+            "another source".to_owned()
+        } else if !self.accepts_topology(volume, provenance) {
+            format!("another topology: {:?}", volume.topologies[0].segments)
+        } else {
+            match access_result {
+                Ok(()) => return Ok(()),
+                Err(refusal) if refusal.code() == Code::InvalidArgument => {
+                    format!("other capabilities: {}", refusal.message())
+                }
+                Err(error) => return Err(to_transient(error, None)),
             }
-            _ if !self.accepts_topology(volume, provenance) => {
-                format!("another topology: {:?}", volume.topologies[0].segments)
-            }
-            Err(refusal) if refusal.code() == Code::InvalidArgument => {
-                format!("other capabilities: {}", refusal.message())
-            }
-            checked => return checked.map_err(|error| to_transient(error, None)),
         };
         Err(Status::already_exists(format!("{} already exists with {difference}", volume.id)))
     }
@@ -187,26 +204,26 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
         {
             return Err(Status::resource_exhausted("the volume's topology excludes this node"));
         }
-        let cannot = |verb| Err(Status::invalid_argument(format!("the driver cannot {verb}")));
+        let unsupported = |verb| Err(Status::invalid_argument(format!("the driver cannot {verb}")));
         *source = match &new.origin {
             Origin::Empty => None,
-            Origin::Volume(_) if service.clones.is_none() => return cannot("clone volumes"),
+            Origin::Volume(_) if service.clones.is_none() => return unsupported("clone volumes"),
             Origin::Volume(id) => {
                 Some(ContentSource::Volume(service.find_usable_volume(id, call).await?))
             }
             Origin::Snapshot(_) if service.snapshots.is_none() => {
-                return cannot("restore snapshots");
+                return unsupported("restore snapshots");
             }
             Origin::Snapshot(id) => {
                 Some(ContentSource::Snapshot(service.restorable_snapshot(id, call).await?))
             }
         };
-        let content = match source {
+        let content_size = match source {
             None => min_filesystem_size(new.fs_type.as_deref()),
             Some(ContentSource::Volume(volume)) => volume.size,
             Some(ContentSource::Snapshot(snapshot)) => snapshot.size,
         };
-        new.size = service.kind.choose_size(*range, content)?;
+        new.size = service.kind.choose_size(*range, content_size)?;
         Ok(())
     }
 
@@ -234,7 +251,8 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
 
     async fn finish(&self, volume: &mut Volume, provenance: Provenance) -> Result<(), Status> {
         self.grow_to_request(volume, provenance).await?;
-        // For a known idempotency token, a backend returns the volume of an earlier request.
+        // Even a new remote volume is compared with the request. For a known idempotency token, a
+        // backend returns the volume of an earlier request.
         if !provenance.is_new || self.service.remote.is_some() {
             self.check_matches_request(volume, provenance).await?;
         }

@@ -22,8 +22,10 @@ pub(super) fn is_refusal(error: &Status) -> bool {
 /// Changes the code of an error to UNAVAILABLE, so that Kubernetes retries a creation that may have
 /// left an object behind. The message of `cause` is appended if it is different.
 pub(super) fn to_transient(error: Status, cause: Option<Status>) -> Status {
-    match cause.filter(|cause| cause.message() != error.message()) {
-        Some(cause) => Status::unavailable(format!("{}; {}", error.message(), cause.message())),
-        None => Status::unavailable(error.message()),
+    if let Some(cause) = cause
+        && cause.message() != error.message()
+    {
+        return Status::unavailable(format!("{}; {}", error.message(), cause.message()));
     }
+    Status::unavailable(error.message())
 }

@@ -4,7 +4,7 @@ use csi_identity::proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpa
 use csi_identity::{NodeCapability, VolumeExpansion};
 use tonic::{Code, Status};
 
-use super::objects::{StorageObject, require_usable};
+use super::objects::{ConfirmedChange, StorageObject, require_usable};
 use super::recent_effects::ChangeEffect;
 use super::{ControllerService, require_capability};
 use crate::volume::to_csi_size;
@@ -24,21 +24,21 @@ impl<V: Volumes> ControllerService<V> {
         if size > volume.size && self.declared.expansion == Some(VolumeExpansion::Offline) {
             self.check_detached(&volume, call).await?;
         }
-        let is_repeated = size == volume.size;
-        let grown = if is_repeated && self.remote.is_some() {
+        let is_large_enough = size == volume.size;
+        let new_size = if is_large_enough && self.remote.is_some() {
             size
         } else {
             match self.grow(&volume, size, call).await {
-                // Many backends refuse a size that is not larger.
-                Err(error) if is_repeated && error.code() == Code::InvalidArgument => size,
-                grown => grown?,
+                // Many backends refuse a size that is not larger than the current size.
+                Err(error) if is_large_enough && error.code() == Code::InvalidArgument => size,
+                result => result?,
             }
         };
-        let has_node_part =
+        let node_expansion_required =
             self.kind.is_disk() && self.node_service_supports(NodeCapability::ExpandVolume);
         Ok(ControllerExpandVolumeResponse {
-            capacity_bytes: to_csi_size(grown),
-            node_expansion_required: has_node_part,
+            capacity_bytes: to_csi_size(new_size),
+            node_expansion_required,
         })
     }
 
@@ -50,22 +50,26 @@ impl<V: Volumes> ControllerService<V> {
         size: u64,
         call: &Call,
     ) -> Result<u64, Status> {
-        let (id, mut shown) = (&volume.id, 0);
+        let id = &volume.id;
+        let mut size_from_lookup = 0;
         let work = require_capability(&self.expansion)?.expand_volume(volume, size, call);
         let confirm = async {
-            // A size of 0 is unknown.
-            let is_small = |it: &Volume| it.is_finished && (1..size).contains(&it.size);
-            let found =
-                self.wait_until(id, call, "expanded", |it| !it.is_some_and(is_small)).await?;
-            shown = require_usable(id, found)?.size;
-            Ok(Some((Volume::KIND, ChangeEffect::Expanded(size))))
+            // A size of 0 means that the size is unknown.
+            let is_too_small =
+                |volume: &Volume| volume.is_finished && (1..size).contains(&volume.size);
+            let found = self
+                .wait_until(id, call, "expanded", |found| !found.is_some_and(is_too_small))
+                .await?;
+            size_from_lookup = require_usable(id, found)?.size;
+            Ok(Some(ConfirmedChange { kind: Volume::KIND, effect: ChangeEffect::Expanded(size) }))
         };
-        let grown =
-            self.change_and_confirm("expand_volume", id, call, work, confirm).await?.max(shown);
-        if grown < size {
-            let reason = format!("{id} has not grown: expected {size} bytes, got {grown}");
+        let size_from_driver =
+            self.change_and_confirm("expand_volume", id, call, work, confirm).await?;
+        let new_size = size_from_driver.max(size_from_lookup);
+        if new_size < size {
+            let reason = format!("{id} has not grown: expected {size} bytes, got {new_size}");
             return Err(Status::internal(reason));
         }
-        Ok(grown)
+        Ok(new_size)
     }
 }

@@ -10,8 +10,11 @@ use tonic::{Request, Response, Status};
 use super::ControllerService;
 use crate::{Call, Volumes};
 
-macro_rules! calls {
-    ($($method:ident($request:ident) -> $response:ident = $step:ident $(with $secrets:ident)?;)*) => {
+/// Implements `Controller` from a table of gRPC methods and their handlers.
+///
+/// A row ends in `with secrets` if its request has secrets, which the handler gets in its [`Call`].
+macro_rules! implement_controller {
+    ($($method:ident($request:ident) -> $response:ident = $handler:ident $(with $secrets:ident)?;)*) => {
         /// Lets a driver wrap the service in its own `Controller`. A wrapped service has no local
         /// topology, and shares no locks with the Node service.
         #[tonic::async_trait]
@@ -20,9 +23,12 @@ macro_rules! calls {
                 &self,
                 _: Request<ControllerGetCapabilitiesRequest>,
             ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
-                let types = self.capabilities().into_iter().map(|it| Type::Rpc(Rpc { r#type: it.into() }));
-                let capabilities = types.map(|it| ControllerServiceCapability { r#type: Some(it) });
-                Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities: capabilities.collect() }))
+                let mut capabilities = Vec::new();
+                for capability in self.capabilities() {
+                    let rpc = Type::Rpc(Rpc { r#type: capability.into() });
+                    capabilities.push(ControllerServiceCapability { r#type: Some(rpc) });
+                }
+                Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities }))
             }
 
             async fn get_capacity(
@@ -36,13 +42,13 @@ macro_rules! calls {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let secrets = None $(.or(Some(request.get_ref().$secrets.clone())))?;
                 let call = Call::new(request.metadata(), secrets.unwrap_or_default());
-                self.$step(request.into_inner(), &call).await.map(Response::new)
+                self.$handler(request.into_inner(), &call).await.map(Response::new)
             })*
         }
     };
 }
 
-calls! {
+implement_controller! {
     create_volume(CreateVolumeRequest) -> CreateVolumeResponse = handle_create_volume with secrets;
     delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse = handle_delete_volume with secrets;
     validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse = handle_validate_capabilities with secrets;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{ControllerService, require_capability};
-use crate::pagination::select_page;
+use crate::pagination::{Page, select_page};
 use crate::{Call, Volume, Volumes};
 
 /// The longest time for which later pages of ListVolumes are served from the cached list.
@@ -19,7 +19,13 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 ///
 /// Without the cache, each page would have to read the whole list from the backend again.
 #[derive(Default)]
-pub(super) struct VolumeListCache(Mutex<Option<(Instant, Vec<Volume>)>>);
+pub(super) struct VolumeListCache(Mutex<Option<FetchedVolumes>>);
+
+/// All volumes that the driver has listed, with the time at which the listing started.
+struct FetchedVolumes {
+    fetched_at: Instant,
+    volumes: Vec<Volume>,
+}
 
 impl VolumeListCache {
     pub(super) fn clear(&self) {
@@ -35,23 +41,14 @@ impl<V: Volumes> ControllerService<V> {
         request: ListVolumesRequest,
         call: &Call,
     ) -> Result<ListVolumesResponse, Status> {
-        let (driver, token) = (require_capability(&self.volume_list)?, &request.starting_token);
-        let kept = self.list_cache.0.lock().take();
-        let (time, all) = match kept
-            .filter(|it| !token.is_empty() && it.0.elapsed() < CACHE_LIFETIME)
-        {
-            Some(kept) => kept,
-            None => {
-                let list =
-                    self.supervisor.run_lookup("list_volumes", "", call, driver.list_volumes(call));
-                (Instant::now(), list.await?)
-            }
-        };
-        let finished = all.iter().filter(|volume| volume.is_finished).collect();
-        let (volumes, next_token) = select_page(finished, |it| &it.id, token, request.max_entries)?;
+        let token = &request.starting_token;
+        let fetched = self.take_cached_or_fetch_volumes(token, call).await?;
+        let finished = fetched.volumes.iter().filter(|volume| volume.is_finished).collect();
+        let Page { entries: volumes, next_token } =
+            select_page(finished, |volume| &volume.id, token, request.max_entries)?;
         let volumes: Vec<Volume> = volumes.into_iter().cloned().collect();
         if self.remote.is_some() && !next_token.is_empty() {
-            *self.list_cache.0.lock() = Some((time, all));
+            *self.list_cache.0.lock() = Some(fetched);
         }
         let mut entries = Vec::new();
         for volume in volumes {
@@ -63,9 +60,9 @@ impl<V: Volumes> ControllerService<V> {
                     return Err(Status::deadline_exceeded(reason));
                 }
                 let published_node_ids = match self.find_nodes(&volume, call).await {
-                    // It has just been deleted.
+                    // The volume has just been deleted.
                     Err(error) if error.code() == Code::NotFound => continue,
-                    nodes => nodes?,
+                    result => result?,
                 };
                 status = Some(VolumeStatus { published_node_ids });
             }
@@ -73,5 +70,26 @@ impl<V: Volumes> ControllerService<V> {
             entries.push(Entry { volume, status });
         }
         Ok(ListVolumesResponse { entries, next_token })
+    }
+
+    /// Returns the cached volumes if the request continues a recent list, and otherwise lists the
+    /// volumes of the driver. The cache is empty afterwards.
+    async fn take_cached_or_fetch_volumes(
+        &self,
+        starting_token: &str,
+        call: &Call,
+    ) -> Result<FetchedVolumes, Status> {
+        let driver = require_capability(&self.volume_list)?;
+        let cached = self.list_cache.0.lock().take();
+        if let Some(cached) = cached
+            && !starting_token.is_empty()
+            && cached.fetched_at.elapsed() < CACHE_LIFETIME
+        {
+            return Ok(cached);
+        }
+        let list = driver.list_volumes(call);
+        let fetched_at = Instant::now();
+        let volumes = self.supervisor.run_lookup("list_volumes", "", call, list).await?;
+        Ok(FetchedVolumes { fetched_at, volumes })
     }
 }

@@ -32,19 +32,21 @@ impl<V: Volumes> ControllerService<V> {
     pub(super) async fn set_attributes(
         &self,
         volume: &Volume,
-        class: &AttributeMap,
+        attributes: &AttributeMap,
         call: &Call,
     ) -> Result<(), Status> {
-        let work = require_capability(&self.modification)?.set(volume, class, call);
+        let work = require_capability(&self.modification)?.set(volume, attributes, call);
         self.change_and_confirm("modify_volume", &volume.id, call, work, no_confirmation()).await
     }
 
     /// Fails with INVALID_ARGUMENT if the parameters of a VolumeAttributesClass are invalid, or if
     /// the driver supports none. An empty map is always valid.
-    pub(super) fn check_attributes(&self, class: &AttributeMap) -> Result<(), Status> {
+    pub(super) fn check_attributes(&self, attributes: &AttributeMap) -> Result<(), Status> {
+        if attributes.is_empty() {
+            return Ok(());
+        }
         match &self.modification {
-            _ if class.is_empty() => Ok(()),
-            Some(driver) => driver.check(class),
+            Some(driver) => driver.check(attributes),
             None => {
                 Err(Status::invalid_argument("the driver does not support VolumeAttributesClasses"))
             }
@@ -57,18 +59,28 @@ impl<V: Volumes> ControllerService<V> {
 #[tonic::async_trait]
 pub(super) trait DynModification: Send + Sync {
     /// Fails if the attributes cannot be parsed into the driver's type.
-    fn check(&self, class: &AttributeMap) -> Result<(), Status>;
+    fn check(&self, attributes: &AttributeMap) -> Result<(), Status>;
     /// Parses the attributes, and passes them to the driver's `modify_volume`.
-    async fn set(&self, volume: &Volume, class: &AttributeMap, call: &Call) -> Result<(), Status>;
+    async fn set(
+        &self,
+        volume: &Volume,
+        attributes: &AttributeMap,
+        call: &Call,
+    ) -> Result<(), Status>;
 }
 
 #[tonic::async_trait]
 impl<V: Modification> DynModification for V {
-    fn check(&self, class: &AttributeMap) -> Result<(), Status> {
-        parse::<V::Attributes>(class, &[]).map(drop)
+    fn check(&self, attributes: &AttributeMap) -> Result<(), Status> {
+        parse::<V::Attributes>(attributes, &[]).map(drop)
     }
 
-    async fn set(&self, volume: &Volume, class: &AttributeMap, call: &Call) -> Result<(), Status> {
-        self.modify_volume(volume, &parse(class, &[])?, call).await
+    async fn set(
+        &self,
+        volume: &Volume,
+        attributes: &AttributeMap,
+        call: &Call,
+    ) -> Result<(), Status> {
+        self.modify_volume(volume, &parse(attributes, &[])?, call).await
     }
 }

@@ -21,9 +21,6 @@ use super::state_machine::{ID_LIFETIME, NameRecord};
 /// than any `--retry-interval-max` of the sidecars.
 const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The kind of an object, and its name or ID.
-type Key = (&'static str, String);
-
 /// The creation records of all volume and snapshot names that recent calls have used.
 #[derive(Default)]
 pub(super) struct NameRecords(Mutex<RecordTable>);
@@ -31,9 +28,23 @@ pub(super) struct NameRecords(Mutex<RecordTable>);
 /// The creation records by name, with an index that finds the names for an ID.
 #[derive(Default)]
 struct RecordTable {
-    records: HashMap<Key, StoredRecord>,
+    records: HashMap<NameKey, StoredRecord>,
     /// The names whose record refers to each volume or snapshot ID.
-    by_id: HashMap<Key, Vec<String>>,
+    by_id: HashMap<IdKey, Vec<String>>,
+}
+
+/// Identifies a volume or a snapshot by its name. A volume and a snapshot may have the same name.
+#[derive(Default, PartialEq, Eq, Hash)]
+struct NameKey {
+    kind: &'static str,
+    name: String,
+}
+
+/// Identifies a volume or a snapshot by its ID. A volume and a snapshot may have the same ID.
+#[derive(PartialEq, Eq, Hash)]
+struct IdKey {
+    kind: &'static str,
+    id: String,
 }
 
 /// The creation record of a name while no call is using it.
@@ -54,7 +65,7 @@ pub(super) struct NameEntry<'a> {
 
 /// The sequence of idempotency tokens for one volume or snapshot name.
 pub(super) struct IdempotencyTokens {
-    key: Key,
+    key: NameKey,
     /// The random number from which all tokens except the first are derived.
     salt: u64,
 }
@@ -64,7 +75,7 @@ impl NameRecords {
     ///
     /// The caller must hold the lock on the name until it drops the entry.
     pub(super) fn entry(&self, kind: &'static str, name: &str) -> NameEntry<'_> {
-        let key = (kind, name.to_owned());
+        let key = NameKey { kind, name: name.to_owned() };
         let (record, salt) = match self.0.lock().remove(&key) {
             Some(stored) if Instant::now() < stored.expires => (stored.record, stored.salt),
             _ => (NameRecord::default(), RandomState::new().hash_one(name)),
@@ -75,27 +86,30 @@ impl NameRecords {
     /// Makes all stored records forget this ID, because its object was deleted or the ID now
     /// belongs to a new object. Some backends reuse IDs.
     pub(super) fn release(&self, kind: &'static str, id: &str) {
-        let mut state = self.0.lock();
-        for name in state.by_id.remove(&(kind, id.to_owned())).unwrap_or_default() {
-            state.records.entry((kind, name)).and_modify(|stored| stored.record.forget());
+        let mut table = self.0.lock();
+        let names = table.by_id.remove(&IdKey { kind, id: id.to_owned() }).unwrap_or_default();
+        for name in names {
+            table.records.entry(NameKey { kind, name }).and_modify(|stored| stored.record.forget());
         }
     }
 }
 
 impl RecordTable {
-    fn insert(&mut self, key: Key, stored: StoredRecord) {
+    fn insert(&mut self, key: NameKey, stored: StoredRecord) {
         if let Some(id) = stored.record.last_id() {
-            self.by_id.entry((key.0, id.to_owned())).or_default().push(key.1.clone());
+            let id_key = IdKey { kind: key.kind, id: id.to_owned() };
+            self.by_id.entry(id_key).or_default().push(key.name.clone());
         }
         self.records.insert(key, stored);
     }
 
-    fn remove(&mut self, key: &Key) -> Option<StoredRecord> {
+    fn remove(&mut self, key: &NameKey) -> Option<StoredRecord> {
         let stored = self.records.remove(key)?;
         if let Some(id) = stored.record.last_id()
-            && let Occupied(mut names) = self.by_id.entry((key.0, id.to_owned()))
+            && let Occupied(mut names) =
+                self.by_id.entry(IdKey { kind: key.kind, id: id.to_owned() })
         {
-            names.get_mut().retain(|name| *name != key.1);
+            names.get_mut().retain(|name| *name != key.name);
             if names.get().is_empty() {
                 names.remove();
             }
@@ -110,21 +124,26 @@ impl RecordTable {
         let mut records = take(self).records;
         records.retain(|_, stored| now < stored.expires);
         self.records.reserve(2 * records.len());
-        records.into_iter().for_each(|(key, stored)| self.insert(key, stored));
+        for (key, stored) in records {
+            self.insert(key, stored);
+        }
     }
 }
 
 impl Drop for NameEntry<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
-        let expires = now + if self.record.is_done() { ID_LIFETIME } else { RETRY_LIFETIME };
-        let stored =
-            StoredRecord { record: take(&mut self.record), salt: self.tokens.salt, expires };
-        let mut state = self.names.0.lock();
-        if state.records.len() == state.records.capacity() {
-            state.remove_expired(now);
+        let lifetime = if self.record.is_done() { ID_LIFETIME } else { RETRY_LIFETIME };
+        let stored = StoredRecord {
+            record: take(&mut self.record),
+            salt: self.tokens.salt,
+            expires: now + lifetime,
+        };
+        let mut table = self.names.0.lock();
+        if table.records.len() == table.records.capacity() {
+            table.remove_expired(now);
         }
-        state.insert(take(&mut self.tokens.key), stored);
+        table.insert(take(&mut self.tokens.key), stored);
     }
 }
 
@@ -135,11 +154,11 @@ impl IdempotencyTokens {
     /// The first token is the same in every process. Later tokens are random, because a new process
     /// would otherwise have to try each spent token again.
     pub(super) fn get(&self, spent_tokens: u32) -> String {
-        let (kind, name) = &self.key;
+        let NameKey { kind, name } = &self.key;
         let number =
             if spent_tokens == 0 { 0 } else { self.salt.wrapping_add(spent_tokens.into()) };
         let mut bytes = Sha256::digest(format!("{kind} {number} {name}"));
-        // The version and variant of a random UUID, which some backends check.
+        // These bits are the version and variant of a random UUID. Some backends check them.
         bytes[6] = bytes[6] & 0x0f | 0x40;
         bytes[8] = bytes[8] & 0x3f | 0x80;
         let hex: String = bytes[..16].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -200,7 +219,9 @@ mod tests {
             ("volume", "replaced", "2", Some("2")),
             ("snapshot", "a", "1", Some("1")),
         ];
-        cases.iter().for_each(|(kind, name, id, _)| store(&names, kind, name, id));
+        for (kind, name, id, _) in cases {
+            store(&names, kind, name, id);
+        }
         names.release("volume", "1");
         for (kind, name, _, expected) in cases {
             assert_eq!(names.entry(kind, name).record.last_id(), expected, "{kind} {name}");
@@ -210,7 +231,8 @@ mod tests {
     /// This test takes under a second. It would take minutes if each release had to scan all names.
     #[test]
     fn storing_and_releasing_50000_names_stays_fast() {
-        let (names, start) = (NameRecords::default(), Instant::now());
+        let names = NameRecords::default();
+        let start = Instant::now();
         for number in 0..50_000 {
             let id = format!("vol-{number}");
             names.release("volume", &id);

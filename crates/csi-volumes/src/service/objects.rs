@@ -66,8 +66,12 @@ pub(super) enum ObjectState<'a> {
     Failed(&'a str),
 }
 
-/// The kind of a changed object and the effect of the change, if lookups show that effect.
-pub(super) type ConfirmedChange = Option<(&'static str, ChangeEffect)>;
+/// A change of a volume or snapshot that a lookup has shown to be complete.
+pub(super) struct ConfirmedChange {
+    /// The kind of the changed object: `volume` or `snapshot`.
+    pub(super) kind: &'static str,
+    pub(super) effect: ChangeEffect,
+}
 
 impl<V: Volumes> ControllerService<V> {
     /// Looks up a volume or snapshot by its ID. Repeats the lookup while the result contradicts a
@@ -77,10 +81,12 @@ impl<V: Volumes> ControllerService<V> {
         id: &str,
         call: &Call,
     ) -> Result<Option<T>, Status> {
-        let contradicts = |found: &Option<T>, effect: &ChangeEffect| match (found, effect) {
-            (None, ChangeEffect::Deleted) => false,
-            (None, _) | (Some(_), ChangeEffect::Deleted) => true,
-            (Some(object), effect) => object.contradicts(effect),
+        let contradicts = |found: &Option<T>, effect: &ChangeEffect| {
+            let was_deleted = matches!(effect, ChangeEffect::Deleted);
+            match found {
+                Some(object) => was_deleted || object.contradicts(effect),
+                None => !was_deleted,
+            }
         };
         self.repeat_while_stale(T::KIND, id, call, || T::look_up(self, id, call), contradicts).await
     }
@@ -116,10 +122,11 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<Option<T>, Status> {
         self.unconfirmed.wait(id, call).await?;
-        match self.find_object::<T>(id, call).await? {
-            Some(found) if found.is_busy() => self.wait_until(id, call, "idle", |_| true).await,
-            found => Ok(found),
+        let found = self.find_object::<T>(id, call).await?;
+        if found.as_ref().is_some_and(T::is_busy) {
+            return self.wait_until(id, call, "idle", |_| true).await;
         }
+        Ok(found)
     }
 
     /// Polls a volume or snapshot until `is_reached` accepts it and it is not busy.
@@ -157,9 +164,8 @@ impl<V: Volumes> ControllerService<V> {
                 Err(error) if !is_final(&error) => error,
                 result => return result,
             };
-            backoff
-                .wait(format!("cannot check whether {id} is {goal}: {}", error.message()))
-                .await?;
+            let reason = format!("cannot check whether {id} is {goal}: {}", error.message());
+            backoff.wait(reason).await?;
         }
     }
 
@@ -170,24 +176,25 @@ impl<V: Volumes> ControllerService<V> {
     pub(super) async fn change_and_confirm<R>(
         &self,
         method: &str,
-        subject: &str,
+        name_or_id: &str,
         call: &Call,
         work: impl Future<Output = Result<R, Status>>,
-        confirm: impl Future<Output = Result<ConfirmedChange, Status>>,
+        confirm: impl Future<Output = Result<Option<ConfirmedChange>, Status>>,
     ) -> Result<R, Status> {
-        let mut change = self.unconfirmed.begin(subject);
-        let result = self.supervisor.run_change(method, subject, call, work).await;
+        let mut change = self.unconfirmed.begin(name_or_id);
+        let result = self.supervisor.run_change(method, name_or_id, call, work).await;
         self.list_cache.clear();
-        match &result {
-            Err(error) if !is_refusal(error) => return result,
-            Ok(_) if self.remote.is_some() => {
-                let accepted = *change.accepted.insert(Instant::now());
-                if let Some((kind, effect)) = confirm.await? {
-                    self.recent.add(kind, subject, effect, accepted);
-                }
-                self.list_cache.clear();
+        if result.as_ref().is_err_and(|error| !is_refusal(error)) {
+            // Dropping the guard records that the outcome is unknown.
+            return result;
+        }
+        if result.is_ok() && self.remote.is_some() {
+            let accepted_at = Instant::now();
+            change.accepted_at = Some(accepted_at);
+            if let Some(ConfirmedChange { kind, effect }) = confirm.await? {
+                self.recent.add(kind, name_or_id, effect, accepted_at);
             }
-            _ => {}
+            self.list_cache.clear();
         }
         change.confirm();
         result
@@ -204,7 +211,10 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<T, Status> {
         let result = self.change_and_confirm(method, name, call, work, no_confirmation()).await;
         // Even a refusal can come from an operation that has left a failed object.
-        result.inspect_err(|_| drop(self.unconfirmed.begin(name)))
+        if result.is_err() {
+            self.unconfirmed.record(name);
+        }
+        result
     }
 
     /// Handles DeleteVolume and DeleteSnapshot: locks the ID, deletes the object, and forgets the
@@ -226,11 +236,12 @@ impl<V: Volumes> ControllerService<V> {
         id: &str,
         call: &Call,
     ) -> Result<(), Status> {
-        let is_guarded = self.remote.is_some() || !T::IS_SNAPSHOT && self.attachment.is_some();
+        let may_be_attached = !T::IS_SNAPSHOT && self.attachment.is_some();
+        let needs_lookup = self.remote.is_some() || may_be_attached;
         match self.find_idle::<T>(id, call).await {
             Ok(None) => return Ok(()),
-            Ok(Some(found)) => found.check_unused(self, call).await?,
-            Err(error) if is_guarded || !is_final(&error) => return Err(error),
+            Ok(Some(object)) => object.check_unused(self, call).await?,
+            Err(error) if needs_lookup || !is_final(&error) => return Err(error),
             // The object is too damaged to be found, and there is nothing to check.
             Err(_) => {}
         }
@@ -240,17 +251,17 @@ impl<V: Volumes> ControllerService<V> {
                 result => result,
             }
         };
-        let gone = async {
+        let confirm = async {
             self.wait_until::<T>(id, call, "deleted", |found| found.is_none()).await?;
-            Ok(Some((T::KIND, ChangeEffect::Deleted)))
+            Ok(Some(ConfirmedChange { kind: T::KIND, effect: ChangeEffect::Deleted }))
         };
-        self.change_and_confirm(&format!("delete_{}", T::KIND), id, call, delete, gone).await
+        self.change_and_confirm(&format!("delete_{}", T::KIND), id, call, delete, confirm).await
     }
 }
 
 /// Returns at once without a confirmed change. Pass this future as the `confirm` step for a change
 /// that no lookup can show.
-pub(super) async fn no_confirmation() -> Result<ConfirmedChange, Status> {
+pub(super) async fn no_confirmation() -> Result<Option<ConfirmedChange>, Status> {
     Ok(None)
 }
 
@@ -263,18 +274,22 @@ pub(super) fn failed_object_error(kind: &str, id: &str, reason: &str) -> Status 
 ///
 /// Fails with INTERNAL for a failed object, and with NOT_FOUND for a missing or unfinished object.
 pub(super) fn require_usable<T: StorageObject>(id: &str, found: Option<T>) -> Result<T, Status> {
-    if let Some(ObjectState::Failed(reason)) = found.as_ref().map(T::state) {
-        return Err(failed_object_error(T::KIND, id, reason));
+    if let Some(object) = found {
+        match object.state() {
+            ObjectState::Created => return Ok(object),
+            ObjectState::Failed(reason) => return Err(failed_object_error(T::KIND, id, reason)),
+            ObjectState::Unfinished => {}
+        }
     }
-    let found = found.filter(|found| found.state() == ObjectState::Created);
-    found.ok_or_else(|| Status::not_found(format!("{} {id} not found", T::KIND)))
+    Err(Status::not_found(format!("{} {id} not found", T::KIND)))
 }
 
-fn state(is_created: bool, failure: Option<&str>) -> ObjectState<'_> {
-    if is_created {
-        ObjectState::Created
-    } else {
-        failure.map_or(ObjectState::Unfinished, ObjectState::Failed)
+impl<'a> ObjectState<'a> {
+    fn new(is_created: bool, failure: Option<&'a str>) -> Self {
+        if is_created {
+            return Self::Created;
+        }
+        failure.map_or(Self::Unfinished, Self::Failed)
     }
 }
 
@@ -288,7 +303,7 @@ impl StorageObject for Volume {
     }
 
     fn state(&self) -> ObjectState<'_> {
-        state(self.is_finished, self.failure.as_deref())
+        ObjectState::new(self.is_finished, self.failure.as_deref())
     }
 
     fn is_busy(&self) -> bool {
@@ -297,7 +312,7 @@ impl StorageObject for Volume {
 
     fn contradicts(&self, effect: &ChangeEffect) -> bool {
         match effect {
-            // A size of 0 is unknown.
+            // A size of 0 means that the size is unknown.
             ChangeEffect::Expanded(size) => (1..*size).contains(&self.size),
             _ => self.nodes.as_ref().is_some_and(|nodes| effect.contradicts_nodes(nodes)),
         }
@@ -312,10 +327,8 @@ impl StorageObject for Volume {
         id: &str,
         call: &Call,
     ) -> Result<Option<Self>, Status> {
-        service
-            .supervisor
-            .run_lookup("find_volume", id, call, service.driver.find_volume(id, call))
-            .await
+        let lookup = service.driver.find_volume(id, call);
+        service.supervisor.run_lookup("find_volume", id, call, lookup).await
     }
 
     async fn check_unused<V: Volumes>(
@@ -345,7 +358,7 @@ impl StorageObject for Snapshot {
     }
 
     fn state(&self) -> ObjectState<'_> {
-        state(self.is_cut(), self.failure.as_deref())
+        ObjectState::new(self.is_cut(), self.failure.as_deref())
     }
 
     fn is_busy(&self) -> bool {

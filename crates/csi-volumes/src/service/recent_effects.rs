@@ -27,16 +27,25 @@ pub(super) enum ChangeEffect {
     Expanded(u64),
 }
 
-/// The kind and the ID of an object.
-type Key = (&'static str, String);
-
 /// The effects of recent changes that a lookup in a lagging backend may not show yet.
 #[derive(Default)]
 pub(super) struct RecentEffects {
     /// The longest time until all lookups show a change.
     lag: Duration,
-    /// Each effect with the time from which all lookups show it.
-    effects: Mutex<HashMap<Key, Vec<(ChangeEffect, Instant)>>>,
+    by_object: Mutex<HashMap<ObjectKey, Vec<TimedEffect>>>,
+}
+
+/// Identifies a volume or a snapshot. A volume and a snapshot may have the same ID.
+#[derive(PartialEq, Eq, Hash)]
+struct ObjectKey {
+    kind: &'static str,
+    id: String,
+}
+
+/// The effect of a change, with the time from which all lookups show that effect.
+struct TimedEffect {
+    effect: ChangeEffect,
+    visible_at: Instant,
 }
 
 impl RecentEffects {
@@ -51,31 +60,37 @@ impl RecentEffects {
         kind: &'static str,
         id: &str,
         effect: ChangeEffect,
-        accepted: Instant,
+        accepted_at: Instant,
     ) {
         let now = Instant::now();
-        let visible_at = accepted + self.lag;
+        let visible_at = accepted_at + self.lag;
         if visible_at <= now {
             return;
         }
-        let mut effects = self.effects.lock();
-        if effects.len() == effects.capacity() {
-            effects.retain(|_, effects| effects.iter().any(|(_, visible_at)| now < *visible_at));
-            // The next sweep comes only after as many new objects.
-            let remaining = effects.len();
-            effects.reserve(remaining);
+        let is_recent = |timed: &TimedEffect| now < timed.visible_at;
+        let mut by_object = self.by_object.lock();
+        if by_object.len() == by_object.capacity() {
+            by_object.retain(|_, effects| effects.iter().any(is_recent));
+            // The spare capacity delays the next cleanup until as many new objects have been added.
+            let remaining = by_object.len();
+            by_object.reserve(remaining);
         }
-        let of_object = effects.entry((kind, id.to_owned())).or_default();
-        of_object.retain(|(_, visible_at)| now < *visible_at);
-        of_object.push((effect, visible_at));
+        let effects = by_object.entry(ObjectKey { kind, id: id.to_owned() }).or_default();
+        effects.retain(is_recent);
+        effects.push(TimedEffect { effect, visible_at });
     }
 
     /// Returns the effects on a volume or snapshot that a lookup may miss if it starts now.
     pub(super) fn unsettled_effects(&self, kind: &'static str, id: &str) -> Vec<ChangeEffect> {
-        let effects = self.effects.lock();
-        let of_object = effects.get(&(kind, id.to_owned())).into_iter().flatten();
-        let recent = of_object.filter(|(_, visible_at)| Instant::now() < *visible_at);
-        recent.map(|(effect, _)| effect.clone()).collect()
+        let by_object = self.by_object.lock();
+        let Some(effects) = by_object.get(&ObjectKey { kind, id: id.to_owned() }) else {
+            return Vec::new();
+        };
+        effects
+            .iter()
+            .filter(|timed| Instant::now() < timed.visible_at)
+            .map(|timed| timed.effect.clone())
+            .collect()
     }
 }
 

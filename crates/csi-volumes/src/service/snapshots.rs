@@ -13,7 +13,7 @@ use super::attempt::{CreateRequest, hash};
 use super::objects::require_usable;
 use super::state_machine::{Provenance, RequestFingerprint};
 use super::{ControllerService, require_capability};
-use crate::pagination::select_page;
+use crate::pagination::{Page, select_page};
 use crate::parameters::parse;
 use crate::{Call, NewSnapshot, NewVolume, Snapshot, SnapshotList, Snapshots, Volume, Volumes};
 
@@ -28,7 +28,8 @@ impl<V: Volumes> ControllerService<V> {
         let CreateSnapshotRequest { name, source_volume_id: source, .. } = &request;
         let mut request = require_capability(&self.snapshots)?.read(self, &request, call)?;
         let mut snapshot = self.find_or_create(name, Some(source), &mut *request, call).await?;
-        // The caller gets the ID of a failed snapshot now, and the error in its retry.
+        // A failed snapshot is returned as not ready. The caller gets its ID now, and gets the
+        // error in the retry.
         if !snapshot.is_cut() {
             snapshot = Snapshot::uploading(snapshot.id, source, 0, SystemTime::now());
         }
@@ -62,10 +63,13 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<ListSnapshotsResponse, Status> {
         let list = require_capability(&self.snapshot_list)?;
-        // A local driver returns RESOURCE_EXHAUSTED for what is on another node.
+        // A local driver returns RESOURCE_EXHAUSTED for a snapshot that is on another node.
         let is_local = self.declared.local_topology.is_some();
-        let is_not_ours = |error: &Status| is_local && error.code() == Code::ResourceExhausted;
-        let source = Some(&*request.source_volume_id).filter(|id| !id.is_empty());
+        let is_on_other_node = |error: &Status| is_local && error.code() == Code::ResourceExhausted;
+        let source = match request.source_volume_id.as_str() {
+            "" => None,
+            id => Some(id),
+        };
         let mut snapshots = match &*request.snapshot_id {
             "" => {
                 self.supervisor
@@ -73,22 +77,26 @@ impl<V: Volumes> ControllerService<V> {
                     .await?
             }
             id => match self.find_object::<Snapshot>(id, call).await {
-                Err(error) if is_not_ours(&error) => Vec::new(),
-                found => Vec::from_iter(found?),
+                Err(error) if is_on_other_node(&error) => Vec::new(),
+                result => Vec::from_iter(result?),
             },
         };
         snapshots.retain(|snapshot| {
             snapshot.is_cut() && source.is_none_or(|id| snapshot.volume_id == id)
         });
-        let (snapshots, next_token) = select_page(
+        let Page { entries: snapshots, next_token } = select_page(
             snapshots,
             |snapshot| &snapshot.id,
             &request.starting_token,
             request.max_entries,
         )?;
-        let snapshots = snapshots.into_iter().map(|snapshot| Some(snapshot.into_message()));
-        let entries = snapshots.map(|snapshot| list_snapshots_response::Entry { snapshot });
-        Ok(ListSnapshotsResponse { entries: entries.collect(), next_token })
+        let entries = snapshots
+            .into_iter()
+            .map(|snapshot| list_snapshots_response::Entry {
+                snapshot: Some(snapshot.into_message()),
+            })
+            .collect();
+        Ok(ListSnapshotsResponse { entries, next_token })
     }
 
     /// Returns the snapshot with this ID as the source of a restore. If the snapshot is still
@@ -102,10 +110,10 @@ impl<V: Volumes> ControllerService<V> {
         if snapshot.is_finished {
             return Ok(snapshot);
         }
-        let is_uploaded = |found: Option<&Snapshot>| {
+        let has_upload_ended = |found: Option<&Snapshot>| {
             found.is_none_or(|found| found.is_finished || !found.is_cut())
         };
-        require_usable(id, self.wait_until(id, call, "ready", is_uploaded).await?)
+        require_usable(id, self.wait_until(id, call, "ready", has_upload_ended).await?)
     }
 }
 

@@ -44,7 +44,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Everything that this process remembers about the creation of one volume or snapshot name.
 #[derive(Debug, Default)]
 pub(super) struct NameRecord {
-    progress: KnownObject,
+    /// The volume or snapshot that has this name, as far as the process knows.
+    known_object: KnownObject,
     /// The last request for which the driver was called to create a new object. `None` if there was
     /// no such call, or if that call has left no object.
     creator: Option<RequestFingerprint>,
@@ -71,9 +72,7 @@ enum KnownObject {
     },
     /// The snapshot with this ID disappeared while a caller waited for it to become ready. It is
     /// not taken again, because a new snapshot would have other data.
-    Lost {
-        id: String,
-    },
+    Lost { id: String },
 }
 
 /// The stage that the creation of an existing volume or snapshot has reached.
@@ -85,16 +84,12 @@ enum ObjectStage {
     Incomplete,
     /// The object is unfinished, and the driver creates a duplicate instead of continuing with it.
     /// The service only waits for the object, and replaces it after `until`.
-    Stalled {
-        until: Instant,
-    },
+    Stalled { until: Instant },
     /// The object is complete or may have been complete, so it may have data.
     Complete,
     /// A response has given the object's ID to a caller. `is_ready` says whether the object was
     /// ready to use at that time.
-    Returned {
-        is_ready: bool,
-    },
+    Returned { is_ready: bool },
 }
 
 /// A final error of a creation that the caller gets only after the cleanup has finished.
@@ -143,9 +138,7 @@ pub(super) enum CreationAction {
     Prepare,
     /// Call the driver to create the object. The driver gets the unfinished object if the last
     /// lookup has shown one. `spent_tokens` selects the idempotency token.
-    Create {
-        spent_tokens: u32,
-    },
+    Create { spent_tokens: u32 },
     /// Compare the object with the request, and set its size and attributes.
     Finish(String, Provenance),
     /// Delete the object with this ID, and then return the error to the caller.
@@ -207,8 +200,11 @@ pub(super) struct CreationMachine<'a> {
     record: &'a mut NameRecord,
     context: CallContext,
     phase: CallPhase,
-    /// The result of the search in this phase, after it has run.
-    search: Option<Option<String>>,
+    /// Whether the call has already searched for the name. The cleanup after an error searches
+    /// again.
+    has_searched: bool,
+    /// The ID that the search for the name has returned, if any.
+    searched_id: Option<String>,
     /// The IDs of the objects that cannot have data, and so may be deleted. A lookup in this call
     /// has shown each object as missing or incomplete, and the call has held its lock since then.
     unused_ids: Vec<String>,
@@ -236,14 +232,14 @@ impl NameRecord {
     /// Records that a response with the object's ID is being sent to a caller that is still
     /// waiting.
     pub(super) fn mark_returned(&mut self, is_ready: bool) {
-        if let KnownObject::Exists { stage, .. } = &mut self.progress {
+        if let KnownObject::Exists { stage, .. } = &mut self.known_object {
             *stage = ObjectStage::Returned { is_ready };
         }
     }
 
     /// Returns the ID of the object with this name, even if that object is a lost snapshot.
     pub(super) fn last_id(&self) -> Option<&str> {
-        match &self.progress {
+        match &self.known_object {
             KnownObject::Exists { id, .. } | KnownObject::Lost { id } => Some(id),
             KnownObject::Absent => None,
         }
@@ -252,14 +248,14 @@ impl NameRecord {
     /// Creates a record that remembers only this ID.
     #[cfg(test)]
     pub(super) fn with_id(id: &str) -> Self {
-        Self { progress: KnownObject::Lost { id: id.to_owned() }, ..Self::default() }
+        Self { known_object: KnownObject::Lost { id: id.to_owned() }, ..Self::default() }
     }
 
     /// Records that the object with this name no longer exists.
     ///
     /// The idempotency token counts as spent, because it would still return the old object.
     pub(super) fn forget(&mut self) {
-        self.progress = KnownObject::Absent;
+        self.known_object = KnownObject::Absent;
         self.creator = None;
         self.predecessors += 1;
         self.spent_tokens += 1;
@@ -267,24 +263,24 @@ impl NameRecord {
 
     /// Records that the object with this name has this ID and stage.
     fn remember(&mut self, id: &str, stage: ObjectStage, now: Instant) {
-        self.progress = KnownObject::Exists { id: id.to_owned(), stage, last_seen: now };
+        self.known_object = KnownObject::Exists { id: id.to_owned(), stage, last_seen: now };
     }
 
     /// Returns the ID of the object with this name, if the object is known to exist.
     fn id(&self) -> Option<String> {
-        let KnownObject::Exists { id, .. } = &self.progress else { return None };
+        let KnownObject::Exists { id, .. } = &self.known_object else { return None };
         Some(id.clone())
     }
 
     fn stage(&self) -> Option<ObjectStage> {
-        let KnownObject::Exists { stage, .. } = self.progress else { return None };
+        let KnownObject::Exists { stage, .. } = self.known_object else { return None };
         Some(stage)
     }
 
     /// Returns whether the driver last reported the object more than `age` ago. Returns false if no
     /// object is known.
     fn is_older_than(&self, age: Duration, now: Instant) -> bool {
-        matches!(self.progress, KnownObject::Exists { last_seen, .. } if now - last_seen > age)
+        matches!(self.known_object, KnownObject::Exists { last_seen, .. } if now - last_seen > age)
     }
 
     /// Returns whether this process has requested the object from the driver, or has found it.
@@ -312,7 +308,8 @@ impl<'a> CreationMachine<'a> {
             record,
             context,
             phase: CallPhase::BeforeCreation,
-            search: None,
+            has_searched: false,
+            searched_id: None,
             is_token_in_use: false,
             unused_ids: Vec::new(),
         };
@@ -335,28 +332,14 @@ impl<'a> CreationMachine<'a> {
             (Find(id) | Poll(id), Found(Some(object))) => self.on_found(id, object, now),
             (Search | Find(_) | Poll(_), Error(error)) => self.on_lookup_error(error),
 
-            (Prepare, Done) => {
-                self.is_token_in_use = self.record.has_begun_creation();
-                if self.record.id().is_none() || self.record.creator.is_none() {
-                    self.record.creator = Some(self.context.request);
-                }
-                Create { spent_tokens: self.record.spent_tokens }
-            }
+            (Prepare, Done) => self.on_prepared(),
             (Create { .. }, Created(id, object)) => self.on_created(id, object, now),
             (Finish(..), Done) => Return,
             (Prepare | Create { .. } | Finish(..), Error(error)) if !is_final(&error) => {
                 Fail(error)
             }
             (Prepare, Error(error)) => self.start_cleanup(error, false),
-            (Create { .. }, Error(error)) => {
-                // Some backends repeat a refusal for the same token.
-                let spends_token = match error.code() {
-                    Code::AlreadyExists => true,
-                    Code::Unauthenticated => false,
-                    _ => is_refusal(&error) && !self.is_token_in_use,
-                };
-                self.start_cleanup(error, spends_token)
-            }
+            (Create { .. }, Error(error)) => self.on_final_create_error(error),
             (Finish(id, _), Error(error)) => self.on_finish_error(id, error),
 
             (Delete(_, error), Done) => {
@@ -389,16 +372,23 @@ impl<'a> CreationMachine<'a> {
     ///
     /// A remembered ID comes first, because the search may use a stale list.
     fn lookup_action(&self) -> CreationAction {
-        self.record.id().map_or(CreationAction::Search, CreationAction::Find)
+        match self.record.id() {
+            Some(id) => CreationAction::Find(id),
+            None => CreationAction::Search,
+        }
     }
 
     /// Returns the next action after the driver has searched for the ID of the name.
     fn on_searched(&mut self, id: Option<String>) -> CreationAction {
         if self.record.id().is_some() && self.record.id() != id {
-            self.record.progress = KnownObject::Absent;
+            self.record.known_object = KnownObject::Absent;
         }
-        self.search = Some(id.clone());
-        id.map_or_else(|| self.on_absent(), CreationAction::Find)
+        self.has_searched = true;
+        self.searched_id = id.clone();
+        match id {
+            Some(id) => CreationAction::Find(id),
+            None => self.on_absent(),
+        }
     }
 
     /// Returns the next action after a lookup has found no object with this ID.
@@ -409,49 +399,56 @@ impl<'a> CreationMachine<'a> {
                 return CreationAction::Poll(id);
             }
             Some(ObjectStage::Returned { is_ready: false }) => {
-                self.record.progress = KnownObject::Lost { id: id.clone() }
+                self.record.known_object = KnownObject::Lost { id: id.clone() }
             }
             Some(_) => self.record.forget(),
-            // An API can return a spurious 404, and then the old object for its token.
-            None if self.context.lag.is_some() => {}
-            None => self.unused_ids.push(id.clone()),
+            None => {
+                // For remote storage, a missing ID proves nothing. An API can return a spurious
+                // 404, and then return the old object for its idempotency token.
+                if !self.is_remote() {
+                    self.unused_ids.push(id.clone());
+                }
+            }
         }
         if self.phase == CallPhase::AfterCreation {
             let reason = format!("{} {id} was deleted during its creation", self.context.kind);
             return CreationAction::Fail(Status::aborted(reason));
         }
-        if self.search.is_none() { CreationAction::Search } else { self.on_absent() }
+        if self.has_searched { self.on_absent() } else { CreationAction::Search }
     }
 
     /// Returns the next action after neither the remembered ID nor the search for the name has led
     /// to an object.
     fn on_absent(&mut self) -> CreationAction {
         if let Some(deferred) = &self.record.deferred_error {
-            self.record.spent_tokens += u32::from(deferred.spends_token);
+            if deferred.spends_token {
+                self.record.spent_tokens += 1;
+            }
             self.record.creator = None;
         }
-        match (self.take_deferred_error(), &self.record.progress) {
-            (Some(error), _) => CreationAction::Fail(error),
-            (None, KnownObject::Lost { id }) => CreationAction::Fail(failed_object_error(
-                self.context.kind,
-                id,
-                "it disappeared before it was ready",
-            )),
-            (None, _) => CreationAction::Prepare,
+        if let Some(error) = self.take_deferred_error() {
+            return CreationAction::Fail(error);
         }
+        if let KnownObject::Lost { id } = &self.record.known_object {
+            let reason = "it disappeared before it was ready";
+            return CreationAction::Fail(failed_object_error(self.context.kind, id, reason));
+        }
+        CreationAction::Prepare
     }
 
     /// Updates the record after a lookup has found the object, and returns the next action.
     fn on_found(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
+        // The backend may have given an old ID to another object, so a search must confirm the ID.
         if self.phase == CallPhase::BeforeCreation
-            && self.search.is_none()
+            && !self.has_searched
             && self.record.is_older_than(ID_LIFETIME, now)
         {
             return CreationAction::Search;
         }
-        // Many clouds have one error state for failed creations and for damaged volumes.
+        // Many clouds have one error state for failed creations and for damaged volumes. So a
+        // failed object that this process knows nothing about may have data.
         let has_failed = matches!(object.state, ObjectState::Failed(_));
-        if has_failed && self.context.lag.is_some() && !self.record.has_begun_creation() {
+        if has_failed && self.is_remote() && !self.record.has_begun_creation() {
             self.record.remember(&id, ObjectStage::Complete, now);
         }
         if self.is_unusable(object) && !self.record.was_complete() && !self.unused_ids.contains(&id)
@@ -459,33 +456,48 @@ impl<'a> CreationMachine<'a> {
             self.unused_ids.push(id.clone());
         }
         let stage = self.update_stage(&id, object, now);
-        let is_waiting = matches!(stage, ObjectStage::Stalled { until } if now < until);
-        if object.is_busy || is_waiting && object.state == ObjectState::Unfinished {
+        let waits_for_stalled_object = object.state == ObjectState::Unfinished
+            && matches!(stage, ObjectStage::Stalled { until } if now < until);
+        if object.is_busy || waits_for_stalled_object {
             return CreationAction::Poll(id);
         }
+        self.on_found_idle(id, object.state, stage)
+    }
+
+    /// Returns the next action for an object that exists, and that the call no longer waits for.
+    fn on_found_idle(
+        &mut self,
+        id: String,
+        state: ObjectState<'_>,
+        stage: ObjectStage,
+    ) -> CreationAction {
         let kind = self.context.kind;
         let is_unused = self.unused_ids.contains(&id);
-        match (object.state, self.phase, self.take_deferred_error()) {
-            (ObjectState::Failed(reason), _, error) => {
-                self.on_failed(error.unwrap_or_else(|| failed_object_error(kind, &id, reason)), id)
-            }
-            (ObjectState::Unfinished, CallPhase::AfterError, Some(error)) if is_unused => {
-                CreationAction::Delete(id, error)
-            }
-            // The object stays for the retry.
-            (_, CallPhase::AfterError, Some(error)) => {
-                CreationAction::Fail(to_transient(error, None))
-            }
-            (ObjectState::Created, ..) => self.finish_action(id),
-            (ObjectState::Unfinished, ..)
-                if is_unused && matches!(stage, ObjectStage::Stalled { .. }) =>
-            {
-                let error = Status::aborted(format!("{kind} {id} was not finished in time"));
-                CreationAction::Delete(id, error)
-            }
-            (ObjectState::Unfinished, CallPhase::BeforeCreation, _) => CreationAction::Prepare,
-            (ObjectState::Unfinished, ..) => self.still_unfinished_action(&id),
+        let deferred_error = self.take_deferred_error();
+        if let ObjectState::Failed(reason) = state {
+            let error = deferred_error.unwrap_or_else(|| failed_object_error(kind, &id, reason));
+            return self.on_failed(error, id);
         }
+        if self.phase == CallPhase::AfterError
+            && let Some(error) = deferred_error
+        {
+            if state == ObjectState::Unfinished && is_unused {
+                return CreationAction::Delete(id, error);
+            }
+            // The object stays, so the error must make Kubernetes retry.
+            return CreationAction::Fail(to_transient(error, None));
+        }
+        if state == ObjectState::Created {
+            return self.finish_action(id);
+        }
+        if is_unused && matches!(stage, ObjectStage::Stalled { .. }) {
+            let error = Status::aborted(format!("{kind} {id} was not finished in time"));
+            return CreationAction::Delete(id, error);
+        }
+        if self.phase == CallPhase::BeforeCreation {
+            return CreationAction::Prepare;
+        }
+        self.still_unfinished_action(&id)
     }
 
     /// Returns the next action for an object in a failed state. The object is deleted only if it
@@ -508,21 +520,44 @@ impl<'a> CreationMachine<'a> {
     /// which the service does not know.
     fn on_lookup_error(&self, error: Status) -> CreationAction {
         use Code::*;
-        if let (CallPhase::AfterError, Some(deferred)) = (self.phase, &self.record.deferred_error) {
+        if self.phase == CallPhase::AfterError
+            && let Some(deferred) = &self.record.deferred_error
+        {
             return CreationAction::Fail(to_transient(deferred.error.clone(), Some(error)));
         }
-        let has_begun = self.record.has_begun_creation();
-        CreationAction::Fail(match error.code() {
-            // Such a request has most likely never worked, and a transient error would block the
-            // deletion of its VolumeSnapshot.
+        // A request that is rejected like this has most likely never worked. A transient error
+        // would block the deletion of its VolumeSnapshot.
+        let is_rejected_request = matches!(
+            error.code(),
             InvalidArgument | FailedPrecondition | Unauthenticated | PermissionDenied
-                if !has_begun =>
-            {
-                error
-            }
-            _ if is_final(&error) => to_transient(error, None),
-            _ => error,
-        })
+        );
+        if is_rejected_request && !self.record.has_begun_creation() {
+            return CreationAction::Fail(error);
+        }
+        if is_final(&error) {
+            return CreationAction::Fail(to_transient(error, None));
+        }
+        CreationAction::Fail(error)
+    }
+
+    /// Records that the driver is about to create the object, and returns the `Create` action.
+    fn on_prepared(&mut self) -> CreationAction {
+        self.is_token_in_use = self.record.has_begun_creation();
+        if self.record.id().is_none() || self.record.creator.is_none() {
+            self.record.creator = Some(self.context.request);
+        }
+        CreationAction::Create { spent_tokens: self.record.spent_tokens }
+    }
+
+    /// Starts the cleanup after the driver's creating method has returned a final error.
+    fn on_final_create_error(&mut self, error: Status) -> CreationAction {
+        // Some backends repeat a refusal for the same idempotency token.
+        let spends_token = match error.code() {
+            Code::AlreadyExists => true,
+            Code::Unauthenticated => false,
+            _ => is_refusal(&error) && !self.is_token_in_use,
+        };
+        self.start_cleanup(error, spends_token)
     }
 
     /// Updates the record after the driver's creating method has returned an object, and returns
@@ -535,28 +570,37 @@ impl<'a> CreationMachine<'a> {
             )));
         }
         self.phase = CallPhase::AfterCreation;
-        let is_remote = self.context.lag.is_some();
-        match (self.record.id(), self.search.clone().flatten()) {
-            (Some(earlier), _) if earlier != id => {
-                return self.on_duplicate(earlier, id, object, now);
-            }
-            (None, _) if is_remote => self.record.remember(&id, ObjectStage::Invisible, now),
-            (None, None) if object.state != ObjectState::Created => {
-                self.record.remember(&id, ObjectStage::Invisible, now);
-            }
-            // A stale list may also show a predecessor.
-            (None, Some(expected)) if expected != id && self.record.predecessors == 0 => {
-                self.update_stage(&id, object, now);
+        let remembered_id = self.record.id();
+        if let Some(earlier_id) = &remembered_id
+            && *earlier_id != id
+        {
+            return self.on_duplicate(earlier_id.clone(), id, object, now);
+        }
+        let is_new_id = remembered_id.is_none();
+        let may_be_invisible = self.is_remote()
+            || (self.searched_id.is_none() && object.state != ObjectState::Created);
+        if is_new_id && may_be_invisible {
+            self.record.remember(&id, ObjectStage::Invisible, now);
+        } else {
+            self.update_stage(&id, object, now);
+            // If the name had an earlier object, the search may have found that one in a stale
+            // list.
+            if is_new_id
+                && self.record.predecessors == 0
+                && let Some(expected) = &self.searched_id
+                && *expected != id
+            {
                 let reason = format!(
                     "the driver has created {kind} {id}, but would look for it as {expected}; its \
                      method {kind}_id has to return the same ID"
                 );
                 return CreationAction::ReportLeak(id, Status::internal(reason));
             }
-            _ => _ = self.update_stage(&id, object, now),
+        }
+        if self.is_remote() || object.is_busy {
+            return CreationAction::Find(id);
         }
         match object.state {
-            _ if is_remote || object.is_busy => CreationAction::Find(id),
             ObjectState::Created => self.finish_action(id),
             ObjectState::Unfinished => self.still_unfinished_action(&id),
             ObjectState::Failed(reason) => {
@@ -592,26 +636,34 @@ impl<'a> CreationMachine<'a> {
     /// Returns the next action after the `Finish` step has returned a final error. The object is
     /// deleted only if it cannot have data.
     fn on_finish_error(&self, id: String, error: Status) -> CreationAction {
-        let is_unused = self.unused_ids.contains(&id);
+        if error.code() == Code::AlreadyExists {
+            return self.on_mismatch(id, error);
+        }
+        if self.unused_ids.contains(&id) {
+            return CreationAction::Delete(id, error);
+        }
+        if self.record.was_returned() {
+            return CreationAction::Fail(to_transient(error, None));
+        }
         match error.code() {
-            Code::AlreadyExists if self.record.was_returned() => CreationAction::Fail(error),
-            Code::AlreadyExists
-                if is_unused && self.record.creator == Some(self.context.request) =>
-            {
-                let reason = format!(
-                    "the new {} does not fit its request: {}",
-                    self.context.kind,
-                    error.message()
-                );
-                CreationAction::Delete(id, Status::internal(reason))
-            }
-            Code::AlreadyExists => CreationAction::ReportLeak(id, error),
-            _ if is_unused => CreationAction::Delete(id, error),
-            _ if self.record.was_returned() => CreationAction::Fail(to_transient(error, None)),
             // No retry can succeed, and Kubernetes would retry a transient error forever.
             Code::InvalidArgument | Code::OutOfRange => CreationAction::ReportLeak(id, error),
             _ => CreationAction::ReportLeak(id, to_transient(error, None)),
         }
+    }
+
+    /// Returns the next action for a complete object that does not fit the request. The object is
+    /// deleted only if it was created for this same request and cannot have data.
+    fn on_mismatch(&self, id: String, error: Status) -> CreationAction {
+        if self.record.was_returned() {
+            return CreationAction::Fail(error);
+        }
+        if self.unused_ids.contains(&id) && self.record.creator == Some(self.context.request) {
+            let kind = self.context.kind;
+            let reason = format!("the new {kind} does not fit its request: {}", error.message());
+            return CreationAction::Delete(id, Status::internal(reason));
+        }
+        CreationAction::ReportLeak(id, error)
     }
 
     /// Holds back a final error, and returns the action that looks for an object that the failed
@@ -619,7 +671,8 @@ impl<'a> CreationMachine<'a> {
     fn start_cleanup(&mut self, error: Status, spends_token: bool) -> CreationAction {
         self.defer_error(error, spends_token);
         self.phase = CallPhase::AfterError;
-        self.search = None;
+        self.has_searched = false;
+        self.searched_id = None;
         self.lookup_action()
     }
 
@@ -636,8 +689,8 @@ impl<'a> CreationMachine<'a> {
     /// other storage, a later call tries the creation again instead.
     fn take_deferred_error(&mut self) -> Option<Status> {
         let DeferredError { request, error, .. } = self.record.deferred_error.take()?;
-        let is_remote_retry = self.context.lag.is_some() && request == self.context.request;
-        (self.phase == CallPhase::AfterError || is_remote_retry).then_some(error)
+        let is_remote_retry = self.is_remote() && request == self.context.request;
+        if self.phase == CallPhase::AfterError || is_remote_retry { Some(error) } else { None }
     }
 
     /// Records and returns the stage of an object that the driver has just reported. A complete
@@ -663,19 +716,19 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
+    fn is_remote(&self) -> bool {
+        self.context.lag.is_some()
+    }
+
     /// Returns the `Finish` action for a complete object, with the known history of that object.
     fn finish_action(&self, id: String) -> CreationAction {
-        let is_new = self.phase == CallPhase::AfterCreation;
-        let is_unused = self.unused_ids.contains(&id);
-        CreationAction::Finish(
-            id,
-            Provenance {
-                is_new,
-                is_unused,
-                was_returned: self.record.was_returned(),
-                creator: self.record.creator,
-            },
-        )
+        let provenance = Provenance {
+            is_new: self.phase == CallPhase::AfterCreation,
+            is_unused: self.unused_ids.contains(&id),
+            was_returned: self.record.was_returned(),
+            creator: self.record.creator,
+        };
+        CreationAction::Finish(id, provenance)
     }
 
     /// Returns the action that ends the call with ABORTED, so that a retry continues the creation.

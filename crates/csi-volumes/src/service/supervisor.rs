@@ -81,7 +81,8 @@ impl MethodSupervisor {
         call: &Call,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        self.run(method, subject, call, Some(call.time_left().max(MIN_LOOKUP_TIMEOUT)), work).await
+        let timeout = call.time_left().max(MIN_LOOKUP_TIMEOUT);
+        self.run(method, subject, call, Some(timeout), work).await
     }
 
     /// Runs a driver method that changes something. It is cancelled only if a time limit is set.
@@ -102,22 +103,24 @@ impl MethodSupervisor {
         method: &str,
         subject: &str,
         call: &Call,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let (start, what) = (Instant::now(), format!("{method}({subject})"));
-        // A method that blocks its thread can only be watched from another task.
+        let start = Instant::now();
+        let description = format!("{method}({subject})");
+        // A method that blocks its thread can only be watched from another task. Dropping the set
+        // aborts that task.
         let mut watchdog = JoinSet::new();
-        watchdog.spawn(self.watch_for_stuck_method(what.clone(), call.clone(), start));
-        let Some(limit) = limit else { return work.await };
+        watchdog.spawn(self.watch_for_stuck_method(description.clone(), call.clone(), start));
+        let Some(timeout) = timeout else { return work.await };
         tokio::select! {
             biased;
             result = work => result,
-            () = call.sleep_until_overdue(start, limit) => {
+            () = call.sleep_until_overdue(start, timeout) => {
                 self.reports.cancelled.fetch_add(1, Ordering::Relaxed);
                 let seconds = start.elapsed().as_secs();
                 tracing::warn!(method, subject, seconds, "cancelled a method of the driver");
-                Err(Status::deadline_exceeded(format!("{what} was cancelled after {seconds} s")))
+                Err(Status::deadline_exceeded(format!("{description} was cancelled after {seconds} s")))
             }
         }
     }
@@ -126,17 +129,20 @@ impl MethodSupervisor {
     /// long. Dropping the future withdraws the report.
     fn watch_for_stuck_method(
         &self,
-        what: String,
+        description: String,
         call: Call,
         start: Instant,
     ) -> impl Future<Output = ()> + use<> {
         let reports = Arc::clone(&self.reports);
-        let limit = self.time_limit.unwrap_or_default().saturating_mul(2).max(MIN_STUCK_TIMEOUT);
+        let timeout = self.time_limit.unwrap_or_default().saturating_mul(2).max(MIN_STUCK_TIMEOUT);
         // Without a time limit, the method may be a long copy, which a restart would only repeat.
         let needs_restart = self.time_limit.is_some();
         async move {
-            call.sleep_until_overdue(start, limit).await;
-            let text = format!("{what} has not returned for more than {}", format_duration(limit));
+            call.sleep_until_overdue(start, timeout).await;
+            let text = format!(
+                "{description} has not returned for more than {}",
+                format_duration(timeout)
+            );
             tracing::warn!("a call is stuck: {text}");
             let _stuck = StuckReport::report(reports, text, needs_restart);
             pending::<()>().await;
@@ -158,18 +164,17 @@ impl StuckReport {
     /// Adds a method to the list of stuck methods, until the returned guard is dropped.
     fn report(reports: Arc<SupervisorReports>, text: String, needs_restart: bool) -> Self {
         let stuck = Self { reports, text, needs_restart };
-        stuck.update(|all| all.push(stuck.text.clone()));
+        stuck.update(|stuck_methods| stuck_methods.push(stuck.text.clone()));
         stuck
     }
 
     /// Applies `change` to the list of stuck methods, and shows the oldest entry in the plugin's
     /// readiness.
     fn update(&self, change: impl FnOnce(&mut Vec<String>)) {
-        let mut all = self.reports.stuck.lock();
-        change(&mut all);
-        let (Some(readiness), oldest) = (self.reports.readiness.get(), all.first().cloned()) else {
-            return;
-        };
+        let mut stuck_methods = self.reports.stuck.lock();
+        change(&mut stuck_methods);
+        let Some(readiness) = self.reports.readiness.get() else { return };
+        let oldest = stuck_methods.first().cloned();
         if self.needs_restart {
             readiness.set(READINESS_COMPONENT, oldest.map_or(Readiness::Ready, Readiness::broken));
         } else {
@@ -180,9 +185,9 @@ impl StuckReport {
 
 impl Drop for StuckReport {
     fn drop(&mut self) {
-        self.update(|all| {
-            if let Some(index) = all.iter().position(|text| *text == self.text) {
-                all.remove(index);
+        self.update(|stuck_methods| {
+            if let Some(index) = stuck_methods.iter().position(|text| *text == self.text) {
+                stuck_methods.remove(index);
             }
         });
     }

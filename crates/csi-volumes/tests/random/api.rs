@@ -35,7 +35,8 @@ impl Cloud {
         if secrets.get("token").is_some_and(|token| token == "wrong") {
             return Err(http_error(401, "wrong token"));
         }
-        let (backend, data) = (self.backend.clone(), data.clone());
+        let backend = self.backend.clone();
+        let data = data.clone();
         // A request that was sent arrives even if the driver is killed.
         let response = tokio::spawn(deliver(backend, method, path.join("/"), data));
         Ok(serde_json::from_value(response.await.unwrap()?).unwrap())
@@ -51,7 +52,7 @@ async fn deliver(
     data: Value,
 ) -> Result<Value> {
     let plan = backend.plan();
-    let (hanging, lost) = match method {
+    let (hang_probability, loss_probability) = match method {
         Method::GET => (plan.hanging_lookup, plan.lost_response),
         Method::POST if !path.contains('/') => (plan.hanging_change, plan.lost_creation),
         _ => (plan.hanging_change, plan.lost_response),
@@ -62,7 +63,7 @@ async fn deliver(
         backend.log(format!("    {request}: 429"));
         return Err(http_error(429, "too many requests"));
     }
-    if backend.fault_happens(hanging / 2.0) {
+    if backend.fault_happens(hang_probability / 2.0) {
         backend.log(format!("    {request}: never arrives"));
         pending::<()>().await;
     }
@@ -71,12 +72,12 @@ async fn deliver(
         Ok(body) => backend.log(format!("    {request}: {body}")),
         Err(error) => backend.log(format!("    {request}: {error:?}")),
     }
-    if backend.fault_happens(hanging / 2.0) {
+    if backend.fault_happens(hang_probability / 2.0) {
         backend.log(format!("    {request}: the response never arrives"));
         pending::<()>().await;
     }
     sleep(backend.random_duration(plan.latency)).await;
-    if backend.fault_happens(lost) {
+    if backend.fault_happens(loss_probability) {
         backend.log(format!("    {request}: the response is lost"));
         return Err(http_error(502, "bad gateway"));
     }

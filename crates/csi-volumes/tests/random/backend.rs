@@ -105,9 +105,16 @@ pub(super) struct Violation {
 
 impl SimulatedCloud {
     pub(super) fn new(plan: &FaultPlan) -> Self {
-        let (state, history, violation) = Default::default();
-        let (start, rng) = (Instant::now(), Mutex::new(Rng::with_seed(!plan.seed)));
-        Self(Arc::new(CloudInner { plan: plan.clone(), start, rng, state, history, violation }))
+        let start = Instant::now();
+        let rng = Mutex::new(Rng::with_seed(!plan.seed));
+        Self(Arc::new(CloudInner {
+            plan: plan.clone(),
+            start,
+            rng,
+            state: Mutex::default(),
+            history: Mutex::default(),
+            violation: Mutex::default(),
+        }))
     }
 
     pub(super) fn plan(&self) -> &FaultPlan {
@@ -151,14 +158,23 @@ impl SimulatedCloud {
 
     /// Records whether a running pod uses a volume on a node.
     pub(super) fn set_in_use(&self, volume: &str, node: &str, is_in_use: bool) {
-        let (in_use, pair) = (&mut self.0.state.lock().in_use, (volume.into(), node.into()));
-        _ = if is_in_use { in_use.insert(pair) } else { in_use.remove(&pair) };
+        let in_use = &mut self.0.state.lock().in_use;
+        let pair = (volume.into(), node.into());
+        if is_in_use {
+            in_use.insert(pair);
+        } else {
+            in_use.remove(&pair);
+        }
     }
 
     /// Records whether a PV or VolumeSnapshotContent refers to the object with this ID.
     pub(super) fn set_referenced(&self, id: &str, is_referenced: bool) {
         let referenced = &mut self.0.state.lock().referenced;
-        _ = if is_referenced { referenced.insert(id.into()) } else { referenced.remove(id) };
+        if is_referenced {
+            referenced.insert(id.into());
+        } else {
+            referenced.remove(id);
+        }
     }
 
     /// Records that the service has reported the object with this ID as a possible leak.
@@ -215,7 +231,8 @@ impl SimulatedCloud {
         since: Instant,
     ) -> bool {
         let is_attached = |item: &CloudObject| item.servers.iter().any(|name| name == server);
-        let hides = |versions: &[(Instant, Option<CloudObject>)]| match versions {
+        let starts_with_hidden_change = |versions: &[(Instant, Option<CloudObject>)]| match versions
+        {
             [(_, Some(before)), (done, Some(after)), later @ ..] => {
                 let mut periods = later
                     .windows(2)
@@ -227,7 +244,9 @@ impl SimulatedCloud {
             _ => false,
         };
         let state = self.0.state.lock();
-        state.items.values().any(|versions| (0..versions.len()).any(|at| hides(&versions[at..])))
+        state.items.values().any(|versions| {
+            (0..versions.len()).any(|index| starts_with_hidden_change(&versions[index..]))
+        })
     }
 
     /// Returns whether a volume got stuck between the driver's lookup and its request for this
@@ -278,7 +297,8 @@ impl SimulatedCloud {
 
     /// Executes one API request, and returns the response.
     pub(super) fn respond(&self, method: &Method, path: &str, data: &Value) -> Response {
-        let (state, plan) = (&mut *self.0.state.lock(), self.plan());
+        let state = &mut *self.0.state.lock();
+        let plan = self.plan();
         let not_found = (404, "not found");
         let share = if plan.has_replicas { self.share_of_lag() } else { 1.0 };
         match (method.as_str(), &Vec::from_iter(path.split('/'))[..]) {
@@ -306,20 +326,23 @@ impl SimulatedCloud {
     /// Creates a volume or snapshot, unless the idempotency token is known. A known token gets its
     /// first response again.
     fn create_once(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
-        let token = data["token"].as_str().filter(|_| self.plan().has_tokens);
+        let token = if self.plan().has_tokens { data["token"].as_str() } else { None };
         if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
             return response.clone();
         }
         let response = self.create(state, kind, data);
-        if response.is_ok() || self.plan().remembers_refusals {
-            state.tokens.extend(token.map(|token| (token.to_owned(), response.clone())));
+        if let Some(token) = token
+            && (response.is_ok() || self.plan().remembers_refusals)
+        {
+            state.tokens.insert(token.to_owned(), response.clone());
         }
         response
     }
 
     /// Starts to create a volume or snapshot, or refuses the request.
     fn create(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
-        let (plan, is_volume) = (self.plan(), kind == "volumes");
+        let plan = self.plan();
+        let is_volume = kind == "volumes";
         let name = data["name"].as_str().unwrap().to_owned();
         let first_token = state.first_tokens.entry(name.clone()).or_insert(data["token"].clone());
         let has_first_token = plan.has_tokens && *first_token == data["token"];
@@ -372,8 +395,10 @@ impl SimulatedCloud {
         action: &str,
         data: &Value,
     ) -> Response {
-        let (plan, now) = (self.plan(), Instant::now());
-        let (time, mut next) = (self.random_duration(plan.change_time), item.clone());
+        let plan = self.plan();
+        let now = Instant::now();
+        let time = self.random_duration(plan.change_time);
+        let mut next = item.clone();
         let server = data["server"].as_str().unwrap_or_default().to_owned();
         let before_lookup = state.item(&item.id, plan.latency * 3);
         if item.status == STUCK_STATUS
@@ -411,20 +436,26 @@ impl SimulatedCloud {
             }
             "attach" if item.servers.contains(&server) => return Err((409, "already attached")),
             "attach" => {
-                if state.final_objects().filter(|it| it.servers.contains(&server)).count()
-                    >= ATTACH_LIMIT
-                {
+                let attached_count =
+                    state.final_objects().filter(|volume| volume.servers.contains(&server)).count();
+                if attached_count >= ATTACH_LIMIT {
                     return Err((403, "the server has too many volumes"));
                 }
                 next.servers.push(server.clone());
                 "attaching"
             }
-            _ if item.servers.is_empty() => return Err((404, "no such attachment")),
             _ => {
-                // As in clouds whose request names no server.
-                next.servers.retain(|it| *it != server && item.servers.len() > 1);
-                let mut lost = item.servers.iter().filter(|it| !next.servers.contains(it));
-                let is_used = lost.any(|it| state.in_use.contains(&(item.id.clone(), it.clone())));
+                if item.servers.is_empty() {
+                    return Err((404, "no such attachment"));
+                }
+                // A volume with one server is detached from it, whichever server the request names.
+                // This simulates clouds whose detach request names no server.
+                next.servers.retain(|name| *name != server && item.servers.len() > 1);
+                let is_used = item
+                    .servers
+                    .iter()
+                    .filter(|name| !next.servers.contains(name))
+                    .any(|name| state.in_use.contains(&(item.id.clone(), name.clone())));
                 self.check(!is_used, "no detach from a node that was not named");
                 "detaching"
             }
@@ -453,7 +484,8 @@ impl CloudState {
     /// Returns one page of the volumes or snapshots, as a replica with this fraction of the list
     /// lag shows them.
     fn list(&self, kind: &str, query: &Value, plan: &FaultPlan, share_of_lag: f64) -> Value {
-        // Only the first token survives a restart. For other items, the declared lag has to be true.
+        // Only the first token survives a restart. Objects with a later token must therefore appear
+        // within the lag that the driver has declared.
         let lag = |id: &str| {
             let has_first_token = self.items[id][0].1.as_ref().unwrap().has_first_token;
             let has_token = has_first_token || plan.restart == 0.0;
@@ -463,7 +495,8 @@ impl CloudState {
         let items = ids.filter_map(|id| self.item(id, lag(id).mul_f64(share_of_lag)));
         let items =
             items.filter(|item| query["name"].as_str().is_none_or(|name| item.name == name));
-        let (items, page) = (Vec::from_iter(items), query["page"].as_u64().unwrap_or(1) as usize);
+        let items = Vec::from_iter(items);
+        let page = query["page"].as_u64().unwrap_or(1) as usize;
         let next = (page * PAGE_SIZE < items.len()).then_some(page + 1);
         json!({"items": items.chunks(PAGE_SIZE).nth(page - 1).unwrap_or_default(), "next": next})
     }
@@ -477,11 +510,12 @@ impl CloudState {
         time: Duration,
         end: Option<CloudObject>,
     ) -> Value {
-        let (now, id, meanwhile) =
-            (Instant::now(), item.id.clone(), CloudObject { status, ..item });
+        let now = Instant::now();
+        let id = item.id.clone();
+        let during_change = CloudObject { status, ..item };
         let versions = self.items.entry(id.clone()).or_default();
         versions.retain(|(time, _)| *time <= now);
-        versions.extend([(now, Some(meanwhile.clone())), (now + time, end)]);
-        json!(self.item(&id, Duration::ZERO).unwrap_or(meanwhile))
+        versions.extend([(now, Some(during_change.clone())), (now + time, end)]);
+        json!(self.item(&id, Duration::ZERO).unwrap_or(during_change))
     }
 }

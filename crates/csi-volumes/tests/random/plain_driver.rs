@@ -88,8 +88,8 @@ impl Volumes for PlainDriver {
 
 #[tonic::async_trait]
 impl Attachment for PlainDriver {
-    async fn attach_volume(&self, disk: &Volume, to: &str, _: &Access, _: &Call) -> Result<Map> {
-        self.send(Method::POST, &["volumes", &disk.id, "attach"], json!({"server": to})).await?;
+    async fn attach_volume(&self, disk: &Volume, node: &str, _: &Access, _: &Call) -> Result<Map> {
+        self.send(Method::POST, &["volumes", &disk.id, "attach"], json!({"server": node})).await?;
         Ok(Map::new())
     }
 
@@ -133,8 +133,13 @@ impl Snapshots for PlainDriver {
         Ok(self.get("snapshots", id).await?.map(to_snapshot))
     }
 
-    async fn create_snapshot(&self, new: &NewSnapshot, of: &Volume, _: &Call) -> Result<Snapshot> {
-        let body = json!({"name": new.name, "volume": of.id});
+    async fn create_snapshot(
+        &self,
+        new: &NewSnapshot,
+        source: &Volume,
+        _: &Call,
+    ) -> Result<Snapshot> {
+        let body = json!({"name": new.name, "volume": source.id});
         self.send(Method::POST, &["snapshots"], body).await.map(to_snapshot)
     }
 

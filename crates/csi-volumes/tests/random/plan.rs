@@ -17,7 +17,6 @@ pub(super) struct FaultPlan {
     /// The time from the start of the run after which faults and restarts stop.
     pub(super) fault_period: Duration,
 
-    // The longest times
     /// The longest time that a request or a response travels over the network.
     pub(super) latency: Duration,
     /// The longest time that the cloud takes to create a volume.
@@ -47,7 +46,6 @@ pub(super) struct FaultPlan {
     /// Whether a restored volume gets the size of its snapshot, regardless of the request.
     pub(super) ignores_restore_size: bool,
 
-    // Probabilities
     /// The probability that a request gets HTTP 429.
     pub(super) rate_limit: f64,
     /// The probability that the response to any request except a creation is lost.
@@ -85,7 +83,8 @@ impl FaultPlan {
     pub(super) fn from_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
         let list_lag = random_seconds(rng, [0.0, 0.0, 2.0, 8.0, 40.0]);
-        let (lost, hanging) = (random_probability(rng), random_probability(rng) / 4.0);
+        let lost = random_probability(rng);
+        let hanging = random_probability(rng) / 4.0;
         let plan = Self {
             seed,
             pvcs: rng.u64(1..=4),
@@ -173,12 +172,21 @@ impl FaultPlan {
         let changes: [fn(&mut Self); 22] = [
             |plan| plan.pvcs = (plan.pvcs - 1).max(1),
             |plan| plan.rate_limit = 0.0,
-            |plan| (plan.lost_response, plan.lost_creation) = (0.0, 0.0),
-            |plan| (plan.hanging_lookup, plan.hanging_change) = (0.0, 0.0),
+            |plan| {
+                plan.lost_response = 0.0;
+                plan.lost_creation = 0.0;
+            },
+            |plan| {
+                plan.hanging_lookup = 0.0;
+                plan.hanging_change = 0.0;
+            },
             |plan| plan.failure = 0.0,
             |plan| plan.quota = 0.0,
             |plan| plan.restart = 0.0,
-            |plan| (plan.list_lag, plan.lookup_lag) = (Duration::ZERO, Duration::ZERO),
+            |plan| {
+                plan.list_lag = Duration::ZERO;
+                plan.lookup_lag = Duration::ZERO;
+            },
             |plan| plan.lookup_lag = Duration::ZERO,
             |plan| plan.has_replicas = false,
             |plan| plan.takes_iops_at_creation = false,

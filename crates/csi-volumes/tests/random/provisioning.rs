@@ -41,7 +41,8 @@ impl Provisioning {
     /// After `max_failures` failures, the user deletes the PVC at the next final error. The result
     /// is then `None`, unless an operator has imported the volume.
     pub(super) async fn run(&mut self, max_failures: u32) -> Option<String> {
-        let (backend, name) = (self.sidecars.backend.clone(), self.message.name.clone());
+        let backend = self.sidecars.backend.clone();
+        let name = self.message.name.clone();
         let plan = backend.plan();
         self.choose_zone();
         self.choose_attributes();
@@ -51,7 +52,8 @@ impl Provisioning {
         if backend.fault_happens(plan.wrong_secret) {
             self.message.secrets = string_map("token", "wrong");
         }
-        let (mut imported, mut retries) = (None, 0);
+        let mut imported = None;
+        let mut retries = 0;
         let mut duplicates = Vec::new();
         for failures in 0.. {
             let rpc = rpc!(
@@ -73,7 +75,8 @@ impl Provisioning {
                         backend.current_object(&id).is_some_and(is_ready),
                         SUCCESS_MEANS_DONE,
                     );
-                    // Otherwise the response is lost on its way to the PV.
+                    // In one of five cases, the provisioner loses the response before it creates
+                    // the PV.
                     if self.rng.u8(..5) > 0 {
                         backend.set_referenced(&id, true);
                         return Some(id);
@@ -95,8 +98,9 @@ impl Provisioning {
                         break;
                     }
                     self.react_to(&error);
-                    retries +=
-                        u32::from(failures > FAILURES_BEFORE_CORRECTION && !backend.has_faults());
+                    if failures > FAILURES_BEFORE_CORRECTION && !backend.has_faults() {
+                        retries += 1;
+                    }
                     backend.check(
                         retries <= MAX_RETRIES,
                         "a creation needs few retries after the faults",
@@ -159,7 +163,7 @@ impl Provisioning {
                 "only refused attributes or a restart leave a volume",
             );
         }
-        let is_own = match error.code() {
+        let applies_to_request = match error.code() {
             Code::ResourceExhausted if error.message() == ZONE_IS_FULL => {
                 self.is_in_full_zone() || backend.plan().remembers_refusals
             }
@@ -171,7 +175,7 @@ impl Provisioning {
             Code::Unauthenticated => !self.message.secrets.is_empty(),
             code => code != Code::AlreadyExists,
         };
-        backend.check(is_own, "a refusal applies to its request");
+        backend.check(applies_to_request, "a refusal applies to its request");
     }
 
     /// Changes the request or the cloud after an error, as the scheduler or an operator would.
@@ -182,9 +186,12 @@ impl Provisioning {
             }
             Code::Unauthenticated => self.message.secrets.clear(),
             Code::ResourceExhausted => self.choose_zone(),
-            // The pod is replaced, and gets another node.
-            _ if self.is_in_full_zone() && self.rng.bool() => self.choose_zone(),
-            _ => {}
+            _ => {
+                // The pod may be replaced, and the new pod gets another node.
+                if self.is_in_full_zone() && self.rng.bool() {
+                    self.choose_zone();
+                }
+            }
         }
     }
 

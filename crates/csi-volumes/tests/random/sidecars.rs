@@ -33,6 +33,8 @@ pub(super) const LONGEST_CALL: Duration = Duration::from_secs(180);
 /// The status of a volume that the cloud keeps locked for a long time.
 pub(super) const STUCK_STATUS: &str = "maintenance";
 
+/// Builds an [`Rpc`] from the name of a `Controller` method and the final error codes that the
+/// method may return.
 macro_rules! rpc {
     ($method:ident $(, $code:ident)*) => {
         &super::sidecars::Rpc {
@@ -98,8 +100,9 @@ impl Sidecars {
         subject: &str,
         message: Q,
     ) -> Result<R, Status> {
-        let (backend, method, (sender, response)) =
-            (self.backend.clone(), rpc.method, oneshot::channel());
+        let backend = self.backend.clone();
+        let method = rpc.method;
+        let (sender, response) = oneshot::channel();
         let mut request = Request::new(message);
         request.set_timeout(self.plan.timeout);
         backend.log(format!("{} {subject}", rpc.name));
@@ -113,7 +116,9 @@ impl Sidecars {
                 {
                     backend.report_leak(id);
                 }
-                _ = result.map(|result| sender.send(result));
+                if let Ok(result) = result {
+                    _ = sender.send(result);
+                }
             });
         });
         if self.backend.fault_happens(self.plan.restart) {
@@ -140,9 +145,9 @@ impl Sidecars {
             let is_quick = start.elapsed() < Duration::from_secs(2);
             self.backend.check(is_quick || may_wait, "a stuck volume delays no other volume");
         }
-        let is_allowed =
+        let is_allowed_error =
             |error: &Status| !is_final(error) || rpc.final_codes.contains(&error.code());
-        let is_allowed = result.as_ref().err().is_none_or(is_allowed);
+        let is_allowed = result.as_ref().err().is_none_or(is_allowed_error);
         self.backend.check(is_allowed, "the error codes follow the specification");
         result
     }

@@ -23,7 +23,8 @@ const UNLIMITED: u32 = u32::MAX;
 /// Runs all PVCs of the plan from creation to deletion. Then checks that all work has ended, and
 /// that no unreported object is left.
 pub(super) async fn run(sidecars: &Sidecars) {
-    let (backend, mut pvcs) = (&sidecars.backend, JoinSet::new());
+    let backend = &sidecars.backend;
+    let mut pvcs = JoinSet::new();
     let plan = backend.plan();
     for number in 0..plan.pvcs {
         let rng = Rng::with_seed(plan.seed * 10 + number);
@@ -49,16 +50,16 @@ impl User {
     fn run_pvc(
         mut self,
         name: String,
-        from: Option<Snapshot>,
+        source: Option<Snapshot>,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let is_shared = self.rng.u8(..4) == 0;
             let mode = if is_shared { Mode::MultiNodeReaderOnly } else { Mode::SingleNodeWriter };
-            let size = from.as_ref().map_or(0, |snapshot| snapshot.size_bytes) + 320 * MIB;
+            let size = source.as_ref().map_or(0, |snapshot| snapshot.size_bytes) + 320 * MIB;
             let message = CreateVolumeRequest {
                 capacity_range: at_least(size),
                 volume_capabilities: vec![capability("", mode)],
-                volume_content_source: from
+                volume_content_source: source
                     .as_ref()
                     .and_then(|source| from_snapshot(&source.snapshot_id)),
                 ..create_request(&name)
@@ -74,7 +75,7 @@ impl User {
             if self.rng.bool() {
                 work.spawn(self.fork().expand_and_modify(id.clone(), size + 64 * MIB));
             }
-            if from.is_none() && self.rng.bool() {
+            if source.is_none() && self.rng.bool() {
                 work.spawn(self.fork().run_snapshot(format!("snapshot-of-{name}"), id.clone()));
             }
             work.join_all().await;
@@ -96,16 +97,16 @@ impl User {
         }
         for _ in 0..self.rng.u8(..3) {
             let index = self.rng.usize(..NODES.len());
-            let (node, other) =
-                (node.map_or(NODES[index], |it| it), NODES[(index + 1) % NODES.len()]);
+            let node = node.copied().unwrap_or(NODES[index]);
+            let other_node = NODES[(index + 1) % NODES.len()];
             self.random_delay().await;
             let attempts = self.choose_max_failures().min(12) + 1;
             if self.attach(&id, node, mode, attempts).await {
                 self.sidecars.backend.set_in_use(&id, node, true);
                 if mode == Mode::SingleNodeWriter && self.rng.bool() {
-                    let is_attached = self.attach(&id, other, mode, 1).await;
+                    let is_attached = self.attach(&id, other_node, mode, 1).await;
                     self.check(!is_attached, "a volume for one node is not attached to two");
-                    self.detach(&id, other).await;
+                    self.detach(&id, other_node).await;
                 }
                 // Somebody has removed the finalizers of the PV.
                 if self.rng.bool() {
@@ -129,7 +130,8 @@ impl User {
     ///
     /// The cloud lists the machine until an operator sees the error and removes the attachment.
     async fn pod_on_deleted_machine(&self, id: &str, mode: Mode) {
-        let (backend, node) = (&self.sidecars.backend, format!("spot-for-{id}"));
+        let backend = &self.sidecars.backend;
+        let node = format!("spot-for-{id}");
         self.attach(id, &node, mode, UNLIMITED).await;
         backend.delete_server(&node);
         for failures in 0.. {
@@ -180,7 +182,7 @@ impl User {
         let mut versions =
             self.sidecars.backend.current_object(id).into_iter().chain(self.final_object(id));
         self.check(
-            versions.all(|item| item.servers.iter().all(|it| it != node)),
+            versions.all(|item| item.servers.iter().all(|server| server != node)),
             SUCCESS_MEANS_DONE,
         );
     }
@@ -188,7 +190,8 @@ impl User {
     /// Expands the volume to `size` bytes and checks its new size, and then changes its IOPS.
     async fn expand_and_modify(mut self, id: String, size: i64) {
         self.random_delay().await;
-        let (volume_id, capacity_range) = (id.clone(), at_least(size));
+        let volume_id = id.clone();
+        let capacity_range = at_least(size);
         let message =
             ControllerExpandVolumeRequest { volume_id, capacity_range, ..Default::default() };
         for _ in 0..self.rng.u8(1..=2) {
@@ -198,7 +201,8 @@ impl User {
             let now = self.sidecars.backend.current_object(&id);
             self.check(now.is_some_and(|item| item.size == size as u64), SUCCESS_MEANS_DONE);
         }
-        let (volume_id, mutable_parameters) = (id.clone(), string_map("iops", "200"));
+        let volume_id = id.clone();
+        let mutable_parameters = string_map("iops", "200");
         let message =
             ControllerModifyVolumeRequest { volume_id, mutable_parameters, ..Default::default() };
         self.sidecars.retry(rpc!(controller_modify_volume), &id, message, UNLIMITED).await;
@@ -212,15 +216,17 @@ impl User {
         if backend.fault_happens(backend.plan().wrong_secret) {
             message.secrets = string_map("token", "wrong");
         }
-        let (max_failures, mut known) = (self.choose_max_failures().min(12), None::<Snapshot>);
+        let max_failures = self.choose_max_failures().min(12);
+        let mut known = None::<Snapshot>;
         self.random_delay().await;
         for failures in 0.. {
             let rpc = rpc!(create_snapshot, ResourceExhausted, Internal, Unauthenticated);
             match self.sidecars.call(rpc, &name, message.clone()).await {
                 Ok(CreateSnapshotResponse { snapshot }) => {
                     let snapshot = snapshot.unwrap();
-                    let is_same =
-                        known.as_ref().is_none_or(|it| it.snapshot_id == snapshot.snapshot_id);
+                    let is_same = known
+                        .as_ref()
+                        .is_none_or(|known| known.snapshot_id == snapshot.snapshot_id);
                     self.check(is_same, ONE_FOR_EACH_NAME);
                     backend.check_no_other_object(
                         &name,
@@ -232,7 +238,7 @@ impl User {
                         .sidecars
                         .backend
                         .current_object(&snapshot.snapshot_id)
-                        .map(|it| it.status);
+                        .map(|item| item.status);
                     self.check(
                         !snapshot.ready_to_use || status == Some("available"),
                         SUCCESS_MEANS_DONE,

@@ -9,13 +9,15 @@ use csi_identity::proto::csi::v1::{
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{AttachmentState, MAX_NODE_WAIT, attachment_key};
-use crate::service::objects::StorageObject;
+use super::{AttachmentState, MAX_NODE_WAIT, VolumeWithNodeLock, attachment_key};
+use crate::service::objects::{ConfirmedChange, StorageObject};
 use crate::service::recent_effects::ChangeEffect;
 use crate::service::{ControllerService, require_capability};
 use crate::{Call, Volume, Volumes};
 
 impl<V: Volumes> ControllerService<V> {
+    /// Handles ControllerUnpublishVolume: detaches a volume from one node, or from all nodes if the
+    /// request names no node.
     pub(in crate::service) async fn handle_unpublish_volume(
         &self,
         request: ControllerUnpublishVolumeRequest,
@@ -23,21 +25,22 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<ControllerUnpublishVolumeResponse, Status> {
         require_capability(&self.attachment)?;
         let ControllerUnpublishVolumeRequest { volume_id: id, node_id: node, .. } = &request;
-        let is_parallel = self.kind.is_multi_node() && !node.is_empty();
-        let _locks = self.lock_attachment(id, node, is_parallel, call).await?;
+        let allows_other_nodes = self.kind.is_multi_node() && !node.is_empty();
+        let _locks = self.lock_attachment(id, node, allows_other_nodes, call).await?;
         let volume = self.wait_or_detach_stuck(id, node, call).await?;
-        let (_node_lock, volume) = self.lock_node(id, volume, node, call).await?;
-        // After NOT_FOUND, the VolumeAttachment of a deleted volume would stay.
+        let VolumeWithNodeLock { node_lock: _node_lock, volume } =
+            self.lock_node(id, volume, node, call).await?;
+        // A missing volume counts as detached. After NOT_FOUND, its VolumeAttachment would stay.
         if let Some(volume) = volume {
             let mut nodes = self.find_nodes_unless_deleted(&volume, call).await?;
-            let is_detached = nodes.is_empty();
-            nodes.retain(|attached| attached == node || node.is_empty());
-            // The driver may have the rest of an interrupted attach to remove.
-            if is_detached && !node.is_empty() && self.remote.is_none() {
+            let has_no_nodes = nodes.is_empty();
+            nodes.retain(|listed| listed == node || node.is_empty());
+            // The driver may still have to remove the remains of an interrupted attach.
+            if has_no_nodes && !node.is_empty() && self.remote.is_none() {
                 nodes.push(node.clone());
             }
             for node in &nodes {
-                let change = self.detach_from(&volume, node, is_detached, call);
+                let change = self.detach_from(&volume, node, has_no_nodes, call);
                 self.track_change(node, id, change).await?;
             }
         }
@@ -54,28 +57,30 @@ impl<V: Volumes> ControllerService<V> {
         &self,
         volume: &Volume,
         node: &str,
-        is_detached: bool,
+        has_no_nodes: bool,
         call: &Call,
     ) -> Result<(), Status> {
         let driver = require_capability(&self.attachment)?;
         let id = &volume.id;
         let work = async {
-            match driver.detach_volume(volume, node, call).await {
-                Err(error) if error.code() != Code::NotFound => Err(error),
-                Err(_) if is_detached => Ok(()),
-                Err(error) if self.remote.is_some() => {
-                    self.check_not_listed(id, node, error, call).await
-                }
-                result => result,
+            let not_found = match driver.detach_volume(volume, node, call).await {
+                Err(error) if error.code() == Code::NotFound => error,
+                result => return result,
+            };
+            if has_no_nodes {
+                return Ok(());
             }
+            if self.remote.is_none() {
+                return Err(not_found);
+            }
+            self.check_not_listed(id, node, not_found, call).await
         };
         let confirm = async {
-            self.attachment_state
-                .running_detaches
-                .lock()
-                .insert(attachment_key(id, node), Instant::now());
+            let key = attachment_key(id, node);
+            self.attachment_state.running_detaches.lock().insert(key, Instant::now());
             self.wait_for_node(id, node, false, call).await?;
-            Ok(Some((Volume::KIND, ChangeEffect::DetachedFrom(node.to_owned()))))
+            let effect = ChangeEffect::DetachedFrom(node.to_owned());
+            Ok(Some(ConfirmedChange { kind: Volume::KIND, effect }))
         };
         self.change_and_confirm("detach_volume", id, call, work, confirm).await?;
         self.attachment_state.forget(id, node);
@@ -93,49 +98,54 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<Option<Volume>, Status> {
         self.unconfirmed.wait(id, call).await?;
-        let halfway = call.time_left() / 2;
+        let half_of_time = call.time_left() / 2;
         let mut backoff = call.poll_backoff();
         let mut found = self.find_object::<Volume>(id, call).await?;
-        while found.as_ref().is_some_and(Volume::is_busy) && call.time_left() > halfway {
+        while found.as_ref().is_some_and(Volume::is_busy) && call.time_left() > half_of_time {
             backoff.wait(format!("volume {id} is not yet idle")).await?;
             found = self.find_with_retries(id, call, "idle", &mut backoff).await?;
         }
-        let Some(volume) = found.as_ref().filter(|volume| volume.is_busy) else { return Ok(found) };
-        // Many backends refuse to detach a busy volume, and the volume may become idle anyway.
-        let early = self.detach_busy(volume, node, call).await;
-        self.find_idle(id, call).await.map_err(|error| match early {
-            Ok(()) => error,
-            Err(cause) => Status::new(
-                error.code(),
-                format!("{}; detach: {}", error.message(), cause.message()),
-            ),
+        let busy_volume = match found {
+            Some(volume) if volume.is_busy => volume,
+            idle_or_missing => return Ok(idle_or_missing),
+        };
+        // An error does not end the call. Many backends refuse to detach a busy volume, and the
+        // volume may still become idle.
+        let detach_result = self.detach_busy(&busy_volume, node, call).await;
+        self.find_idle(id, call).await.map_err(|wait_error| {
+            let Err(detach_error) = detach_result else { return wait_error };
+            let message = format!("{}; detach: {}", wait_error.message(), detach_error.message());
+            Status::new(wait_error.code(), message)
         })
     }
 
     /// Detaches a busy volume from a node that the volume lists, unless that detach is already
     /// running.
     async fn detach_busy(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
-        let AttachmentState { nodes, last_changes, running_detaches, .. } = &self.attachment_state;
+        let AttachmentState { node_locks, last_changes, running_detaches, .. } =
+            &self.attachment_state;
         let running_since = running_detaches.lock().get(&attachment_key(&volume.id, node)).copied();
         let is_running = running_since.is_some_and(|since| since.elapsed() < MAX_NODE_WAIT);
         if is_running || !self.is_attached_to(volume, node, call).await? {
             return Ok(());
         }
-        // This change is not tracked, because a volume that stays stuck must not hold up its node.
+        // This detach does not use `track_change`, because a volume that stays stuck must not block
+        // its node.
         if !self.has_one_call_per_node() {
             return self.detach_from(volume, node, false, call).await;
         }
-        let _node_lock = nodes.lock(&format!("node {node}"), call.max_wait()).await?;
-        if last_changes.lock().get(node).is_some_and(|(changed, _)| *changed != volume.id) {
+        let _node_lock = node_locks.lock(&format!("node {node}"), call.max_wait()).await?;
+        if last_changes.lock().get(node).is_some_and(|change| change.volume_id != volume.id) {
             self.wait_for_last_change(node, call).await?;
         }
-        // The volume may have moved while the call waited, and the backend's detach may name no node.
-        match self.find_object::<Volume>(&volume.id, call).await? {
-            Some(volume) if self.is_attached_to(&volume, node, call).await? => {
-                self.detach_from(&volume, node, false, call).await
-            }
-            _ => Ok(()),
+        // The volume may have moved to another node while the call waited. The backend's detach
+        // request may name no node, and would then detach the volume from that other node.
+        if let Some(volume) = self.find_object::<Volume>(&volume.id, call).await?
+            && self.is_attached_to(&volume, node, call).await?
+        {
+            return self.detach_from(&volume, node, false, call).await;
         }
+        Ok(())
     }
 
     /// Returns whether a volume is finished and is attached to `node`.
@@ -145,12 +155,11 @@ impl<V: Volumes> ControllerService<V> {
         node: &str,
         call: &Call,
     ) -> Result<bool, Status> {
-        Ok(volume.is_finished
-            && self
-                .find_nodes_unless_deleted(volume, call)
-                .await?
-                .iter()
-                .any(|listed| listed == node))
+        if !volume.is_finished {
+            return Ok(false);
+        }
+        let nodes = self.find_nodes_unless_deleted(volume, call).await?;
+        Ok(nodes.iter().any(|listed| listed == node))
     }
 
     /// Fails if a volume still lists `node` after the driver's detach has returned NOT_FOUND.
@@ -165,12 +174,8 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
     ) -> Result<(), Status> {
         let Some(volume) = self.find_idle::<Volume>(id, call).await? else { return Ok(()) };
-        if self
-            .find_nodes_unless_deleted(&volume, call)
-            .await?
-            .iter()
-            .all(|attached| attached != node)
-        {
+        let nodes = self.find_nodes_unless_deleted(&volume, call).await?;
+        if nodes.iter().all(|listed| listed != node) {
             return Ok(());
         }
         Err(Status::not_found(format!(
