@@ -14,13 +14,13 @@ use serde::Deserialize;
 use tonic::Status;
 
 use crate::Driver;
-use crate::file_system::FileSystem;
-use crate::id::DEFAULT;
+use crate::filesystem::FileSystem;
+use crate::image_id::DEFAULT;
 use crate::images::metadata::{ImageMetadata, Source};
 use crate::images::{Image, ImageKind};
+use crate::open_pool::Found;
+use crate::open_pool::creation::NewImage;
 use crate::space::MAX_FILE_SIZE;
-use crate::store::Found;
-use crate::store::creation::NewImage;
 
 /// The parameters of a StorageClass.
 #[derive(Deserialize)]

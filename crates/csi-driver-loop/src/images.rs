@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use self::metadata::ImageMetadata;
-use crate::file_system::FileSystem;
-use crate::host::{Host, Pinned};
-use crate::id::{Id, is_file_name};
-use crate::system::{is_absent, is_present};
+use crate::filesystem::FileSystem;
+use crate::host_mounts::{Host, Pinned};
+use crate::image_id::{Id, is_file_name};
+use crate::os_util::{is_absent, is_present};
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;

@@ -13,20 +13,20 @@ use csi_controllers::{ClusterObject, find_cluster, inventory, log_in};
 use serde::Serialize;
 use tonic::Status;
 
-use crate::disk::observation::Observation;
-use crate::disk::probe::read_from_disk;
-use crate::disk::records::KnownDisk;
-use crate::disk::survey::{DriverArgs, Survey, TIME_LIMIT};
-use crate::file_system::FileSystem;
-use crate::host::{Host, Pinned};
-use crate::id::{DEFAULT, Id, is_disk};
+use crate::disk_check::inspector::{DriverArgs, Survey, TIME_LIMIT};
+use crate::disk_check::observation::Observation;
+use crate::disk_check::probe::read_from_disk;
+use crate::disk_check::records::KnownDisk;
+use crate::filesystem::FileSystem;
+use crate::host_mounts::{Host, Pinned};
+use crate::image_id::{DEFAULT, Id, is_disk};
 use crate::images::{ImageKind, Images};
 use crate::loop_device::Devices;
+use crate::os_util::{absolute, is_present};
 use crate::pool::{Health, State};
-use crate::pools::why_lost;
+use crate::pool_set::why_lost;
+use crate::pool_setting::PoolSetting;
 use crate::prompt::printable;
-use crate::setting::PoolSetting;
-use crate::system::{absolute, is_present};
 
 /// List the volumes and snapshots on this node, and show whether the cluster has an object for each
 ///

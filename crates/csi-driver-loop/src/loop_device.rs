@@ -1,7 +1,7 @@
 //! Loop devices, which show image files as disks.
 
-mod control;
 pub(crate) mod discard;
+mod ioctls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,9 +21,9 @@ use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::io::Errno;
 use tonic::Status;
 
-pub(crate) use self::control::Settings;
-use crate::host::Pinned;
-use crate::system::{mounts, read_direct};
+pub(crate) use self::ioctls::Settings;
+use crate::host_mounts::Pinned;
+use crate::os_util::{mounts, read_direct};
 
 /// Device number of loop devices in the kernel.
 const LOOP_MAJOR: u32 = 7;
@@ -164,7 +164,7 @@ impl Device {
             }
         }
         let failed = |error: io::Error| Status::internal(format!("cannot attach {image}: {error}"));
-        let (device, opened) = control::attach(&file, image.shown(), settings).map_err(failed)?;
+        let (device, opened) = ioctls::attach(&file, image.shown(), settings).map_err(failed)?;
         if let Some((file, attachment)) = file.metadata().ok().zip(device.attachment()) {
             SEEN.lock().insert((file.dev(), file.ino()), attachment);
         }
@@ -232,7 +232,7 @@ impl Device {
     /// None if the device was detached, or if the disk of its file returns errors.
     fn backing_file(self) -> io::Result<Option<FileId>> {
         match File::open(self.path()) {
-            Ok(device) => Ok(control::backing_file(&device).ok()),
+            Ok(device) => Ok(ioctls::backing_file(&device).ok()),
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => Ok(None),
             // Without root, only the path is known.
             Err(error)

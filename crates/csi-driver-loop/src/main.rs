@@ -5,26 +5,27 @@
 //! |---|---|
 //! | `controller.rs` | how `csi-volumes` finds, creates, copies and deletes volumes and snapshots |
 //! | `node.rs` | where `csi-node` finds the volumes that it mounts |
-//! | `pools.rs`, `id.rs` | which pool has a volume, and when it is surely gone |
-//! | `pool.rs`, `setting.rs` | how a pool is doing |
-//! | `host.rs` | the directories and mounts of the node, as they are now |
-//! | `disk.rs` | whether a pool has the right disk |
+//! | `pool_set.rs`, `image_id.rs` | which pool has a volume, and when it is surely gone |
+//! | `pool.rs`, `pool_setting.rs` | how a pool is doing |
+//! | `host_mounts.rs` | the directories and mounts of the node, as they are now |
+//! | `disk_check.rs` | whether a pool has the right disk |
 //! | `space.rs` | how much of a file system new volumes may take |
-//! | `store.rs` | an open pool: creates, attaches and deletes its images |
+//! | `open_pool.rs` | an open pool: creates, attaches and deletes its images |
 //! | `images.rs` | the image files and their metadata files |
 //! | `mount_options.rs` | whether the mount options of a PVC work |
-//! | `loop_device.rs`, `file_system.rs` | images as disks, and their first file system |
-//! | `report.rs`, `metrics.rs`, `list.rs` | what operators see |
+//! | `loop_device.rs`, `filesystem.rs` | images as disks, and their first file system |
+//! | `health_report.rs`, `metrics.rs`, `list.rs` | what operators see |
 //! | `recovery.rs` | commands for a lost disk, a moved disk and a rebuilt cluster |
 //! | `prompt.rs` | how commands ask for consent |
-//! | `start.rs` | the driver waits for its disks, and for an earlier driver |
+//! | `startup.rs` | the driver waits for its disks, and for an earlier driver |
 //! | `memory.rs` | free memory goes back to the node |
 
 mod controller;
-mod disk;
-mod file_system;
-mod host;
-mod id;
+mod disk_check;
+mod filesystem;
+mod health_report;
+mod host_mounts;
+mod image_id;
 mod images;
 mod list;
 mod loop_device;
@@ -33,16 +34,15 @@ mod memory;
 mod metrics;
 mod mount_options;
 mod node;
+mod open_pool;
+mod os_util;
 mod pool;
-mod pools;
+mod pool_set;
+mod pool_setting;
 mod prompt;
 mod recovery;
-mod report;
-mod setting;
 mod space;
-mod start;
-mod store;
-mod system;
+mod startup;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -59,20 +59,20 @@ use csi_node::NodeService;
 use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
 
-use crate::disk::commands::DiskCommand;
-use crate::disk::records::Records;
-use crate::file_system::FileSystem;
-use crate::host::HostArgs;
+use crate::disk_check::commands::DiskCommand;
+use crate::disk_check::records::Records;
+use crate::filesystem::FileSystem;
+use crate::host_mounts::HostArgs;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
 use crate::list::List;
 use crate::loop_device::{Device, create_device_files, discard};
 use crate::mount_options::TriedOptions;
-use crate::pools::Pools;
+use crate::open_pool::Setup;
+use crate::os_util::check_kernel;
+use crate::pool_set::Pools;
+use crate::pool_setting::PoolSetting;
 use crate::recovery::Recovery;
-use crate::setting::PoolSetting;
 use crate::space::Ledgers;
-use crate::store::Setup;
-use crate::system::check_kernel;
 
 /// Serve local volumes as image files on the node's disk
 #[derive(Parser)]
@@ -143,7 +143,7 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     }
     let setup = Setup { node, socket_dir: socket_dir.clone(), host, records, ledgers, keep_free };
     let pools = Pools::start(args.data_dir, args.pool, setup)?;
-    if !start::wait(&pools, &args.name, options).await? {
+    if !startup::wait(&pools, &args.name, options).await? {
         return Ok(());
     }
     // The kernel has detached these while no driver was running.
@@ -165,12 +165,12 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
         .wait_for_readiness(Duration::ZERO)
         // Not whether the disk is full: pods have to end then too.
         .check("loop devices", Check::path("/dev/loop-control"));
-    tokio::spawn(report::start(pools.clone(), &plugin));
+    tokio::spawn(health_report::start(pools.clone(), &plugin));
 
     let controllers = &mut args.csi.controllers;
     if controllers.controllers.contains(&Controller::Provisioner) {
         controllers.state_dir.get_or_insert_with(|| {
-            start::move_state(&pools, &socket_dir);
+            startup::move_state(&pools, &socket_dir);
             socket_dir
         });
         // For the metrics of each volume.

@@ -6,8 +6,8 @@
 
 use std::fmt::Write;
 
+use crate::open_pool::usage::Volume;
 use crate::pool::{PoolStatus, State};
-use crate::store::usage::Volume;
 
 type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
 

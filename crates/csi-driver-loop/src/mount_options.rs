@@ -8,8 +8,8 @@ use csi_volumes::Access;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::file_system::FileSystem;
-use crate::host::Pinned;
+use crate::filesystem::FileSystem;
+use crate::host_mounts::Pinned;
 use crate::images::Images;
 use crate::loop_device::{Device, Settings};
 use crate::space::Reservation;

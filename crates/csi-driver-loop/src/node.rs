@@ -6,11 +6,11 @@ use csi_node::{Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
 
 use crate::Driver;
-use crate::file_system::FileSystem;
-use crate::host::Pinned;
+use crate::filesystem::FileSystem;
+use crate::host_mounts::Pinned;
 use crate::images::{Image, ImageKind};
 use crate::loop_device::{Attachment, Device, Devices, Settings, real_name};
-use crate::store::{Found, Store};
+use crate::open_pool::{Found, Store};
 
 #[tonic::async_trait]
 impl Storage for Driver {

@@ -3,7 +3,7 @@
 //! Each pool has a thread that polls its disk. Everything else reads the result of the last poll, so
 //! Probe, health and metrics agree, and none of them waits for a disk that hangs.
 
-pub(crate) mod peers;
+pub(crate) mod coordinator;
 mod watcher;
 
 use std::io;
@@ -16,14 +16,14 @@ use csi_identity::Fault;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use self::peers::Peers;
+use self::coordinator::Peers;
 use self::watcher::Watcher;
-use crate::disk::observation::Observation;
-use crate::disk::verdict::{Verdict, decide};
-use crate::setting::PoolSetting;
+use crate::disk_check::observation::Observation;
+use crate::disk_check::verdict::{Verdict, decide};
+use crate::open_pool::usage::Usage;
+use crate::open_pool::{Setup, Store};
+use crate::pool_setting::PoolSetting;
 use crate::space::FreeSpace;
-use crate::store::usage::Usage;
-use crate::store::{Setup, Store};
 
 pub(crate) struct Pool {
     pub(crate) name: String,

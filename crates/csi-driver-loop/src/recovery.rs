@@ -7,21 +7,21 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `facts.rs`, `collect.rs` | the API objects and the images of all nodes, and how they are read |
+//! | `cluster_state.rs`, `collect.rs` | the API objects and the images of all nodes, and how they are read |
 //! | `object.rs`, `kubectl.rs` | API objects, and the requests for them |
 //! | `plan.rs` | what a plan consists of |
-//! | `lost.rs`, `moved.rs`, `rebuilt.rs` | the plan of each command |
+//! | `delete_lost_volumes.rs`, `move_volumes.rs`, `recover_volumes.rs` | the plan of each command |
 
+mod cluster_state;
 mod collect;
-#[cfg(test)]
-mod examples;
-mod facts;
+mod delete_lost_volumes;
 mod kubectl;
-mod lost;
-mod moved;
+mod move_volumes;
 mod object;
 mod plan;
-mod rebuilt;
+mod recover_volumes;
+#[cfg(test)]
+mod test_cluster;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -34,11 +34,11 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use self::cluster_state::Facts;
 use self::collect::collect;
-use self::facts::Facts;
 use self::kubectl::Kubectl;
 use self::plan::Plan;
-use self::rebuilt::Assignment;
+use self::recover_volumes::Assignment;
 use crate::prompt::Consent;
 
 const AFTER_HELP: &str = "Run this command where kubectl has an administrator's credentials, not in \
@@ -158,9 +158,13 @@ impl Recovery {
 
     fn plan(&self, facts: &Facts) -> anyhow::Result<Plan> {
         match self {
-            Self::RecoverVolumes { assign, except, .. } => rebuilt::plan(facts, assign, except),
-            Self::MoveVolumes { from, .. } => moved::plan(facts, from),
-            Self::DeleteLostVolumes { node, disk, .. } => lost::plan(facts, node, disk),
+            Self::RecoverVolumes { assign, except, .. } => {
+                recover_volumes::plan(facts, assign, except)
+            }
+            Self::MoveVolumes { from, .. } => move_volumes::plan(facts, from),
+            Self::DeleteLostVolumes { node, disk, .. } => {
+                delete_lost_volumes::plan(facts, node, disk)
+            }
         }
     }
 }

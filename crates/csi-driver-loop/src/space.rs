@@ -20,9 +20,9 @@ use rustix::fs::{StatVfsMountFlags, fstatvfs, syncfs};
 use tonic::Status;
 
 use self::needs::{Footprint, needed};
-use crate::host::Pinned;
+use crate::host_mounts::Pinned;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
-use crate::system::mounts;
+use crate::os_util::mounts;
 
 /// Files cannot be larger on ext4. It is also the limit for thin volumes, for which `mkfs` would
 /// otherwise take any amount of time and memory.

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::Image;
-use crate::file_system::FileSystem;
+use crate::filesystem::FileSystem;
 
 /// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
 /// again.

@@ -8,7 +8,7 @@ use csi_node::At;
 use rustix::io::Errno;
 use tonic::Status;
 
-use super::{Device, control};
+use super::{Device, ioctls};
 
 const LIMIT: &str = "queue/discard_max_bytes";
 
@@ -37,10 +37,10 @@ pub(crate) fn restore(device: Device) {
             return;
         }
         // The kernel refuses while the device is attached or open.
-        match control::remove(device) {
+        match ioctls::remove(device) {
             Ok(()) => {
                 // Fails if another program has needed a new device meanwhile.
-                let _ = control::add(device);
+                let _ = ioctls::add(device);
                 return;
             }
             Err(error) if Errno::from_io_error(&error) == Some(Errno::BUSY) => {

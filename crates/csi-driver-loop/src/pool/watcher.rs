@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use super::peers::Peers;
+use super::coordinator::Peers;
 use super::{Health, Pool, PoolStatus, State};
-use crate::disk::generation::{GENERATION, write_disk_id};
-use crate::disk::observation::Observation;
-use crate::disk::probe::read_from_disk;
-use crate::disk::verdict::{Verdict, decide};
-use crate::host::Pinned;
-use crate::id::new_disk;
-use crate::setting::PoolSetting;
-use crate::store::{Setup, Store};
+use crate::disk_check::generation::{GENERATION, write_disk_id};
+use crate::disk_check::observation::Observation;
+use crate::disk_check::probe::read_from_disk;
+use crate::disk_check::verdict::{Verdict, decide};
+use crate::host_mounts::Pinned;
+use crate::image_id::new_disk;
+use crate::open_pool::{Setup, Store};
+use crate::pool_setting::PoolSetting;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The next driver takes over as soon as the previous driver exits.

@@ -8,7 +8,7 @@ use std::thread;
 use anyhow::{Context, anyhow, ensure};
 use serde_json::Value;
 
-use super::facts::{Driver, DriverPod, Facts, Listing, MOVE_LABEL};
+use super::cluster_state::{Driver, DriverPod, Facts, Listing, MOVE_LABEL};
 use super::kubectl::Kubectl;
 use super::object::{Kind, Object, SNAPSHOT_API};
 
@@ -141,7 +141,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::recovery::examples::{DRIVER, cluster};
+    use crate::recovery::test_cluster::{DRIVER, cluster};
 
     fn pod(name: &str, driver: &str, node: &str, phase: &str, is_privileged: bool) -> Value {
         let name_flag = format!("--name={driver}");

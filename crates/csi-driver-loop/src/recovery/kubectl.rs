@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::facts::DriverPod;
+use super::cluster_state::DriverPod;
 use super::object::{Key, Kind, Object};
 use super::plan::Step;
 

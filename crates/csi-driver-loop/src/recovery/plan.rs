@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::facts::DriverPod;
+use super::cluster_state::DriverPod;
 use super::object::{Key, Object};
 
 #[derive(Debug, Default)]

@@ -3,8 +3,8 @@
 //! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So the driver must have
 //! checked every disk that could have the image.
 
-use crate::disk::records::DiskRecord;
-use crate::id::Id;
+use crate::disk_check::records::DiskRecord;
+use crate::image_id::Id;
 use crate::images::ImageState;
 
 /// What is known about one image.

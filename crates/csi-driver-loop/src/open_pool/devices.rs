@@ -8,11 +8,11 @@ use tonic::Status;
 
 use super::Store;
 use super::index::Use;
-use crate::disk::observation::Observation;
-use crate::host::Pinned;
+use crate::disk_check::observation::Observation;
+use crate::host_mounts::Pinned;
 use crate::images::{Entry, Image, ImageKind, ImageState};
 use crate::loop_device::{Attachment, Device, Devices, Settings, discard};
-use crate::system::is_present;
+use crate::os_util::is_present;
 
 /// How many free loop devices are tried for a thin volume.
 const ATTEMPTS: usize = 8;

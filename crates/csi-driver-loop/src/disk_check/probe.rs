@@ -12,8 +12,8 @@ use rustix::io::Errno;
 use tonic::Status;
 
 use super::generation::{DISK_ID, GENERATION};
-use crate::host::Pinned;
-use crate::system::read_direct;
+use crate::host_mounts::Pinned;
+use crate::os_util::read_direct;
 
 const INTERVAL: Duration = Duration::from_secs(8);
 

@@ -3,20 +3,20 @@
 //! | file | what it does |
 //! |---|---|
 //! | `index.rs`, `usage.rs` | what is known about all images, in memory |
-//! | `record.rs` | keeps the disk's generation and the node's record up to date |
+//! | `commit.rs` | keeps the disk's generation and the node's record up to date |
 //! | `creation.rs`, `copy.rs`, `freeze.rs` | new images, also copies of volumes that are in use |
 //! | `devices.rs`, `thick.rs` | attached volumes |
-//! | `restores.rs` | images that a backup tool is writing |
-//! | `spare.rs` | space that is set aside for thin volumes |
+//! | `external_restore.rs` | images that a backup tool is writing |
+//! | `spare_space.rs` | space that is set aside for thin volumes |
 
+mod commit;
 mod copy;
 pub(crate) mod creation;
 mod devices;
+mod external_restore;
 mod freeze;
 pub(crate) mod index;
-mod record;
-mod restores;
-mod spare;
+mod spare_space;
 mod thick;
 pub(crate) mod usage;
 
@@ -31,15 +31,15 @@ use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
+use self::commit::Identity;
 use self::freeze::Freezes;
 use self::index::{Index, Use};
-use self::record::Identity;
 use self::thick::Thick;
-use crate::disk::generation::DISK_ID;
-use crate::disk::observation::Observation;
-use crate::disk::probe::Probe;
-use crate::disk::records::Records;
-use crate::host::{Host, Pinned, Resolved};
+use crate::disk_check::generation::DISK_ID;
+use crate::disk_check::observation::Observation;
+use crate::disk_check::probe::Probe;
+use crate::disk_check::records::Records;
+use crate::host_mounts::{Host, Pinned, Resolved};
 use crate::images::writers::has_writer;
 use crate::images::{Image, ImageKind, Images, btrfs};
 use crate::loop_device::Device;
@@ -96,7 +96,7 @@ impl Found {
                  or run `truncate --size={expected} {path}` if it is a backup from before an expansion"
             )));
         }
-        restores::wait_for_end(&self)?;
+        external_restore::wait_for_end(&self)?;
         Ok(self)
     }
 

@@ -9,8 +9,8 @@ use tonic::Status;
 
 use super::observation::Observation;
 use super::records::Records;
-use crate::host::{Host, HostArgs, Pinned};
-use crate::setting::PoolSetting;
+use crate::host_mounts::{Host, HostArgs, Pinned};
+use crate::pool_setting::PoolSetting;
 
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::disk::records::{DiskRecord, ImageStates};
+use crate::disk_check::records::{DiskRecord, ImageStates};
 use crate::images::metadata::ImageMetadata;
 use crate::images::{Entry, ImageKind, ImageState, Images};
 use crate::loop_device::Attachment;

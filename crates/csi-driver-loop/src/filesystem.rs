@@ -10,7 +10,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use crate::host::Pinned;
+use crate::host_mounts::Pinned;
 
 /// The protofile with which `mkfs.xfs` creates a root directory that everybody can write to.
 const XFS_ROOT: &str = "unused\n0 0\nd--777 0 0\n$\n";

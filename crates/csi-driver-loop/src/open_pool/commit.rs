@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::Store;
-use crate::disk::generation::{Generation, read_disk_id, write_disk_id};
-use crate::disk::observation::Observation;
-use crate::disk::records::{DiskRecord, KnownDisk};
-use crate::host::Resolved;
-use crate::id::{DEFAULT, is_disk, new_disk};
+use crate::disk_check::generation::{Generation, read_disk_id, write_disk_id};
+use crate::disk_check::observation::Observation;
+use crate::disk_check::records::{DiskRecord, KnownDisk};
+use crate::host_mounts::Resolved;
+use crate::image_id::{DEFAULT, is_disk, new_disk};
 use crate::images::{ImageKind, ImageState};
 use crate::space::Account;
 use crate::space::needs::needed;

@@ -8,10 +8,10 @@ use tonic::Status;
 
 use super::generation::{Generation, read_disk_id};
 use super::records::{Confirmation, DiskRecord, ImageStates, KnownDisk, Records};
-use crate::host::{Host, Location, Pinned};
-use crate::id::{DEFAULT, is_disk};
+use crate::host_mounts::{Host, Location, Pinned};
+use crate::image_id::{DEFAULT, is_disk};
 use crate::images::{ImageKind, Images, VOLUMES};
-use crate::setting::PoolSetting;
+use crate::pool_setting::PoolSetting;
 
 /// The inputs of [`decide`](super::verdict::decide).
 #[derive(Clone, Default)]

@@ -12,14 +12,14 @@ use csi_identity::{Fault, run_with_timeout};
 use tonic::{Code, Status};
 
 use self::lookup::{ExpectedPool, Outcome, Search};
-use crate::disk::records::{DiskRecord, FaultyPools, KnownDisk};
-use crate::id::{DEFAULT, Id};
+use crate::disk_check::records::{DiskRecord, FaultyPools, KnownDisk};
+use crate::image_id::{DEFAULT, Id};
 use crate::images::{Image, ImageKind, check_name};
-use crate::pool::peers::Peers;
+use crate::open_pool::{Found, Setup, Store};
+use crate::os_util::absolute;
+use crate::pool::coordinator::Peers;
 use crate::pool::{Health, Pool, PoolStatus, State};
-use crate::setting::PoolSetting;
-use crate::store::{Found, Setup, Store};
-use crate::system::absolute;
+use crate::pool_setting::PoolSetting;
 
 /// How long a call waits for an unrelated pool, which may have just begun to hang.
 const OTHER_POOL_TIMEOUT: Duration = Duration::from_secs(3);

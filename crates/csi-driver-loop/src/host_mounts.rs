@@ -5,7 +5,7 @@
 //! container runtime, which it finds through the node's `/proc`.
 
 mod fstab;
-mod pinned;
+mod pinned_path;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Seek};
@@ -22,8 +22,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, fstatvfs, open, openat2};
 use rustix::io::Errno;
 use tonic::Status;
 
-pub(crate) use self::pinned::Pinned;
-use crate::system::is_present;
+pub(crate) use self::pinned_path::Pinned;
+use crate::os_util::is_present;
 
 /// Where the node's `/proc` is.
 #[derive(clap::Args)]

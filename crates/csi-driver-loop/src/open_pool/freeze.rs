@@ -28,10 +28,10 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use crate::host::Pinned;
+use crate::host_mounts::Pinned;
 use crate::images::Images;
 use crate::loop_device::Device;
-use crate::system::{is_absent, mounts};
+use crate::os_util::{is_absent, mounts};
 
 /// With the wait for running calls, this is within the 30 s after which Kubernetes kills the driver.
 const STOP_LIMIT: Duration = Duration::from_secs(15);

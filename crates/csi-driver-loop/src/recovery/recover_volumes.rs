@@ -7,10 +7,10 @@ use std::str::FromStr;
 use anyhow::ensure;
 use serde_json::json;
 
-use super::facts::{Facts, Image, Located};
+use super::cluster_state::{Facts, Image, Located};
 use super::object::{Key, Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan};
-use crate::id::{DEFAULT, is_label};
+use crate::image_id::{DEFAULT, is_label};
 
 /// The value of `--assign`.
 #[derive(Clone)]
@@ -386,7 +386,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::recovery::examples::{DRIVER, Edit, check_interruptions, cluster, lines};
+    use crate::recovery::test_cluster::{DRIVER, Edit, check_interruptions, cluster, lines};
 
     const CREATE: &str = "create a PV for PVC default/data with node-1/pvc-1 (16Mi, ext4, ";
     const NOTHING: &str = "nothing to change";

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
 
+use super::inspector::{DriverArgs, Survey};
 use super::observation::Observation;
-use super::survey::{DriverArgs, Survey};
 use super::verdict::{Verdict, decide};
-use crate::host::Pinned;
-use crate::id::{is_disk, is_label};
+use crate::host_mounts::Pinned;
+use crate::image_id::{is_disk, is_label};
 use crate::images::ImageState;
 use crate::prompt::{Consent, printable};
 

@@ -1,6 +1,6 @@
 //! The kernel's requests for loop devices.
 //!
-//! `losetup` cannot attach a [`Pinned`](crate::host::Pinned) path, because it resolves the path again.
+//! `losetup` cannot attach a [`Pinned`](crate::host_mounts::Pinned) path, because it resolves the path again.
 //! It would also outlive a killed driver, and attach an image a second time.
 
 use std::ffi::c_void;

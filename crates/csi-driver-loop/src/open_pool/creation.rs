@@ -9,8 +9,8 @@ use tonic::Status;
 
 use super::copy::{Target, copy, data_bytes};
 use super::{Found, Store, check_size};
-use crate::host::Pinned;
-use crate::id::DEFAULT;
+use crate::host_mounts::Pinned;
+use crate::image_id::DEFAULT;
 use crate::images::metadata::ImageMetadata;
 use crate::images::{Image, ImageKind, check_name, extend};
 use crate::space::Reservation;

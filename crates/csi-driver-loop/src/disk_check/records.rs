@@ -26,11 +26,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::generation::FileIdentity;
-use crate::host::Location;
-use crate::id::{DEFAULT, is_disk};
+use crate::host_mounts::Location;
+use crate::image_id::{DEFAULT, is_disk};
 use crate::images::ImageState;
-use crate::setting::PoolSetting;
-use crate::system::{absolute, is_absent, is_present, replace_file};
+use crate::os_util::{absolute, is_absent, is_present, replace_file};
+use crate::pool_setting::PoolSetting;
 
 /// What versions without pools read, also after a rollback: the directory of the default pool and its
 /// path on the disk, while it has images.

@@ -12,9 +12,9 @@ use csi_identity::{Agent, Error, Options, Plugin, Readiness, run_with_timeout};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
+use crate::os_util::replace_file;
 use crate::pool::State;
-use crate::pools::Pools;
-use crate::system::replace_file;
+use crate::pool_set::Pools;
 
 /// After this time, the driver starts without the pools that are not open yet.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::facts::{Facts, Image, Located, MOVE_DATA, MOVE_LABEL};
+use super::cluster_state::{Facts, Image, Located, MOVE_DATA, MOVE_LABEL};
 use super::object::{Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
 
@@ -182,7 +182,7 @@ fn move_snapshot(content: &Object, to: Located<'_>) -> Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::examples::{Edit, check_interruptions, cluster, lines};
+    use crate::recovery::test_cluster::{Edit, check_interruptions, cluster, lines};
 
     const MOVE: &str = "move PVC default/data to pool default of node-2";
     const FORGET: &str = "make node-1 forget the disk fast-1, which has moved";

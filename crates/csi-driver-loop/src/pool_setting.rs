@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{DEFAULT, is_label};
+use crate::image_id::{DEFAULT, is_label};
 
 /// The value of `--pool`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::facts::{Driver, DriverPod, Facts, Image, Listing, MissingDisk};
+use super::cluster_state::{Driver, DriverPod, Facts, Image, Listing, MissingDisk};
 use super::object::{Key, Kind, Object, image_name};
 use super::plan::{Plan, Step};
 

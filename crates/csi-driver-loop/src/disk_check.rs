@@ -10,14 +10,14 @@
 //! | `records.rs` | the node's record of each disk |
 //! | `observation.rs` | reads both, and the node's mounts |
 //! | `verdict.rs` | decides, without I/O, whether a pool may use its directory |
-//! | `survey.rs` | the same for commands that run next to the driver |
+//! | `inspector.rs` | the same for commands that run next to the driver |
 //! | `commands.rs` | `confirm-disk` and `forget-disk`, by which the operator decides instead |
 //! | `probe.rs` | notices a dead disk, and lets an idle disk spin down |
 
 pub(crate) mod commands;
 pub(crate) mod generation;
+pub(crate) mod inspector;
 pub(crate) mod observation;
 pub(crate) mod probe;
 pub(crate) mod records;
-pub(crate) mod survey;
 pub(crate) mod verdict;

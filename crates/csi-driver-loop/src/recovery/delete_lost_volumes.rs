@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::facts::{Driver, Facts};
+use super::cluster_state::{Driver, Facts};
 use super::object::{Kind, Object, image_name};
 use super::plan::{Change, Plan};
 
@@ -111,7 +111,7 @@ fn delete(facts: &Facts, object: &Object, plan: &mut Plan) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::examples::{Edit, check_interruptions, cluster, lines};
+    use crate::recovery::test_cluster::{Edit, check_interruptions, cluster, lines};
 
     const DELETE: &str = "delete PVC default/lost, PV pvc-1";
     const FORGET: &str = "make node-1 forget the disk fast-1, which is lost";

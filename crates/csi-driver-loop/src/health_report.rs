@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::metrics;
 use crate::pool::{Health, PoolStatus, State};
-use crate::pools::Pools;
+use crate::pool_set::Pools;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

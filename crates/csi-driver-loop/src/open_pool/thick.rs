@@ -12,7 +12,7 @@ use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::host::Pinned;
+use crate::host_mounts::Pinned;
 use crate::images::{allocate, holes};
 use crate::loop_device::{Device, discard};
 use crate::space::Space;

@@ -14,9 +14,9 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::host::Pinned;
-use crate::id::is_disk;
-use crate::system::replace_file;
+use crate::host_mounts::Pinned;
+use crate::image_id::is_disk;
+use crate::os_util::replace_file;
 
 pub(crate) const DISK_ID: &str = "disk-id";
 pub(crate) const GENERATION: &str = "generation";

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use super::observation::Observation;
 use super::records::{DiskRecord, KnownDisk};
-use crate::id::is_disk;
+use crate::image_id::is_disk;
 use crate::images::ImageState;
 
 #[derive(Debug, PartialEq)]
@@ -163,9 +163,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::disk::generation::{FileIdentity, Generation};
-    use crate::host::Location;
-    use crate::setting::PoolSetting;
+    use crate::disk_check::generation::{FileIdentity, Generation};
+    use crate::host_mounts::Location;
+    use crate::pool_setting::PoolSetting;
 
     const FILE: FileIdentity = FileIdentity { time: Some(1), inode: 12 };
     const DISK: &str = "fast-1";
