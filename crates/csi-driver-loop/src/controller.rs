@@ -14,17 +14,17 @@ use serde::Deserialize;
 use tonic::Status;
 
 use crate::Driver;
-use crate::filesystem::FileSystem;
-use crate::image_id::DEFAULT;
-use crate::images::metadata::{ImageMetadata, Source};
+use crate::filesystem::FsType;
+use crate::image_id::DEFAULT_POOL;
+use crate::images::metadata::{ImageMetadata, ImageSource};
 use crate::images::{Image, ImageKind};
-use crate::open_pool::Found;
+use crate::open_pool::FoundImage;
 use crate::open_pool::creation::NewImage;
 use crate::space::MAX_FILE_SIZE;
 
 /// The parameters of a StorageClass.
 #[derive(Deserialize)]
-pub(crate) struct Class {
+pub(crate) struct StorageClassParameters {
     #[serde(default)]
     thin: bool,
     #[serde(default)]
@@ -35,11 +35,11 @@ pub(crate) struct Class {
     claim: Option<String>,
 }
 
-type New = NewVolume<Class>;
+type NewLoopVolume = NewVolume<StorageClassParameters>;
 
 #[tonic::async_trait]
 impl Volumes for Driver {
-    type Parameters = Class;
+    type Parameters = StorageClassParameters;
 
     async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>, Status> {
         self.pools.id(ImageKind::Volume, name)
@@ -49,7 +49,7 @@ impl Volumes for Driver {
         Ok(self.pools.find(ImageKind::Volume, id)?.map(|found| found.image.into()))
     }
 
-    async fn create_volume(&self, new: &New, call: &Call) -> Result<Volume, Status> {
+    async fn create_volume(&self, new: &NewLoopVolume, call: &Call) -> Result<Volume, Status> {
         self.create(new, None, call).await
     }
 
@@ -78,7 +78,7 @@ impl Volumes for Driver {
             Some(_) if access.is_block && !metadata.was_raw => {
                 "was created for another access type"
             }
-            None if !access.is_block && FileSystem::of_image(&path).is_err() => {
+            None if !access.is_block && FsType::of_image(&path).is_err() => {
                 "is a raw block volume without ext4 or xfs"
             }
             _ => return Ok(()),
@@ -89,8 +89,13 @@ impl Volumes for Driver {
 
 #[tonic::async_trait]
 impl Clones for Driver {
-    async fn clone_volume(&self, new: &New, from: &Volume, call: &Call) -> Result<Volume, Status> {
-        let source = Source::Volume(from.id.clone());
+    async fn clone_volume(
+        &self,
+        new: &NewLoopVolume,
+        from: &Volume,
+        call: &Call,
+    ) -> Result<Volume, Status> {
+        let source = ImageSource::Volume(from.id.clone());
         self.create(new, Some((self.pools.existing(ImageKind::Volume, &from.id)?, source)), call)
             .await
     }
@@ -121,8 +126,11 @@ impl Snapshots for Driver {
         self.pools.wait_for_ledgers();
         let from = self.pools.existing(ImageKind::Volume, &of.id)?;
         // It is never written again, so it can be thin.
-        let mut metadata =
-            ImageMetadata::new(from.image.metadata.fs, true, Some(Source::Volume(of.id.clone())));
+        let mut metadata = ImageMetadata::new(
+            from.image.metadata.fs,
+            true,
+            Some(ImageSource::Volume(of.id.clone())),
+        );
         let parameter =
             |key| new.parameters.get(&format!("csi.storage.k8s.io/volumesnapshot/{key}"));
         metadata.claim = full_name(parameter("namespace"), parameter("name"));
@@ -138,11 +146,11 @@ impl Snapshots for Driver {
 
     async fn restore_snapshot(
         &self,
-        new: &New,
+        new: &NewLoopVolume,
         from: &Snapshot,
         call: &Call,
     ) -> Result<Volume, Status> {
-        let source = Source::Snapshot(from.id.clone());
+        let source = ImageSource::Snapshot(from.id.clone());
         self.create(new, Some((self.pools.existing(ImageKind::Snapshot, &from.id)?, source)), call)
             .await
     }
@@ -152,12 +160,14 @@ impl Snapshots for Driver {
 impl Capacity for Driver {
     async fn capacity(
         &self,
-        class: Option<&Class>,
+        class: Option<&StorageClassParameters>,
         _: Option<&Topology>,
         _: &Call,
     ) -> Result<Space, Status> {
         let stores = match class {
-            Some(class) => vec![self.pools.for_new(class.pool()).map_err(Status::not_found)?],
+            Some(class) => {
+                vec![self.pools.pool_for_new_volume(class.pool()).map_err(Status::not_found)?]
+            }
             None => self.pools.all().filter_map(|pool| pool.writable().ok()).collect(),
         };
         let (mut free, mut largest) = (0, 0);
@@ -193,24 +203,29 @@ impl Driver {
     /// Copying or preallocating a large image can take longer than a call that counts as stuck.
     async fn create(
         &self,
-        new: &New,
-        from: Option<(Found, Source)>,
+        new: &NewLoopVolume,
+        from: Option<(FoundImage, ImageSource)>,
         call: &Call,
     ) -> Result<Volume, Status> {
         call.uninterrupted(async { self.create_image(new, from) }).await
     }
 
-    fn create_image(&self, new: &New, from: Option<(Found, Source)>) -> Result<Volume, Status> {
-        let (Class { thin, namespace, claim, .. }, (from, source)) =
+    fn create_image(
+        &self,
+        new: &NewLoopVolume,
+        from: Option<(FoundImage, ImageSource)>,
+    ) -> Result<Volume, Status> {
+        let (StorageClassParameters { thin, namespace, claim, .. }, (from, source)) =
             (&new.parameters, from.unzip());
         let pool = new.parameters.pool();
-        let store =
-            self.pools.for_new(pool).map_err(|reason| match self.pools.may_have_image(pool) {
+        let store = self.pools.pool_for_new_volume(pool).map_err(|reason| {
+            match self.pools.may_have_unlisted_images(pool) {
                 true => Status::unavailable(reason),
                 // With this code, the PVC gets another node.
                 false => Status::resource_exhausted(reason),
-            })?;
-        let wanted = new.fs_type.as_deref().and_then(FileSystem::named);
+            }
+        })?;
+        let wanted = new.fs_type.as_deref().and_then(FsType::named);
         let fs =
             wanted.map(|fs| from.as_ref().and_then(|from| from.image.metadata.fs).unwrap_or(fs));
         let mut metadata = ImageMetadata::new(fs, *thin, source);
@@ -230,9 +245,9 @@ impl Driver {
     }
 }
 
-impl Class {
+impl StorageClassParameters {
     fn pool(&self) -> &str {
-        if self.pool.is_empty() { DEFAULT } else { &self.pool }
+        if self.pool.is_empty() { DEFAULT_POOL } else { &self.pool }
     }
 }
 
@@ -241,15 +256,15 @@ impl From<Image> for Volume {
     fn from(image: Image) -> Self {
         Self::finished(image.id, image.size).origin(match image.metadata.source {
             None => Origin::Empty,
-            Some(Source::Volume(id)) => Origin::Volume(id),
-            Some(Source::Snapshot(id)) => Origin::Snapshot(id),
+            Some(ImageSource::Volume(id)) => Origin::Volume(id),
+            Some(ImageSource::Snapshot(id)) => Origin::Snapshot(id),
         })
     }
 }
 
 impl From<Image> for Snapshot {
     fn from(image: Image) -> Self {
-        let volume = image.metadata.source.as_ref().map_or("", Source::id);
+        let volume = image.metadata.source.as_ref().map_or("", ImageSource::id);
         Self::finished(
             &image.id,
             volume,

@@ -10,7 +10,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use crate::host_mounts::Pinned;
+use crate::host_mounts::PinnedPath;
 
 /// The protofile with which `mkfs.xfs` creates a root directory that everybody can write to.
 const XFS_ROOT: &str = "unused\n0 0\nd--777 0 0\n$\n";
@@ -25,17 +25,19 @@ const EXT4_ROOT: &str =
 /// A type of file system that volumes can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum FileSystem {
+pub(crate) enum FsType {
     Ext4,
     Xfs,
 }
 
-impl FileSystem {
+impl FsType {
     /// What the user of a raw block volume has put on it. Other content is a FAILED_PRECONDITION.
-    pub(crate) fn of_image(image: &Pinned) -> Result<Self, Status> {
-        sector_size(image).map_err(|error| image.reword(&error))?;
+    pub(crate) fn of_image(image: &PinnedPath) -> Result<Self, Status> {
+        sector_size(image).map_err(|error| image.rewrite_error(&error))?;
         let mut magic = [0; 4];
-        File::open(image).and_then(|mut file| file.read_exact(&mut magic)).at(image.shown())?;
+        File::open(image)
+            .and_then(|mut file| file.read_exact(&mut magic))
+            .at(image.display_path())?;
         Ok(if &magic == b"XFSB" { Self::Xfs } else { Self::Ext4 })
     }
 
@@ -67,7 +69,7 @@ impl FileSystem {
 
     /// Creates the file system in an image, without giving its free space back to the disk. Its root
     /// directory is empty, and all users can write to it, as with local-path-provisioner.
-    pub(crate) fn make(self, image: &Pinned, size: u64, thin: bool) -> Result<(), Status> {
+    pub(crate) fn make(self, image: &PinnedPath, size: u64, thin: bool) -> Result<(), Status> {
         let mut mkfs;
         let protofile;
         match self {
@@ -92,7 +94,7 @@ impl FileSystem {
         }
         run(mkfs.arg(&**image)).map_err(|error| {
             let noise = " is mounted; mke2fs forced anyway. Hope /etc/mtab is incorrect.";
-            image.reword(&Status::new(error.code(), error.message().replace(noise, ":")))
+            image.rewrite_error(&Status::new(error.code(), error.message().replace(noise, ":")))
         })?;
         if self == Self::Ext4 {
             let mut debugfs = Command::new("debugfs");
@@ -105,7 +107,7 @@ impl FileSystem {
                         "only root can write to the new volume"
                     );
                 }
-                result => drop(result.map_err(|error| image.reword(&error))?),
+                result => drop(result.map_err(|error| image.rewrite_error(&error))?),
             }
         }
         Ok(())
@@ -113,9 +115,9 @@ impl FileSystem {
 }
 
 /// Returns a file with this text, which a child process can open by its path.
-fn file_in_memory(text: &str) -> Result<Pinned, Status> {
+fn file_in_memory(text: &str) -> Result<PinnedPath, Status> {
     let name = "protofile";
     let mut file = File::from(memfd_create(name, MemfdFlags::CLOEXEC).at(name)?);
     file.write_all(text.as_bytes()).at(name)?;
-    Ok(Pinned::new(file, name.as_ref()))
+    Ok(PinnedPath::new(file, name.as_ref()))
 }

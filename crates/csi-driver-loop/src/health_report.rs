@@ -11,22 +11,22 @@ use csi_identity::{Plugin, Readiness, ReadinessHandle};
 use parking_lot::Mutex;
 
 use crate::metrics;
-use crate::pool::{Health, PoolStatus, State};
-use crate::pool_set::Pools;
+use crate::pool::{PoolHealth, PoolState, PoolStatus};
+use crate::pool_set::PoolSet;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-struct Report {
-    pools: Pools,
+struct HealthReporter {
+    pools: PoolSet,
     readiness: ReadinessHandle,
     /// By the name of each pool, or the ID of a lost disk.
-    last: Mutex<BTreeMap<String, Health>>,
+    last: Mutex<BTreeMap<String, PoolHealth>>,
 }
 
 /// Reports now. The future keeps it up to date.
-pub(crate) fn start(pools: Pools, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
+pub(crate) fn start(pools: PoolSet, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
     let last = Mutex::default();
-    let report = Arc::new(Report { pools, readiness: plugin.readiness(), last });
+    let report = Arc::new(HealthReporter { pools, readiness: plugin.readiness(), last });
     report.update();
     let shown = Arc::clone(&report);
     plugin.metrics().add_text(move |text| metrics::write(text, shown.all()));
@@ -40,10 +40,10 @@ pub(crate) fn start(pools: Pools, plugin: &Plugin) -> impl Future<Output = Infal
     }
 }
 
-impl Report {
+impl HealthReporter {
     /// Each pool as it is now, and each lost disk as one that is missing.
     fn all(&self) -> Vec<(String, PoolStatus)> {
-        let status = |(name, health): (&String, &Health)| {
+        let status = |(name, health): (&String, &PoolHealth)| {
             let pool = self.pools.all().find(|pool| pool.name == *name);
             (
                 name.clone(),
@@ -54,9 +54,9 @@ impl Report {
     }
 
     fn update(&self) {
-        self.pools.record_faulty();
+        self.pools.record_faulty_pools();
         let lost = self.pools.lost_disks().into_iter();
-        let lost = lost.map(|(disk, reason)| (disk, State::Missing.because(reason)));
+        let lost = lost.map(|(disk, reason)| (disk, PoolState::Missing.because(reason)));
         let pools = self.pools.all().map(|pool| (pool.name.clone(), pool.health()));
         let (new, mut last) = (BTreeMap::from_iter(lost.chain(pools)), self.last.lock());
         for name in last.keys().filter(|name| !new.contains_key(*name)) {
@@ -65,8 +65,8 @@ impl Report {
         for (pool, health) in new.iter().filter(|(name, health)| last.get(*name) != Some(health)) {
             let reason = &health.reason;
             match health.state {
-                State::Ready => tracing::info!(pool, "pool is ready"),
-                State::Absent => tracing::info!(pool, reason, "pool is not used"),
+                PoolState::Ready => tracing::info!(pool, "pool is ready"),
+                PoolState::Absent => tracing::info!(pool, reason, "pool is not used"),
                 _ => tracing::warn!(pool, reason, "pool has a fault"),
             }
             self.readiness.set_fault(&format!("pool {pool}"), health.fault());

@@ -22,7 +22,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, fstatvfs, open, openat2};
 use rustix::io::Errno;
 use tonic::Status;
 
-pub(crate) use self::pinned_path::Pinned;
+pub(crate) use self::pinned_path::PinnedPath;
 use crate::os_util::is_present;
 
 /// Where the node's `/proc` is.
@@ -37,46 +37,46 @@ pub(crate) struct HostArgs {
     host_proc: Option<PathBuf>,
 }
 
-pub(crate) struct Host {
-    root: Pinned,
+pub(crate) struct HostMounts {
+    root: PinnedPath,
     /// False if the driver uses its own mounts.
-    pub(crate) is_outside: bool,
+    pub(crate) sees_node_mounts: bool,
     mount_table: Mutex<File>,
 }
 
 /// Where a directory is, or where it would be created.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct Location {
+pub(crate) struct DirLocation {
     /// `/` for a whole disk.
     pub(crate) path_on_disk: PathBuf,
     /// As `statvfs` identifies it.
     pub(crate) file_system: u64,
     /// The directory and its parents below their mount point. None without the node's mounts.
-    pub(crate) plain_dirs: Option<Vec<PathBuf>>,
+    pub(crate) dirs_below_mount_point: Option<Vec<PathBuf>>,
 }
 
 /// A directory that need not exist yet, with its mount.
-pub(crate) struct Resolved {
-    pub(crate) location: Location,
+pub(crate) struct ResolvedDir {
+    pub(crate) location: DirLocation,
     pub(crate) mount: Mount,
     /// Whether the directory, or its nearest existing parent, is empty and has nothing mounted.
     pub(crate) may_be_mount_point: bool,
     /// The directory or its nearest existing parent, and the rest of the path.
-    existing: (Pinned, PathBuf),
+    existing: (PinnedPath, PathBuf),
 }
 
 impl HostArgs {
-    pub(crate) fn find(&self) -> anyhow::Result<Host> {
+    pub(crate) fn find(&self) -> anyhow::Result<HostMounts> {
         let usual = Some(Path::new("/host/proc")).filter(|dir| is_present(&dir.join("self")));
         let Some(proc) = self.host_proc.as_deref().or(usual) else {
-            return Ok(Host::of(Path::new("/proc/self"), false)?);
+            return Ok(HostMounts::of(Path::new("/proc/self"), false)?);
         };
         let find = || match ancestor_outside(proc)? {
-            Some(process) => Host::of(&process, true),
+            Some(process) => HostMounts::of(&process, true),
             None => {
                 let proc = proc.display();
                 tracing::warn!(%proc, "cannot find the node's mounts; using the driver's own mounts");
-                Host::of(Path::new("/proc/self"), false)
+                HostMounts::of(Path::new("/proc/self"), false)
             }
         };
         // `runc exec` ends right after it has started a process, which then gets another parent.
@@ -92,14 +92,14 @@ impl HostArgs {
     }
 }
 
-impl Host {
+impl HostMounts {
     /// Opens a directory. The result keeps its disk in use.
-    pub(crate) fn open_dir(&self, dir: &Path) -> io::Result<Pinned> {
-        Ok(Pinned::new(self.open(dir, OFlags::DIRECTORY)?, dir))
+    pub(crate) fn open_dir(&self, dir: &Path) -> io::Result<PinnedPath> {
+        Ok(PinnedPath::new(self.open(dir, OFlags::DIRECTORY)?, dir))
     }
 
     /// Opens a directory if it exists.
-    pub(crate) fn find_dir(&self, dir: &Path) -> Result<Option<Pinned>, Status> {
+    pub(crate) fn find_dir(&self, dir: &Path) -> Result<Option<PinnedPath>, Status> {
         match self.open_dir(dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some).at(dir),
@@ -107,7 +107,11 @@ impl Host {
     }
 
     /// Fails if [`find_dir`](Self::find_dir) has another result than before.
-    pub(crate) fn check_same_dir(&self, dir: &Path, before: Option<&Pinned>) -> Result<(), Status> {
+    pub(crate) fn check_same_dir(
+        &self,
+        dir: &Path,
+        before: Option<&PinnedPath>,
+    ) -> Result<(), Status> {
         match (before, self.find_dir(dir)?) {
             (Some(before), Some(now)) if before.is_same_dir(&now).at(dir)? => Ok(()),
             (None, None) => Ok(()),
@@ -119,21 +123,21 @@ impl Host {
     }
 
     /// A symbolic link with an absolute target means a path on the node.
-    pub(crate) fn follow(&self, path: Pinned) -> Pinned {
-        let target = self.is_outside.then(|| fs::read_link(&path).ok()).flatten();
+    pub(crate) fn follow(&self, path: PinnedPath) -> PinnedPath {
+        let target = self.sees_node_mounts.then(|| fs::read_link(&path).ok()).flatten();
         match target.as_ref().and_then(|target| target.strip_prefix("/").ok()) {
-            Some(target) => self.root.join(target).shown_as(path.shown()),
+            Some(target) => self.root.join(target).with_display_path(path.display_path()),
             None => path,
         }
     }
 
     /// The path of a directory without symbolic links.
-    pub(crate) fn real_path(&self, dir: &Pinned) -> io::Result<PathBuf> {
+    pub(crate) fn real_path(&self, dir: &PinnedPath) -> io::Result<PathBuf> {
         let (root, path) = (fs::read_link(&self.root)?, fs::read_link(dir)?);
         Ok(Path::new("/").join(path.strip_prefix(root).unwrap_or(&path)))
     }
 
-    pub(crate) fn resolve(&self, dir: &Path) -> Result<Resolved, Status> {
+    pub(crate) fn resolve(&self, dir: &Path) -> Result<ResolvedDir, Status> {
         let absolute = path::absolute(dir).at(dir)?;
         let (existing, rest) = self.nearest(&absolute).at(dir)?;
         let path = self.real_path(&existing).at(dir)?.join(rest);
@@ -146,10 +150,12 @@ impl Host {
         let is_empty = existing.read_dir().at(dir)?.next().is_none();
         let may_be_mount_point = is_empty && !existing.is_mount_point().at(dir)?;
         let file_system = fstatvfs(existing.dir()).at(dir)?.f_fsid;
-        let plain_dirs = path.ancestors().take_while(|dir| *dir != mount.point).map(Path::to_owned);
-        let plain_dirs = self.is_outside.then(|| plain_dirs.collect());
-        Ok(Resolved {
-            location: Location { path_on_disk, file_system, plain_dirs },
+        let dirs_below_mount_point =
+            path.ancestors().take_while(|dir| *dir != mount.point).map(Path::to_owned);
+        let dirs_below_mount_point =
+            self.sees_node_mounts.then(|| dirs_below_mount_point.collect());
+        Ok(ResolvedDir {
+            location: DirLocation { path_on_disk, file_system, dirs_below_mount_point },
             mount,
             may_be_mount_point,
             existing: (existing, rest.to_owned()),
@@ -158,7 +164,7 @@ impl Host {
 
     /// A mount point that `/etc/fstab` lists for a directory, and that has no disk now. Lines above
     /// the mount that holds the directory do not count.
-    pub(crate) fn late_mount(&self, dir: &Path) -> Option<PathBuf> {
+    pub(crate) fn unmounted_fstab_entry(&self, dir: &Path) -> Option<PathBuf> {
         let text = io::read_to_string(self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?);
         let points = Vec::from_iter(fstab::mount_points(&text.ok()?));
         let is_plain =
@@ -169,10 +175,10 @@ impl Host {
         candidates.find(|dir| points.iter().any(|point| point == dir)).map(Path::to_owned)
     }
 
-    fn of(process: &Path, is_outside: bool) -> io::Result<Self> {
-        let root = Pinned::new(File::open(process.join("root"))?, Path::new("/"));
+    fn of(process: &Path, sees_node_mounts: bool) -> io::Result<Self> {
+        let root = PinnedPath::new(File::open(process.join("root"))?, Path::new("/"));
         let mount_table = Mutex::new(File::open(process.join("mountinfo"))?);
-        Ok(Self { root, is_outside, mount_table })
+        Ok(Self { root, sees_node_mounts, mount_table })
     }
 
     fn mounts(&self) -> io::Result<Mounts> {
@@ -184,7 +190,7 @@ impl Host {
 
     fn open(&self, path: &Path, flags: OFlags) -> io::Result<File> {
         let flags = flags | OFlags::CLOEXEC;
-        if !self.is_outside {
+        if !self.sees_node_mounts {
             return Ok(open(path, flags, Mode::empty())?.into());
         }
         loop {
@@ -197,7 +203,7 @@ impl Host {
     }
 
     /// The longest part of an absolute path that exists, and the rest.
-    fn nearest<'a>(&self, dir: &'a Path) -> io::Result<(Pinned, &'a Path)> {
+    fn nearest<'a>(&self, dir: &'a Path) -> io::Result<(PinnedPath, &'a Path)> {
         for part in dir.ancestors() {
             match self.open_dir(part) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -208,13 +214,13 @@ impl Host {
     }
 }
 
-impl Resolved {
+impl ResolvedDir {
     /// Creates the directory as a private one, and its parents with the usual mode.
-    pub(crate) fn create_dir(&self, shown: &Path) -> Result<Pinned, Status> {
+    pub(crate) fn create_dir(&self, shown: &Path) -> Result<PinnedPath, Status> {
         let (existing, rest) = &self.existing;
         fs::create_dir_all(existing.join(rest.parent().unwrap_or(rest))).at(shown)?;
         DirBuilder::new().recursive(true).mode(0o700).create(existing.join(rest)).at(shown)?;
-        Ok(Pinned::new(File::open(existing.join(rest)).at(shown)?, shown))
+        Ok(PinnedPath::new(File::open(existing.join(rest)).at(shown)?, shown))
     }
 }
 

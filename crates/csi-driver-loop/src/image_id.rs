@@ -6,19 +6,19 @@
 use tonic::Status;
 
 /// The pool in `--data-dir`.
-pub(crate) const DEFAULT: &str = "default";
+pub(crate) const DEFAULT_POOL: &str = "default";
 
 /// With a node of 63 bytes and the names that Kubernetes chooses, an ID has the 128 that CSI allows.
-const MAX_DISK: usize = 18;
+const MAX_DISK_ID_LENGTH: usize = 18;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Id<'a> {
+pub(crate) struct ImageId<'a> {
     /// None for what was created in the default pool.
     pub(crate) disk: Option<&'a str>,
     pub(crate) name: &'a str,
 }
 
-impl<'a> Id<'a> {
+impl<'a> ImageId<'a> {
     /// None if no image can have this ID. Fails for the ID of another node.
     pub(crate) fn parse(text: &'a str, node: &str) -> Result<Option<Self>, Status> {
         let Some(rest) = text.strip_prefix(node).and_then(|rest| rest.strip_prefix('/')) else {
@@ -27,11 +27,12 @@ impl<'a> Id<'a> {
             return Err(Status::resource_exhausted(format!("{text} is on node {other}")));
         };
         let (disk, name) = rest.split_once('/').map_or((None, rest), |it| (Some(it.0), it.1));
-        Ok((disk.is_none_or(is_disk) && is_file_name(name)).then_some(Self { disk, name }))
+        Ok((disk.is_none_or(is_disk_id) && is_valid_image_name(name))
+            .then_some(Self { disk, name }))
     }
 
     /// A volume has to be unstaged also if its node was renamed.
-    pub(crate) fn of_any_node(text: &'a str, node: &str) -> Option<Self> {
+    pub(crate) fn parse_for_any_node(text: &'a str, node: &str) -> Option<Self> {
         let other = |_| Self::parse(text, text.split('/').next().unwrap_or_default());
         Self::parse(text, node).or_else(other).ok()?
     }
@@ -45,15 +46,15 @@ impl<'a> Id<'a> {
 }
 
 /// The ID of a new disk. It begins with the name of its first pool, for people.
-pub(crate) fn new_disk(pool: &str) -> String {
+pub(crate) fn new_disk_id(pool: &str) -> String {
     format!("{pool:.9}-{:08x}", fastrand::u32(..))
 }
 
-pub(crate) fn is_disk(text: &str) -> bool {
-    text.len() <= MAX_DISK && is_label(text)
+pub(crate) fn is_disk_id(text: &str) -> bool {
+    text.len() <= MAX_DISK_ID_LENGTH && is_label(text)
 }
 
-pub(crate) fn is_file_name(name: &str) -> bool {
+pub(crate) fn is_valid_image_name(name: &str) -> bool {
     !name.starts_with('.') && !name.contains(['/', '\0']) && name.len() <= 200
 }
 
@@ -70,14 +71,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_other_nodes_are_refused_and_impossible_ones_are_unknown() {
+    fn parsing_fails_for_an_id_of_another_node_and_returns_none_for_a_malformed_id() {
         for text in ["node-10/pvc-1", "node-10/fast-1/pvc-1"] {
-            let error = Id::parse(text, "node-1").unwrap_err();
+            let error = ImageId::parse(text, "node-1").unwrap_err();
             assert_eq!(error.message(), format!("{text} is on node node-10"));
-            assert_eq!(Id::of_any_node(text, "node-1").unwrap().name, "pvc-1");
+            assert_eq!(ImageId::parse_for_any_node(text, "node-1").unwrap().name, "pvc-1");
         }
         for text in ["", "pvc-1", "node-1/../pvc-1", "node-1/a/b/c", "node-1/.a", "node-1//a"] {
-            assert_eq!(Id::parse(text, "node-1").unwrap(), None, "{text}");
+            assert_eq!(ImageId::parse(text, "node-1").unwrap(), None, "{text}");
         }
     }
 
@@ -85,21 +86,21 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn what_is_written_is_read(
+        fn a_formatted_id_fits_in_128_bytes_and_parses_to_the_same_value(
             node in "[a-z./-]{1,63}",
             pool in proptest::option::of("[a-z0-9-]{1,63}"),
             name in "[a-z][a-z0-9. -]{0,44}",
         ) {
-            let disk = pool.as_deref().map(new_disk);
-            let id = Id { disk: disk.as_deref(), name: &name };
+            let disk = pool.as_deref().map(new_disk_id);
+            let id = ImageId { disk: disk.as_deref(), name: &name };
             let text = id.on(&node);
             prop_assert!(text.len() <= 128);
-            prop_assert_eq!(Id::parse(&text, &node).unwrap(), Some(id));
+            prop_assert_eq!(ImageId::parse(&text, &node).unwrap(), Some(id));
         }
 
         #[test]
-        fn no_id_leaves_its_directory(rest in "(/|\\.|a|\0|ä){0,8}") {
-            if let Some(id) = Id::of_any_node(&format!("n/{rest}"), "n") {
+        fn a_parsed_image_name_never_contains_a_slash_or_starts_with_a_dot(rest in "(/|\\.|a|\0|ä){0,8}") {
+            if let Some(id) = ImageId::parse_for_any_node(&format!("n/{rest}"), "n") {
                 prop_assert!(!id.name.contains(['/', '\0']) && !id.name.starts_with('.'));
             }
         }

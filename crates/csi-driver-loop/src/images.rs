@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use self::metadata::ImageMetadata;
-use crate::filesystem::FileSystem;
-use crate::host_mounts::{Host, Pinned};
-use crate::image_id::{Id, is_file_name};
+use crate::filesystem::FsType;
+use crate::host_mounts::{HostMounts, PinnedPath};
+use crate::image_id::{ImageId, is_valid_image_name};
 use crate::os_util::{is_absent, is_present};
 
 /// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
@@ -37,8 +37,8 @@ const MAX_METADATA: u64 = 64 << 10;
 /// How much is allocated at once on a disk that is nearly full.
 const PIECE: u64 = 8 << 20;
 
-pub(crate) const VOLUMES: &str = "volumes";
-pub(crate) const SNAPSHOTS: &str = "snapshots";
+pub(crate) const VOLUMES_DIR: &str = "volumes";
+pub(crate) const SNAPSHOTS_DIR: &str = "snapshots";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ImageKind {
@@ -56,20 +56,20 @@ pub(crate) enum ImageKind {
 ///
 /// Only the hidden ones are ever removed without a request. All else may be somebody's data, even if
 /// one of the two files is missing.
-pub(crate) struct Images {
-    pub(crate) dir: Pinned,
+pub(crate) struct ImageDir {
+    pub(crate) dir: PinnedPath,
     kind: ImageKind,
-    host: Arc<Host>,
+    host: Arc<HostMounts>,
     node: String,
     has_failed_sync: AtomicBool,
 }
 
 /// A volume or a snapshot.
 pub(crate) struct Image {
-    /// Unique in the cluster: see [`Id`].
+    /// Unique in the cluster: see [`ImageId`].
     pub(crate) id: String,
     pub(crate) name: String,
-    pub(crate) path: Pinned,
+    pub(crate) path: PinnedPath,
     pub(crate) size: u64,
     /// Bytes that take no space on the disk.
     pub(crate) holes: u64,
@@ -80,7 +80,7 @@ pub(crate) struct Image {
 
 /// An image as far as it can be read.
 #[derive(Default, PartialEq)]
-pub(crate) struct Entry {
+pub(crate) struct ImageEntry {
     pub(crate) name: String,
     pub(crate) inode: u64,
     pub(crate) size: u64,
@@ -121,8 +121,8 @@ impl ImageKind {
 
     pub(crate) fn dir(self) -> &'static str {
         match self {
-            Self::Volume => VOLUMES,
-            Self::Snapshot => SNAPSHOTS,
+            Self::Volume => VOLUMES_DIR,
+            Self::Snapshot => SNAPSHOTS_DIR,
         }
     }
 
@@ -131,24 +131,24 @@ impl ImageKind {
         format!("{}/{name}", self.dir())
     }
 
-    pub(crate) fn of_key(key: &str) -> Option<(Self, &str)> {
+    pub(crate) fn parse_record_key(key: &str) -> Option<(Self, &str)> {
         let (dir, name) = key.split_once('/')?;
         Some((Self::ALL.into_iter().find(|kind| kind.dir() == dir)?, name))
     }
 }
 
-impl Images {
+impl ImageDir {
     /// Opens the directory in a pool, if it exists.
     pub(crate) fn open(
-        host: &Arc<Host>,
-        pool: &Pinned,
+        host: &Arc<HostMounts>,
+        pool: &PinnedPath,
         kind: ImageKind,
         node: &str,
     ) -> Result<Option<Self>, Status> {
         let path = host.follow(pool.join(kind.dir()));
         let dir = match File::open(path.join(".")) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            dir => Pinned::new(dir.at(path.shown())?, path.shown()),
+            dir => PinnedPath::new(dir.at(path.display_path())?, path.display_path()),
         };
         let (host, node) = (Arc::clone(host), node.to_owned());
         Ok(Some(Self { dir, kind, host, node, has_failed_sync: AtomicBool::new(false) }))
@@ -156,8 +156,8 @@ impl Images {
 
     /// Creates the directory in a pool if necessary, and opens it.
     pub(crate) fn prepare(
-        host: &Arc<Host>,
-        pool: &Pinned,
+        host: &Arc<HostMounts>,
+        pool: &PinnedPath,
         kind: ImageKind,
         node: &str,
     ) -> Result<Self, Status> {
@@ -165,15 +165,15 @@ impl Images {
             return Ok(images);
         }
         let dir = pool.join(kind.dir());
-        DirBuilder::new().mode(0o700).create(&dir).at(dir.shown())?;
+        DirBuilder::new().mode(0o700).create(&dir).at(dir.display_path())?;
         let deleted = || Status::unavailable(format!("{dir} has just been deleted"));
         Self::open(host, pool, kind, node)?.ok_or_else(deleted)
     }
 
     /// Whether this is still the directory that a pool has.
-    pub(crate) fn is_in(&self, pool: &Pinned) -> Result<bool, Status> {
+    pub(crate) fn is_in(&self, pool: &PinnedPath) -> Result<bool, Status> {
         let now = Self::open(&self.host, pool, self.kind, "")?;
-        now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.shown()))
+        now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.display_path()))
     }
 
     /// Whether the kernel's cache may show a creation or deletion that has not reached the disk.
@@ -183,12 +183,12 @@ impl Images {
 
     /// Whether it has no file, not even an unfinished image.
     pub(crate) fn is_empty(&self) -> Result<bool, Status> {
-        Ok(self.dir.read_dir().at(self.dir.shown())?.next().is_none())
+        Ok(self.dir.read_dir().at(self.dir.display_path())?.next().is_none())
     }
 
     /// When a file was last added or removed.
     pub(crate) fn modified(&self) -> Result<SystemTime, Status> {
-        self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.shown())
+        self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.display_path())
     }
 
     /// Whether the crash of an earlier version may have interrupted a copy. These made the metadata file
@@ -244,7 +244,7 @@ impl Images {
         match extension {
             // It was complete when the image got its name.
             "json.new" if exists(&image)? && !exists(&json)? => {
-                fs::rename(&path, json).at(path.shown())
+                fs::rename(&path, json).at(path.display_path())
             }
             "img.deleted" if !exists(&image)? => remove(&json).and_then(|()| remove(&path)),
             _ => remove(&path),
@@ -253,7 +253,7 @@ impl Images {
 
     /// The image with this name, if there is one.
     pub(crate) fn get(&self, name: &str) -> Result<Option<Image>, Status> {
-        if !is_file_name(name) {
+        if !is_valid_image_name(name) {
             return Ok(None);
         }
         let (json, path) = (self.file(name, "json"), self.path(name));
@@ -275,10 +275,10 @@ impl Images {
                 return Ok(None);
             }
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(self.missing(name)),
-            file => file.at(path.shown())?,
+            file => file.at(path.display_path())?,
         };
         Ok(Some(Image {
-            id: Id { disk: metadata.disk.as_deref(), name }.on(&self.node),
+            id: ImageId { disk: metadata.disk.as_deref(), name }.on(&self.node),
             name: name.to_owned(),
             path,
             // Images of version 0.1 may end in the middle of a sector.
@@ -299,15 +299,15 @@ impl Images {
     }
 
     /// The image with this name, also if its metadata file is damaged or missing.
-    pub(crate) fn entry(&self, name: &str) -> Result<Option<Entry>, Status> {
+    pub(crate) fn entry(&self, name: &str) -> Result<Option<ImageEntry>, Status> {
         let path = self.path(name);
         let file = match fs::metadata(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.at(path.shown())?,
+            file => file.at(path.display_path())?,
         };
         // One metadata file that cannot be read must not stop the pool.
         let (metadata, metadata_bytes) = self.read_metadata(name).ok().flatten().unzip();
-        Ok(Some(Entry {
+        Ok(Some(ImageEntry {
             name: name.to_owned(),
             size: file.len().next_multiple_of(SIZE_UNIT),
             inode: file.ino(),
@@ -319,16 +319,16 @@ impl Images {
     }
 
     /// The same, also if the inode of the image is damaged. That must not stop the other volumes.
-    pub(crate) fn entry_or_damaged(&self, name: &str) -> Option<Entry> {
+    pub(crate) fn entry_or_damaged(&self, name: &str) -> Option<ImageEntry> {
         self.entry(name)
-            .unwrap_or_else(|_| Some(Entry { name: name.to_owned(), ..Entry::default() }))
+            .unwrap_or_else(|_| Some(ImageEntry { name: name.to_owned(), ..ImageEntry::default() }))
     }
 
     /// All images that are whole, sorted by name.
     pub(crate) fn list(&self) -> Result<Vec<Image>, Status> {
         let mut images = Vec::new();
         for file in self.files()? {
-            let name = file.strip_suffix(".json").filter(|name| is_file_name(name));
+            let name = file.strip_suffix(".json").filter(|name| is_valid_image_name(name));
             match name.map_or(Ok(None), |name| self.get(name)) {
                 Ok(image) => images.extend(image),
                 Err(error) => {
@@ -345,18 +345,18 @@ impl Images {
         &self,
         name: &str,
         mut metadata: ImageMetadata,
-        fill: impl FnOnce(&File, &Pinned, &mut ImageMetadata) -> Result<(), Status>,
+        fill: impl FnOnce(&File, &PinnedPath, &mut ImageMetadata) -> Result<(), Status>,
     ) -> Result<Image, Status> {
         let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
         let write = || {
             let file = self.begin(name)?;
             fill(&file, &new_image, &mut metadata)?;
-            file.sync_all().at(new_image.shown())?;
+            file.sync_all().at(new_image.display_path())?;
             self.write_metadata(name, &metadata)?;
             // A crash between the two is made good at the next start.
             let image = self.file(name, "img");
             rename_new(&new_image, &image)?;
-            fs::rename(&new_json, self.file(name, "json")).at(new_json.shown())?;
+            fs::rename(&new_json, self.file(name, "json")).at(new_json.display_path())?;
             self.sync()
         };
         if let Err(error) = write() {
@@ -371,11 +371,11 @@ impl Images {
     pub(crate) fn with_sample<T>(
         &self,
         name: &str,
-        fs: FileSystem,
-        function: impl FnOnce(&Pinned) -> Result<T, Status>,
+        fs: FsType,
+        function: impl FnOnce(&PinnedPath) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let (path, size) = (self.hidden(name, "img.new"), fs.min_size());
-        let made = self.begin(name).and_then(|file| file.set_len(size).at(path.shown()));
+        let made = self.begin(name).and_then(|file| file.set_len(size).at(path.display_path()));
         let result = made.and_then(|()| fs.make(&path, size, true)).and_then(|()| function(&path));
         self.abandon(name);
         result
@@ -385,7 +385,7 @@ impl Images {
     pub(crate) fn update(&self, image: &Image) -> Result<(), Status> {
         let new_json = self.hidden(&image.name, "json.new");
         self.write_metadata(&image.name, &image.metadata).inspect_err(|_| _ = remove(&new_json))?;
-        fs::rename(&new_json, self.file(&image.name, "json")).at(new_json.shown())?;
+        fs::rename(&new_json, self.file(&image.name, "json")).at(new_json.display_path())?;
         self.sync()
     }
 
@@ -407,7 +407,7 @@ impl Images {
         let (path, deleted) = (self.file(name, "img"), self.hidden(name, "img.deleted"));
         match fs::rename(&path, &deleted) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(error).at(path.shown());
+                return Err(error).at(path.display_path());
             }
             _ => remove(&self.file(name, "json"))?,
         }
@@ -418,10 +418,10 @@ impl Images {
     /// The name and inode number of each image, also of damaged images.
     pub(crate) fn names(&self) -> Result<BTreeMap<String, u64>, Status> {
         let mut names = BTreeMap::new();
-        for file in fs::read_dir(&self.dir).at(self.dir.shown())? {
-            let file = file.at(self.dir.shown())?;
+        for file in fs::read_dir(&self.dir).at(self.dir.display_path())? {
+            let file = file.at(self.dir.display_path())?;
             if let Some(name) = file.file_name().to_string_lossy().strip_suffix(".img")
-                && is_file_name(name)
+                && is_valid_image_name(name)
             {
                 names.insert(name.to_owned(), file.ino());
             }
@@ -430,12 +430,12 @@ impl Images {
     }
 
     /// The file of an image. It may be missing.
-    pub(crate) fn path(&self, name: &str) -> Pinned {
+    pub(crate) fn path(&self, name: &str) -> PinnedPath {
         self.follow(format!("{name}.img"))
     }
 
     /// A file in the directory, which may be a symbolic link.
-    pub(crate) fn follow(&self, file: impl AsRef<Path>) -> Pinned {
+    pub(crate) fn follow(&self, file: impl AsRef<Path>) -> PinnedPath {
         self.host.follow(self.dir.join(file))
     }
 
@@ -447,10 +447,13 @@ impl Images {
         let (path, mut text) = (self.follow(format!("{name}.json")), Vec::with_capacity(1024));
         let file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.at(path.shown())?,
+            file => file.at(path.display_path())?,
         };
-        (&file).take(MAX_METADATA).read_to_end(&mut text).at(path.shown())?;
-        Ok(Some((serde_json::from_slice(&text), file.metadata().at(path.shown())?.blocks() * 512)))
+        (&file).take(MAX_METADATA).read_to_end(&mut text).at(path.display_path())?;
+        Ok(Some((
+            serde_json::from_slice(&text),
+            file.metadata().at(path.display_path())?.blocks() * 512,
+        )))
     }
 
     /// Makes the two files of an unfinished image.
@@ -471,34 +474,36 @@ impl Images {
     fn write_metadata(&self, name: &str, metadata: &ImageMetadata) -> Result<(), Status> {
         let path = self.hidden(name, "json.new");
         let file = create_private(&path)?;
-        (&file).write_all(&serde_json::to_vec(metadata).at(path.shown())?).at(path.shown())?;
-        file.sync_all().at(path.shown())
+        (&file)
+            .write_all(&serde_json::to_vec(metadata).at(path.display_path())?)
+            .at(path.display_path())?;
+        file.sync_all().at(path.display_path())
     }
 
-    fn file(&self, name: &str, extension: &str) -> Pinned {
+    fn file(&self, name: &str, extension: &str) -> PinnedPath {
         self.dir.join(format!("{name}.{extension}"))
     }
 
     /// No image has a name that starts with a dot.
-    fn hidden(&self, name: &str, extension: &str) -> Pinned {
+    fn hidden(&self, name: &str, extension: &str) -> PinnedPath {
         self.dir.join(format!(".{name}.{extension}"))
     }
 
     fn files(&self) -> Result<Vec<String>, Status> {
-        let files = fs::read_dir(&self.dir).at(self.dir.shown())?;
+        let files = fs::read_dir(&self.dir).at(self.dir.display_path())?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
-        names.collect::<io::Result<_>>().at(self.dir.shown())
+        names.collect::<io::Result<_>>().at(self.dir.display_path())
     }
 
     /// Makes sure that a crash of the machine does not undo renamed and removed files.
     fn sync(&self) -> Result<(), Status> {
-        let synced = self.dir.dir().sync_all().at(self.dir.shown());
+        let synced = self.dir.dir().sync_all().at(self.dir.display_path());
         self.has_failed_sync.fetch_or(synced.is_err(), Ordering::SeqCst);
         synced
     }
 }
 
-impl Entry {
+impl ImageEntry {
     /// Its state while it is not attached.
     pub(crate) fn state(&self) -> ImageState {
         if self.metadata.as_ref().is_some_and(|metadata| metadata.min_size <= Some(self.size)) {
@@ -512,13 +517,13 @@ impl Entry {
 impl Image {
     /// Makes the image larger. A loop device does not see it yet.
     pub(crate) fn grow(&mut self, size: u64) -> Result<(), Status> {
-        let file = File::options().write(true).open(&self.path).at(self.path.shown())?;
+        let file = File::options().write(true).open(&self.path).at(self.path.display_path())?;
         if let Err(error) = extend(&file, size, self.metadata.thin) {
             // Frees the blocks that were allocated beyond the end of the file.
-            file.metadata().and_then(|now| file.set_len(now.len())).at(self.path.shown())?;
-            return Err(error).at(self.path.shown());
+            file.metadata().and_then(|now| file.set_len(now.len())).at(self.path.display_path())?;
+            return Err(error).at(self.path.display_path());
         }
-        file.sync_all().at(self.path.shown())?;
+        file.sync_all().at(self.path.display_path())?;
         self.size = size;
         Ok(())
     }
@@ -526,16 +531,16 @@ impl Image {
     /// Gives an image that ends in the middle of a sector the size that is reported for it.
     pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
         let file = File::options().write(true).open(&self.path);
-        file.and_then(|file| extend(&file, self.size, true)).at(self.path.shown())
+        file.and_then(|file| extend(&file, self.size, true)).at(self.path.display_path())
     }
 
     /// Takes the space again that a hole has freed or a restored backup has left out, and fills the
     /// last sector. If that is more than `available`, the space stays free for the rest of the node.
-    pub(crate) fn take_space(&self, available: u64) -> Result<(), Status> {
+    pub(crate) fn reallocate_holes(&self, available: u64) -> Result<(), Status> {
         let is_needed = !self.metadata.thin && self.holes > 0;
         let fits = self.holes <= available;
-        let file = File::options().write(true).open(&self.path).at(self.path.shown())?;
-        extend(&file, self.size, !is_needed || !fits).at(self.path.shown())?;
+        let file = File::options().write(true).open(&self.path).at(self.path.display_path())?;
+        extend(&file, self.size, !is_needed || !fits).at(self.path.display_path())?;
         if is_needed && !fits {
             let Self { holes, id, .. } = self;
             let reason = format!("{id} needs {holes} more bytes, but only {available} are free");
@@ -573,19 +578,25 @@ fn hidden(file: &str) -> Option<(&str, &str)> {
 }
 
 pub(crate) fn check_name(name: &str) -> Result<(), Status> {
-    if is_file_name(name) {
+    if is_valid_image_name(name) {
         return Ok(());
     }
     let expected = "at most 200 bytes without '/', and no '.' at the start";
     Err(Status::invalid_argument(format!("invalid name {name:?}: expected {expected}")))
 }
 
-fn create_private(path: &Pinned) -> Result<File, Status> {
-    File::options().write(true).create(true).truncate(true).mode(0o600).open(path).at(path.shown())
+fn create_private(path: &PinnedPath) -> Result<File, Status> {
+    File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
+        .at(path.display_path())
 }
 
 /// A read-only disk keeps its modes.
-fn make_private(path: &Pinned) {
+fn make_private(path: &PinnedPath) {
     let mode = fs::metadata(path).map_or(0, |file| file.mode());
     if mode & 0o077 != 0
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & 0o7700))
@@ -595,23 +606,23 @@ fn make_private(path: &Pinned) {
     }
 }
 
-fn remove(path: &Pinned) -> Result<(), Status> {
+fn remove(path: &PinnedPath) -> Result<(), Status> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path.shown()),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path.display_path()),
         _ => Ok(()),
     }
 }
 
-fn exists(path: &Pinned) -> Result<bool, Status> {
-    path.try_exists().at(path.shown())
+fn exists(path: &PinnedPath) -> Result<bool, Status> {
+    path.try_exists().at(path.display_path())
 }
 
 /// Renames a file, unless the new name is taken.
-fn rename_new(from: &Pinned, to: &Pinned) -> Result<(), Status> {
+fn rename_new(from: &PinnedPath, to: &PinnedPath) -> Result<(), Status> {
     match renameat_with(CWD, &**from, CWD, &**to, RenameFlags::NOREPLACE) {
         // Not every file system can do that, such as ZFS before 2.2.
-        Err(Errno::INVAL) if !exists(to)? => fs::rename(from, to).at(to.shown()),
-        result => result.at(to.shown()),
+        Err(Errno::INVAL) if !exists(to)? => fs::rename(from, to).at(to.display_path()),
+        result => result.at(to.display_path()),
     }
 }
 

@@ -13,18 +13,18 @@ use csi_controllers::{ClusterObject, find_cluster, inventory, log_in};
 use serde::Serialize;
 use tonic::Status;
 
-use crate::disk_check::inspector::{DriverArgs, Survey, TIME_LIMIT};
-use crate::disk_check::observation::Observation;
+use crate::disk_check::inspector::{COMMAND_TIMEOUT, DiskInspector, DriverArgs};
+use crate::disk_check::observation::DiskObservation;
 use crate::disk_check::probe::read_from_disk;
 use crate::disk_check::records::KnownDisk;
-use crate::filesystem::FileSystem;
-use crate::host_mounts::{Host, Pinned};
-use crate::image_id::{DEFAULT, Id, is_disk};
-use crate::images::{ImageKind, Images};
-use crate::loop_device::Devices;
+use crate::filesystem::FsType;
+use crate::host_mounts::{HostMounts, PinnedPath};
+use crate::image_id::{DEFAULT_POOL, ImageId, is_disk_id};
+use crate::images::{ImageDir, ImageKind};
+use crate::loop_device::AttachedDevices;
 use crate::os_util::{absolute, is_present};
-use crate::pool::{Health, State};
-use crate::pool_set::why_lost;
+use crate::pool::{PoolHealth, PoolState};
+use crate::pool_set::lost_disk_reason;
 use crate::pool_setting::PoolSetting;
 use crate::prompt::printable;
 
@@ -33,7 +33,7 @@ use crate::prompt::printable;
 /// In the driver's container, this command needs no flags. It changes nothing.
 #[derive(Parser)]
 #[command(name = "list", after_help = "Exits with 1 if a pool or the cluster cannot be read.")]
-pub(crate) struct List {
+pub(crate) struct ListCommand {
     #[command(flatten)]
     driver: DriverArgs,
     /// List this directory as the default pool, instead of the driver's pools
@@ -53,17 +53,17 @@ pub(crate) struct List {
     kubeconfig: Option<PathBuf>,
     /// Print the result in this format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Format {
+enum OutputFormat {
     Text,
     Json,
 }
 
 #[derive(Serialize)]
-struct Row {
+struct ImageRow {
     id: String,
     pool: String,
     /// `volume` or `snapshot`
@@ -75,7 +75,7 @@ struct Row {
     in_use: Option<bool>,
     damaged: bool,
     /// None for a raw block volume, and if the image is damaged.
-    fs: Option<FileSystem>,
+    fs: Option<FsType>,
     thin: bool,
     /// Whether the volume was created for ReadWriteOncePod.
     single_pod: bool,
@@ -108,7 +108,7 @@ struct MissingDisk {
 
 #[derive(Default, Serialize)]
 struct Listing {
-    images: Vec<Row>,
+    images: Vec<ImageRow>,
     problems: Vec<String>,
     node: String,
     missing_disks: Vec<MissingDisk>,
@@ -117,21 +117,22 @@ struct Listing {
 }
 
 /// What a pool's directory has.
-enum Contents {
+enum PoolContents {
     /// With the ID of the disk.
-    Images(Option<String>, Vec<Row>),
+    Images(Option<String>, Vec<ImageRow>),
     /// This node does not have the pool. With the reason.
     Nothing(String),
     /// With the reason, and whether the directory or an unknown disk may have images.
     Refused(String, bool),
 }
 
-impl List {
+impl ListCommand {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (survey, endpoint) = (self.driver.survey()?, &self.driver.endpoint);
         let (node, mut recorded) = survey.pools();
-        let default =
-            self.data_dir.map(|dir| PoolSetting { name: DEFAULT.to_owned(), dir: absolute(dir) });
+        let default = self
+            .data_dir
+            .map(|dir| PoolSetting { name: DEFAULT_POOL.to_owned(), dir: absolute(dir) });
         let mut pools = Vec::from_iter(default.into_iter().chain(self.pool));
         let is_complete = self.all || pools.is_empty();
         recorded
@@ -149,8 +150,8 @@ impl List {
             listing.problems.push(format!("cannot query the cluster: {error}"));
         }
         let text = match self.output {
-            Format::Text => table(&listing.images),
-            Format::Json => serde_json::to_string_pretty(&listing)? + "\n",
+            OutputFormat::Text => table(&listing.images),
+            OutputFormat::Json => serde_json::to_string_pretty(&listing)? + "\n",
         };
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
@@ -163,28 +164,36 @@ impl List {
 
 impl Listing {
     /// `is_complete` says whether these are all pools of the node.
-    fn read(survey: &Survey, node: String, pools: &[PoolSetting], is_complete: bool) -> Self {
+    fn read(
+        survey: &DiskInspector,
+        node: String,
+        pools: &[PoolSetting],
+        is_complete: bool,
+    ) -> Self {
         let mut listing = Self { node, ..Self::default() };
         let (mut absent, mut reasons) = (survey.records.all(), HashMap::new());
         absent.retain(|(_, record)| record.has_images && is_complete);
         for pool in pools {
             let (host, node) = (Arc::clone(&survey.host), listing.node.clone());
-            let contents = survey
-                .with_pool(pool, move |observed, dir| Contents::read(&host, observed, dir, &node));
-            match contents.unwrap_or_else(|error| Contents::Refused(error.message().into(), true)) {
-                Contents::Images(disk, rows) => {
-                    absent.retain(|(id, record)| match is_disk(id) {
+            let contents = survey.with_pool(pool, move |observed, dir| {
+                PoolContents::read(&host, observed, dir, &node)
+            });
+            match contents
+                .unwrap_or_else(|error| PoolContents::Refused(error.message().into(), true))
+            {
+                PoolContents::Images(disk, rows) => {
+                    absent.retain(|(id, record)| match is_disk_id(id) {
                         true => disk.as_ref() != Some(id),
                         false => record.dir != pool.dir,
                     });
                     listing.images.extend(rows);
                 }
-                Contents::Nothing(reason) => {
+                PoolContents::Nothing(reason) => {
                     listing
                         .problems
                         .extend((!is_complete).then(|| format!("pool {}: {reason}", pool.name)));
                 }
-                Contents::Refused(reason, may_have_images) => {
+                PoolContents::Refused(reason, may_have_images) => {
                     listing.problems.push(format!("pool {}: {reason}", pool.name));
                     listing.unreadable_pools.extend(may_have_images.then(|| pool.name.clone()));
                     reasons.insert(&pool.dir, reason);
@@ -193,8 +202,8 @@ impl Listing {
         }
         for recorded in &absent {
             let reason = reasons.get(&recorded.1.dir).cloned().unwrap_or_else(|| {
-                listing.problems.push(why_lost(recorded));
-                why_lost(recorded)
+                listing.problems.push(lost_disk_reason(recorded));
+                lost_disk_reason(recorded)
             });
             listing.missing_disks.push(MissingDisk::new(recorded, reason, &listing.node));
         }
@@ -205,13 +214,14 @@ impl Listing {
 impl MissingDisk {
     /// A record does not say which form of ID each image has, so both forms are listed if it has both.
     fn new((id, record): &KnownDisk, reason: String, node: &str) -> Self {
-        let disks = [is_disk(id).then_some(Some(&**id)), record.has_plain_ids.then_some(None)];
-        let ids =
-            |(_, name)| disks.into_iter().flatten().map(move |disk| Id { disk, name }.on(node));
+        let disks = [is_disk_id(id).then_some(Some(&**id)), record.has_plain_ids.then_some(None)];
+        let ids = |(_, name)| {
+            disks.into_iter().flatten().map(move |disk| ImageId { disk, name }.on(node))
+        };
         let images = record.images.as_ref().map(|_| {
             record
                 .all_images()
-                .filter_map(|(key, _)| ImageKind::of_key(key))
+                .filter_map(|(key, _)| ImageKind::parse_record_key(key))
                 .flat_map(ids)
                 .collect()
         });
@@ -219,18 +229,19 @@ impl MissingDisk {
     }
 }
 
-impl Contents {
+impl PoolContents {
     fn read(
-        host: &Arc<Host>,
-        observed: Observation,
-        dir: Option<Pinned>,
+        host: &Arc<HostMounts>,
+        observed: DiskObservation,
+        dir: Option<PinnedPath>,
         node: &str,
     ) -> Result<Self, Status> {
-        if let Some(Health { state, reason, .. }) = Health::of(&observed) {
-            if state == State::Absent {
+        if let Some(PoolHealth { state, reason, .. }) = PoolHealth::of(&observed) {
+            if state == PoolState::Absent {
                 return Ok(Self::Nothing(reason));
             }
-            let is_new = state == State::Missing && observed.records_of_dir().next().is_none();
+            let is_new =
+                state == PoolState::Missing && observed.disks_recorded_for_dir().next().is_none();
             return Ok(Self::Refused(reason, is_new || !observed.is_empty()));
         }
         let Some(dir) = dir else {
@@ -239,7 +250,7 @@ impl Contents {
         read_from_disk(&dir)?;
         let mut all = Vec::new();
         for kind in ImageKind::ALL {
-            if let Some(images) = Images::open(host, &dir, kind, node)? {
+            if let Some(images) = ImageDir::open(host, &dir, kind, node)? {
                 all.extend(rows(&images, kind, &observed.pool.name, node)?);
             }
         }
@@ -247,8 +258,13 @@ impl Contents {
     }
 }
 
-fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<Row>, Status> {
-    let (devices, mut rows) = (Devices::read(), Vec::new());
+fn rows(
+    images: &ImageDir,
+    kind: ImageKind,
+    pool: &str,
+    node: &str,
+) -> Result<Vec<ImageRow>, Status> {
+    let (devices, mut rows) = (AttachedDevices::read(), Vec::new());
     let kind = if kind == ImageKind::Volume { "volume" } else { "snapshot" };
     for name in images.names()?.into_keys() {
         if let Some(entry) = images.entry_or_damaged(&name) {
@@ -257,8 +273,8 @@ fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<
             let disk = metadata.and_then(|metadata| metadata.disk.as_deref());
             let age =
                 metadata.and_then(|metadata| metadata.created?.duration_since(UNIX_EPOCH).ok());
-            rows.push(Row {
-                id: Id { disk, name: &entry.name }.on(node),
+            rows.push(ImageRow {
+                id: ImageId { disk, name: &entry.name }.on(node),
                 pool: pool.to_owned(),
                 kind,
                 file: path.to_string(),
@@ -283,8 +299,8 @@ fn rows(images: &Images, kind: ImageKind, pool: &str, node: &str) -> Result<Vec<
     Ok(rows)
 }
 
-async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [Row]) -> anyhow::Result<()> {
-    let client = log_in(find_cluster(kubeconfig, None)?, TIME_LIMIT).await?;
+async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [ImageRow]) -> anyhow::Result<()> {
+    let client = log_in(find_cluster(kubeconfig, None)?, COMMAND_TIMEOUT).await?;
     let key = |is_snapshot: bool, id: &str| (is_snapshot, id.rsplit('/').next().map(str::to_owned));
     let keys = rows.iter().map(|row| key(row.kind == "snapshot", &row.id));
     let mut objects: HashMap<_, Vec<ClusterObject>> = keys.map(|key| (key, Vec::new())).collect();
@@ -306,9 +322,9 @@ async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [Row]) -> anyhow::Res
     Ok(())
 }
 
-fn table(rows: &[Row]) -> String {
+fn table(rows: &[ImageRow]) -> String {
     let head = ["ID", "POOL", "KIND", "SIZE", "ON DISK", "IN USE", "CLAIM", "CLUSTER"];
-    let cells = |row: &Row| {
+    let cells = |row: &ImageRow| {
         let cluster = match (row.known, &row.known_as) {
             (None, _) => "?".to_owned(),
             (_, Some(other)) => format!("known as {other}"),
@@ -351,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_short() {
+    fn sizes_are_formatted_with_a_binary_unit_and_at_most_one_decimal() {
         let sizes = [0, 4096, 100 << 20, 3 << 29, 2000 << 40].map(size);
         assert_eq!(sizes, ["0", "4Ki", "100Mi", "1.5Gi", "2000Ti"]);
     }

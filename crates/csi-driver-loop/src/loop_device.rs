@@ -21,8 +21,8 @@ use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::io::Errno;
 use tonic::Status;
 
-pub(crate) use self::ioctls::Settings;
-use crate::host_mounts::Pinned;
+pub(crate) use self::ioctls::LoopSettings;
+use crate::host_mounts::PinnedPath;
 use crate::os_util::{mounts, read_direct};
 
 /// Device number of loop devices in the kernel.
@@ -37,21 +37,21 @@ type FileId = (u64, u64);
 /// One use of a device. The kernel makes a new directory in sysfs for each, with a new inode number.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Attachment {
-    pub(crate) device: Device,
+    pub(crate) device: LoopDevice,
     inode: u64,
 }
 
 /// A loop device, by the number in its name.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) struct Device(pub(crate) u32);
+pub(crate) struct LoopDevice(pub(crate) u32);
 
 /// The loop devices of the node, with the names of their files.
-pub(crate) struct Devices(Vec<(Attachment, Vec<u8>)>);
+pub(crate) struct AttachedDevices(Vec<(Attachment, Vec<u8>)>);
 
-impl Devices {
+impl AttachedDevices {
     /// `losetup --list` would ask each file, and hang with one on a server that does not respond.
     pub(crate) fn read() -> Self {
-        let read = |device: Device| {
+        let read = |device: LoopDevice| {
             let attachment = device.attachment()?;
             let path = fs::read(device.sysfs("loop/backing_file")).ok()?;
             let path = path.strip_suffix(b"\n")?;
@@ -59,13 +59,13 @@ impl Devices {
             let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
             Some((attachment, path.rsplit(|byte| *byte == b'/').next()?.to_vec()))
         };
-        Self(Device::all().filter_map(read).collect())
+        Self(LoopDevice::all().filter_map(read).collect())
     }
 
     /// The device of an image, if it is attached.
-    pub(crate) fn of(&self, image: &Pinned) -> Result<Option<Attachment>, Status> {
+    pub(crate) fn of(&self, image: &PinnedPath) -> Result<Option<Attachment>, Status> {
         let Some(file) = file_id(image)? else { return Ok(None) };
-        let name = real_name(image)?;
+        let name = backing_file_name(image)?;
         for &(attachment, _) in self.0.iter().filter(|(_, other)| other == name.as_bytes()) {
             let backing_file = attachment.device.backing_file();
             // It may have been detached meanwhile.
@@ -90,10 +90,10 @@ impl Devices {
 
 impl Attachment {
     /// The device of an image, if it is attached.
-    pub(crate) fn of(image: &Pinned) -> Result<Option<Self>, Status> {
+    pub(crate) fn of(image: &PinnedPath) -> Result<Option<Self>, Status> {
         match last_seen(image)? {
             Some(attachment) if attachment.is_current() => Ok(Some(attachment)),
-            _ => Devices::read().of(image),
+            _ => AttachedDevices::read().of(image),
         }
     }
 
@@ -108,7 +108,7 @@ impl Attachment {
 
     /// Detaches a device whose image cannot be reached.
     pub(crate) fn release(self) -> Result<(), Status> {
-        if self.is_current() && !self.device.is_temporary() {
+        if self.is_current() && !self.device.is_autoclear() {
             self.device.detach()?;
         }
         discard::restore(self.device);
@@ -116,13 +116,13 @@ impl Attachment {
     }
 
     /// Whether it is read-only, and this process has not seen it. It may show a backup of an image.
-    pub(crate) fn is_foreign_reader(self) -> bool {
+    pub(crate) fn is_unrelated_read_only(self) -> bool {
         self.device.read("ro").as_deref() == Some("1")
             && SEEN.lock().values().all(|seen| *seen != self)
     }
 }
 
-impl Device {
+impl LoopDevice {
     /// All devices, also free ones.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let disks = fs::read_dir("/sys/block").into_iter().flatten().flatten();
@@ -130,13 +130,16 @@ impl Device {
     }
 
     /// The device of an image, if it is attached.
-    pub(crate) fn of(image: &Pinned) -> Result<Option<Self>, Status> {
+    pub(crate) fn of(image: &PinnedPath) -> Result<Option<Self>, Status> {
         Ok(Attachment::of(image)?.map(|attachment| attachment.device))
     }
 
     /// Attaches an image, unless it is attached: two devices for one image would have two caches.
     /// The file keeps a temporary device from being detached.
-    pub(crate) fn attach(image: &Pinned, mut settings: Settings) -> Result<(Self, File), Status> {
+    pub(crate) fn attach(
+        image: &PinnedPath,
+        mut settings: LoopSettings,
+    ) -> Result<(Self, File), Status> {
         let open = |is_read_only: bool| File::options().read(true).write(!is_read_only).open(image);
         let file = match open(settings.is_read_only) {
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
@@ -145,7 +148,7 @@ impl Device {
             }
             file => file,
         };
-        let file = file.at(image.shown())?;
+        let file = file.at(image.display_path())?;
         if let Some(attachment @ Attachment { device, .. }) = Attachment::of(image)? {
             match File::open(device.path()) {
                 // The kernel has just detached it.
@@ -156,7 +159,7 @@ impl Device {
                 }
                 opened => {
                     let opened = opened.at(device.path())?;
-                    if settings.is_temporary && !device.is_temporary() {
+                    if settings.is_autoclear && !device.is_autoclear() {
                         device.detach()?;
                     }
                     return Ok((device, opened));
@@ -164,7 +167,8 @@ impl Device {
             }
         }
         let failed = |error: io::Error| Status::internal(format!("cannot attach {image}: {error}"));
-        let (device, opened) = ioctls::attach(&file, image.shown(), settings).map_err(failed)?;
+        let (device, opened) =
+            ioctls::attach(&file, image.display_path(), settings).map_err(failed)?;
         if let Some((file, attachment)) = file.metadata().ok().zip(device.attachment()) {
             SEEN.lock().insert((file.dev(), file.ino()), attachment);
         }
@@ -177,11 +181,11 @@ impl Device {
     }
 
     /// Detaches an image after its last use. Returns the device that it had, if that is known.
-    pub(crate) fn release(image: &Pinned) -> Result<Option<Self>, Status> {
+    pub(crate) fn release(image: &PinnedPath) -> Result<Option<Self>, Status> {
         let last = last_seen(image)?.map(|attachment| attachment.device);
         let Some(device) = Self::of(image)? else { return Ok(last) };
         // The kernel detaches a temporary device itself, and gives its number to the next image at once.
-        if !device.is_temporary() {
+        if !device.is_autoclear() {
             device.detach()?;
         }
         // Other programs open devices for a moment. Until it is detached, the volume cannot be deleted.
@@ -200,7 +204,7 @@ impl Device {
     }
 
     /// Whether the kernel detaches it after its last use, as for every volume that we mount.
-    pub(crate) fn is_temporary(self) -> bool {
+    pub(crate) fn is_autoclear(self) -> bool {
         self.read("loop/autoclear").is_none_or(|flag| flag == "1")
     }
 
@@ -247,9 +251,9 @@ impl Device {
 }
 
 /// The name by which a loop device knows an image, which may be a symbolic link.
-pub(crate) fn real_name(image: &Pinned) -> Result<OsString, Status> {
-    let file = Pinned::new(File::open(image).at(image.shown())?, image.shown());
-    Ok(fs::read_link(&file).at(image.shown())?.file_name().unwrap_or_default().to_owned())
+pub(crate) fn backing_file_name(image: &PinnedPath) -> Result<OsString, Status> {
+    let file = PinnedPath::new(File::open(image).at(image.display_path())?, image.display_path());
+    Ok(fs::read_link(&file).at(image.display_path())?.file_name().unwrap_or_default().to_owned())
 }
 
 /// Creates the files of loop devices where the node is a container, as with kind. There /dev does
@@ -262,20 +266,20 @@ pub(crate) fn create_device_files() {
         return;
     }
     for number in 0..1024 {
-        let (path, device) = (Device(number).path(), makedev(LOOP_MAJOR, number));
+        let (path, device) = (LoopDevice(number).path(), makedev(LOOP_MAJOR, number));
         // Fails if there is one.
         let _ = mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device);
     }
 }
 
-fn last_seen(image: &Pinned) -> Result<Option<Attachment>, Status> {
+fn last_seen(image: &PinnedPath) -> Result<Option<Attachment>, Status> {
     Ok(file_id(image)?.and_then(|file| SEEN.lock().get(&file).copied()))
 }
 
-fn file_id(image: &Pinned) -> Result<Option<FileId>, Status> {
+fn file_id(image: &PinnedPath) -> Result<Option<FileId>, Status> {
     match fs::metadata(image) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        file => file.map(|file| Some((file.dev(), file.ino()))).at(image.shown()),
+        file => file.map(|file| Some((file.dev(), file.ino()))).at(image.display_path()),
     }
 }
 
@@ -283,21 +287,21 @@ fn file_id(image: &Pinned) -> Result<Option<FileId>, Status> {
 mod tests {
     use super::*;
 
-    fn image() -> (tempfile::TempDir, Pinned) {
+    fn image() -> (tempfile::TempDir, PinnedPath) {
         let dir = tempfile::tempdir().unwrap();
-        let image = Pinned::new(File::open(&dir).unwrap(), dir.path()).join("test.img");
+        let image = PinnedPath::new(File::open(&dir).unwrap(), dir.path()).join("test.img");
         File::create(&image).unwrap().set_len(1 << 20).unwrap();
         (dir, image)
     }
 
-    fn attach(image: &Pinned) -> Device {
-        let settings = Settings { sector_size: 512, is_read_only: false, is_temporary: false };
-        Device::attach(image, settings).unwrap().0
+    fn attach(image: &PinnedPath) -> LoopDevice {
+        let settings = LoopSettings { sector_size: 512, is_read_only: false, is_autoclear: false };
+        LoopDevice::attach(image, settings).unwrap().0
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn others_may_look_at_a_device_that_is_released() {
+    fn release_detaches_a_device_that_another_program_briefly_has_open() {
         let (_folder, image) = image();
         let device = attach(&image);
         let user = fs::File::open(device.path()).unwrap();
@@ -305,23 +309,23 @@ mod tests {
             sleep(Duration::from_millis(50));
             drop(user);
         });
-        Device::release(&image).unwrap();
-        assert!(Device::of(&image).unwrap().is_none());
+        LoopDevice::release(&image).unwrap();
+        assert!(LoopDevice::of(&image).unwrap().is_none());
         looking.join().unwrap();
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn a_device_that_went_to_an_image_of_the_same_name_is_not_ours() {
+    fn a_device_reused_for_another_image_with_the_same_name_is_not_found_for_the_first_image() {
         let [(_first, image), (_second, other)] = [image(), image()];
         let device = attach(&image);
         let first = Attachment::of(&image).unwrap().unwrap();
         device.detach().unwrap();
-        while !device.is_free() && Device::of(&image).unwrap().is_some() {
+        while !device.is_free() && LoopDevice::of(&image).unwrap().is_some() {
             std::thread::yield_now();
         }
         let next = attach(&other);
-        let found = Device::of(&image).unwrap();
+        let found = LoopDevice::of(&image).unwrap();
         let is_readable = first.is_readable();
         next.detach().unwrap();
         assert!(found.is_none() && !is_readable);

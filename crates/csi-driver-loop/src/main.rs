@@ -60,18 +60,18 @@ use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
 
 use crate::disk_check::commands::DiskCommand;
-use crate::disk_check::records::Records;
-use crate::filesystem::FileSystem;
+use crate::disk_check::records::RecordStore;
+use crate::filesystem::FsType;
 use crate::host_mounts::HostArgs;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
-use crate::list::List;
-use crate::loop_device::{Device, create_device_files, discard};
-use crate::mount_options::TriedOptions;
-use crate::open_pool::Setup;
-use crate::os_util::check_kernel;
-use crate::pool_set::Pools;
+use crate::list::ListCommand;
+use crate::loop_device::{LoopDevice, create_device_files, discard};
+use crate::mount_options::MountOptionTester;
+use crate::open_pool::PoolContext;
+use crate::os_util::check_kernel_version;
+use crate::pool_set::PoolSet;
 use crate::pool_setting::PoolSetting;
-use crate::recovery::Recovery;
+use crate::recovery::RecoveryCommand;
 use crate::space::Ledgers;
 
 /// Serve local volumes as image files on the node's disk
@@ -96,7 +96,7 @@ struct Args {
     keep_free: u8,
     /// Use this filesystem for volumes whose StorageClass does not specify a filesystem
     #[arg(long, value_name = "TYPE", default_value = "ext4")]
-    fs_type: FileSystem,
+    fs_type: FsType,
     /// Set the name of the driver; each installation in a cluster needs its own name
     #[arg(long, default_value = "loop.csi.internal")]
     name: String,
@@ -106,18 +106,18 @@ struct Args {
 async fn main() -> anyhow::Result<ExitCode> {
     let log = tracing_subscriber::fmt().with_writer(io::stderr);
     log.with_ansi(io::stderr().is_terminal()).init();
-    let command = Args::command().subcommand(List::command()).disable_help_subcommand(true);
-    let command = Recovery::augment_subcommands(DiskCommand::augment_subcommands(command));
+    let command = Args::command().subcommand(ListCommand::command()).disable_help_subcommand(true);
+    let command = RecoveryCommand::augment_subcommands(DiskCommand::augment_subcommands(command));
     let matches =
         command.subcommand_negates_reqs(true).args_conflicts_with_subcommands(true).get_matches();
     match matches.subcommand() {
-        Some((name, _)) if Recovery::has_subcommand(name) => {
-            Ok(exit_code(Recovery::from_arg_matches(&matches)?.run()))
+        Some((name, _)) if RecoveryCommand::has_subcommand(name) => {
+            Ok(exit_code(RecoveryCommand::from_arg_matches(&matches)?.run()))
         }
         Some((name, _)) if DiskCommand::has_subcommand(name) => {
             Ok(exit_code(DiskCommand::from_arg_matches(&matches)?.run()))
         }
-        Some((_, matches)) => Box::pin(List::from_arg_matches(matches)?.run()).await,
+        Some((_, matches)) => Box::pin(ListCommand::from_arg_matches(matches)?.run()).await,
         None => serve(Args::from_arg_matches(&matches)?).await.map(|()| ExitCode::SUCCESS),
     }
 }
@@ -130,27 +130,28 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 
 async fn serve(mut args: Args) -> anyhow::Result<()> {
     #[cfg(target_env = "gnu")]
-    tokio::spawn(memory::keep_small());
+    tokio::spawn(memory::start_trimming());
     let options = &args.csi.plugin;
     let node = options.node_id.clone().context("the node's name is missing; set --node-id")?;
-    check_kernel(&uname().release().to_string_lossy())?;
+    check_kernel_version(&uname().release().to_string_lossy())?;
     let socket_dir = options.endpoint.path().parent().unwrap_or(Path::new("/")).to_owned();
     create_device_files();
-    let (records, keep_free) = (Records::at(&socket_dir), args.keep_free);
+    let (records, keep_free) = (RecordStore::at(&socket_dir), args.keep_free);
     let (host, ledgers) = (Arc::new(args.host.find()?), Ledgers::default());
-    if host.is_outside || options.agent.register {
+    if host.sees_node_mounts || options.agent.register {
         records.enable_files();
     }
-    let setup = Setup { node, socket_dir: socket_dir.clone(), host, records, ledgers, keep_free };
-    let pools = Pools::start(args.data_dir, args.pool, setup)?;
+    let setup =
+        PoolContext { node, socket_dir: socket_dir.clone(), host, records, ledgers, keep_free };
+    let pools = PoolSet::start(args.data_dir, args.pool, setup)?;
     if !startup::wait(&pools, &args.name, options).await? {
         return Ok(());
     }
     // The kernel has detached these while no driver was running.
-    let restore = || Device::all().for_each(discard::restore);
+    let restore = || LoopDevice::all().for_each(discard::restore);
     thread::Builder::new().name("loop-devices".into()).spawn(restore)?;
 
-    let (tried_options, fs_type) = (TriedOptions::default(), args.fs_type);
+    let (tried_options, fs_type) = (MountOptionTester::default(), args.fs_type);
     let driver = Driver { pools: pools.clone(), tried_options, fs_type };
     let volumes = ControllerService::new(driver.clone(), driver.kind());
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
@@ -170,7 +171,7 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     let controllers = &mut args.csi.controllers;
     if controllers.controllers.contains(&Controller::Provisioner) {
         controllers.state_dir.get_or_insert_with(|| {
-            startup::move_state(&pools, &socket_dir);
+            startup::move_provisioner_state(&pools, &socket_dir);
             socket_dir
         });
         // For the metrics of each volume.
@@ -185,16 +186,16 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
 /// The driver. Its clones share their state.
 #[derive(Clone)]
 struct Driver {
-    pools: Pools,
-    tried_options: TriedOptions,
-    fs_type: FileSystem,
+    pools: PoolSet,
+    tried_options: MountOptionTester,
+    fs_type: FsType,
 }
 
 impl Driver {
     fn kind(&self) -> Kind {
-        let mut all = FileSystem::value_variants().to_vec();
+        let mut all = FsType::value_variants().to_vec();
         all.sort_by_key(|fs| *fs != self.fs_type);
-        let disk = Kind::disk(all.into_iter().map(FileSystem::name)).raw_block();
+        let disk = Kind::disk(all.into_iter().map(FsType::name)).raw_block();
         disk.min_size(MIN_SIZE).size_unit(SIZE_UNIT)
     }
 }

@@ -15,7 +15,7 @@ unsafe extern "C" {
 }
 
 /// Call this before there are other threads. The future gives free pages back now and then.
-pub(crate) fn keep_small() -> impl Future<Output = Infallible> {
+pub(crate) fn start_trimming() -> impl Future<Output = Infallible> {
     mallopt(M_ARENA_MAX, 1);
     async {
         loop {

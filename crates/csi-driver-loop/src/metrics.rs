@@ -6,8 +6,8 @@
 
 use std::fmt::Write;
 
-use crate::open_pool::usage::Volume;
-use crate::pool::{PoolStatus, State};
+use crate::open_pool::usage::VolumeUsage;
+use crate::pool::{PoolState, PoolStatus};
 
 type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
 
@@ -35,17 +35,17 @@ const OF_POOLS: [Gauge<PoolStatus>; 9] = [
     }),
 ];
 
-const OF_VOLUMES: [Gauge<Volume>; 2] = [
+const OF_VOLUMES: [Gauge<VolumeUsage>; 2] = [
     ("size_bytes", "Size of the volume", |volume| Some(volume.size)),
     ("allocated_bytes", "Disk space that the volume uses", |volume| Some(volume.allocated)),
 ];
 
 /// Writing to a string cannot fail.
 pub(crate) fn write(text: &mut String, mut pools: Vec<(String, PoolStatus)>) {
-    pools.retain(|(_, status)| status.health.state != State::Absent);
+    pools.retain(|(_, status)| status.health.state != PoolState::Absent);
     describe(text, "pool_state", "1 for the current state of the pool");
     for (pool, status) in &pools {
-        for (state, name) in State::NAMES {
+        for (state, name) in PoolState::NAMES {
             let value = u8::from(state == status.health.state);
             _ = writeln!(text, "csi_loop_pool_state{{pool=\"{pool}\",state=\"{name}\"}} {value}");
         }

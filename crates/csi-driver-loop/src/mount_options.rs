@@ -8,26 +8,26 @@ use csi_volumes::Access;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::filesystem::FileSystem;
-use crate::host_mounts::Pinned;
-use crate::images::Images;
-use crate::loop_device::{Device, Settings};
+use crate::filesystem::FsType;
+use crate::host_mounts::PinnedPath;
+use crate::images::ImageDir;
+use crate::loop_device::{LoopDevice, LoopSettings};
 use crate::space::Reservation;
 
 /// The options that have worked, so that only the first PVC of a StorageClass waits for a mount.
 #[derive(Clone, Default)]
-pub(crate) struct TriedOptions(Arc<Mutex<HashSet<Attempt>>>);
+pub(crate) struct MountOptionTester(Arc<Mutex<HashSet<Attempt>>>);
 
-type Attempt = (FileSystem, Vec<String>);
+type Attempt = (FsType, Vec<String>);
 
-impl TriedOptions {
+impl MountOptionTester {
     /// Fails if a new volume would not mount for one of its uses.
     pub(crate) fn check(
         &self,
-        volumes: &Images,
+        volumes: &ImageDir,
         reservation: &mut Reservation,
         name: &str,
-        fs: FileSystem,
+        fs: FsType,
         thin: bool,
         uses: &[Access],
     ) -> Result<(), Status> {
@@ -65,10 +65,10 @@ impl TriedOptions {
 
 /// The inner result says whether the options work. `mount` would resolve the image path again, so it
 /// gets a device.
-fn try_on(image: &Pinned, options: &[String]) -> Result<Result<(), Status>, Status> {
-    let settings = Settings { sector_size: 4096, is_read_only: false, is_temporary: true };
-    let (device, file) = Device::attach(image, settings)?;
+fn try_on(image: &PinnedPath, options: &[String]) -> Result<Result<(), Status>, Status> {
+    let settings = LoopSettings { sector_size: 4096, is_read_only: false, is_autoclear: true };
+    let (device, file) = LoopDevice::attach(image, settings)?;
     let result = try_mount_options(&device.path(), options);
     drop(file);
-    Device::release(image).map(|_| result)
+    LoopDevice::release(image).map(|_| result)
 }

@@ -6,11 +6,13 @@ use csi_node::{Disk, Source, Storage, Volume, sector_size};
 use tonic::Status;
 
 use crate::Driver;
-use crate::filesystem::FileSystem;
-use crate::host_mounts::Pinned;
+use crate::filesystem::FsType;
+use crate::host_mounts::PinnedPath;
 use crate::images::{Image, ImageKind};
-use crate::loop_device::{Attachment, Device, Devices, Settings, real_name};
-use crate::open_pool::{Found, Store};
+use crate::loop_device::{
+    AttachedDevices, Attachment, LoopDevice, LoopSettings, backing_file_name,
+};
+use crate::open_pool::{FoundImage, OpenPool};
 
 #[tonic::async_trait]
 impl Storage for Driver {
@@ -27,14 +29,14 @@ impl Storage for Driver {
             Err(_) => return Ok(last_device(id).map(unreachable)),
         };
         let image = store.images(ImageKind::Volume).path(name);
-        match (Device::of(&image)?, store.previous_device(name)) {
+        match (LoopDevice::of(&image)?, store.previous_device(name)) {
             (Some(device), _) => Ok(Some(Disk::at(device.path()).serial(serial(&image)?).into())),
             (None, previous) => Ok(previous.map(unreachable)),
         }
     }
 
     async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
-        let Found { store, mut image, .. } = self.volume(&volume.id)?;
+        let FoundImage { store, mut image, .. } = self.volume(&volume.id)?;
         if !volume.is_read_only && store.space.is_read_only()? {
             return Err(Status::unavailable(format!("pool {} is read-only", store.pool)));
         }
@@ -45,13 +47,13 @@ impl Storage for Driver {
         let disk = if volume.is_block {
             // What users write to raw volumes expects sectors of this size.
             let is_read_only = volume.is_read_only;
-            let settings = Settings { sector_size: 512, is_read_only, is_temporary: false };
+            let settings = LoopSettings { sector_size: 512, is_read_only, is_autoclear: false };
             Disk::at(store.attach(&image, settings)?.0.path())
         } else {
             // Ours have 4096 bytes, with which direct I/O always works. Others come from backups.
             let sector_size =
-                sector_size(&image.path).map_err(|error| image.path.reword(&error))?;
-            let settings = Settings { sector_size, is_read_only: false, is_temporary: true };
+                sector_size(&image.path).map_err(|error| image.path.rewrite_error(&error))?;
+            let settings = LoopSettings { sector_size, is_read_only: false, is_autoclear: true };
             store.attach(&image, settings)?.1.into()
         };
         let source = Source::from(disk.serial(serial).local());
@@ -72,15 +74,15 @@ impl Storage for Driver {
     }
 
     async fn fault(&self, id: &str) -> Option<Fault> {
-        self.pools.fault_of(id)
+        self.pools.volume_fault(id)
     }
 
     async fn expand(&self, id: &str, range: CapacityRange) -> Result<u64, Status> {
         self.pools.wait_for_ledgers();
-        let Found { store, image, .. } = self.volume(id)?;
+        let FoundImage { store, image, .. } = self.volume(id)?;
         let size = self.kind().grown_size(image.size, range)?;
         // After any other code, the kubelet would not mount the volume again until it has grown.
-        grow(&store, image, size).map_err(|error| match store.check_there() {
+        grow(&store, image, size).map_err(|error| match store.check_still_valid() {
             Err(gone) => Status::unavailable(gone.message()),
             Ok(()) => Status::failed_precondition(format!(
                 "{}; the kubelet retries when the next pod starts",
@@ -92,43 +94,43 @@ impl Storage for Driver {
 }
 
 impl Driver {
-    fn volume(&self, id: &str) -> Result<Found, Status> {
+    fn volume(&self, id: &str) -> Result<FoundImage, Status> {
         self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))?.complete()
     }
 }
 
 /// Backup tools fill a raw block volume, and then use it as a file system.
-fn change_access_type(store: &Store, image: &mut Image) -> Result<(), Status> {
+fn change_access_type(store: &OpenPool, image: &mut Image) -> Result<(), Status> {
     let refuse = |reason| Err(Status::failed_precondition(format!("{} {reason}", image.id)));
     if image.metadata.fs.is_some() && !image.metadata.was_raw {
         return refuse("was created for another access type");
     }
-    if Device::of(&image.path)?.is_some() {
+    if LoopDevice::of(&image.path)?.is_some() {
         return refuse("is still in use with another access type");
     }
     image.metadata.was_raw = image.metadata.fs.is_none();
     image.metadata.fs =
-        image.metadata.was_raw.then(|| FileSystem::of_image(&image.path)).transpose()?;
+        image.metadata.was_raw.then(|| FsType::of_image(&image.path)).transpose()?;
     tracing::info!(volume = image.id, is_raw = image.metadata.fs.is_none(), "access type changed");
     store.images(ImageKind::Volume).update(image)
 }
 
-fn grow(store: &Store, mut image: Image, size: u64) -> Result<(), Status> {
+fn grow(store: &OpenPool, mut image: Image, size: u64) -> Result<(), Status> {
     if size > image.size {
         store.grow(&mut image, size)?;
     } else {
         image.fill_last_sector()?;
     }
-    Device::of(&image.path)?.map_or(Ok(()), |device| device.update_size())
+    LoopDevice::of(&image.path)?.map_or(Ok(()), |device| device.update_size())
 }
 
 /// The number of a device can go to another image before the device is used.
-fn serial(image: &Pinned) -> Result<String, Status> {
-    Ok(real_name(image)?.to_string_lossy().into_owned())
+fn serial(image: &PinnedPath) -> Result<String, Status> {
+    Ok(backing_file_name(image)?.to_string_lossy().into_owned())
 }
 
 fn last_device(id: &str) -> Option<Attachment> {
-    Devices::read().named(id.rsplit('/').next()?).next()
+    AttachedDevices::read().named(id.rsplit('/').next()?).next()
 }
 
 fn not_found(id: &str) -> Status {

@@ -31,61 +31,61 @@ use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use self::commit::Identity;
-use self::freeze::Freezes;
-use self::index::{Index, Use};
-use self::thick::Thick;
-use crate::disk_check::generation::DISK_ID;
-use crate::disk_check::observation::Observation;
-use crate::disk_check::probe::Probe;
-use crate::disk_check::records::Records;
-use crate::host_mounts::{Host, Pinned, Resolved};
+use self::commit::DiskIdentity;
+use self::freeze::Freezer;
+use self::index::{AttachState, ImageIndex};
+use self::thick::ThickVolumes;
+use crate::disk_check::generation::DISK_ID_FILE;
+use crate::disk_check::observation::DiskObservation;
+use crate::disk_check::probe::DiskProbe;
+use crate::disk_check::records::RecordStore;
+use crate::host_mounts::{HostMounts, PinnedPath, ResolvedDir};
 use crate::images::writers::has_writer;
-use crate::images::{Image, ImageKind, Images, btrfs};
-use crate::loop_device::Device;
+use crate::images::{Image, ImageDir, ImageKind, btrfs};
+use crate::loop_device::LoopDevice;
 use crate::space::needs::CopyOnWrite;
-use crate::space::{Ledgers, MAX_FILE_SIZE, Space, may_have_reflinks};
+use crate::space::{Ledgers, MAX_FILE_SIZE, PoolSpace, may_have_reflinks};
 
 /// What all pools have in common.
-pub(crate) struct Setup {
+pub(crate) struct PoolContext {
     pub(crate) node: String,
     pub(crate) socket_dir: PathBuf,
-    pub(crate) host: Arc<Host>,
-    pub(crate) records: Records,
+    pub(crate) host: Arc<HostMounts>,
+    pub(crate) records: RecordStore,
     pub(crate) ledgers: Ledgers,
     pub(crate) keep_free: u8,
 }
 
 /// Each call keeps it while it works, so the directory is not recovered under a running call.
-pub(crate) struct Store {
+pub(crate) struct OpenPool {
     pub(crate) pool: String,
-    pub(crate) dir: Pinned,
-    pub(crate) index: Arc<Index>,
-    pub(crate) space: Space,
-    pub(crate) identity: Identity,
-    setup: Arc<Setup>,
-    freezes: Freezes,
-    thick: Thick,
-    probe: Mutex<Probe>,
+    pub(crate) dir: PinnedPath,
+    pub(crate) index: Arc<ImageIndex>,
+    pub(crate) space: PoolSpace,
+    pub(crate) identity: DiskIdentity,
+    setup: Arc<PoolContext>,
+    freezes: Freezer,
+    thick: ThickVolumes,
+    probe: Mutex<DiskProbe>,
     /// When the file with spare space could not be created. Locked while that file changes.
     spare_failure: Mutex<Option<Instant>>,
     _lock: File,
 }
 
-pub(crate) struct Found {
-    pub(crate) store: Arc<Store>,
+pub(crate) struct FoundImage {
+    pub(crate) store: Arc<OpenPool>,
     pub(crate) kind: ImageKind,
     pub(crate) image: Image,
 }
 
-impl Found {
+impl FoundImage {
     /// Fails for an image that another process is writing, or whose file is too short. Every call that
     /// reads or changes the data checks this first.
     pub(crate) fn complete(self) -> Result<Self, Status> {
         let Image { path, name, size, .. } = &self.image;
         // A loop device that was just detached closes the image a moment later.
         let mut pauses = [10, 40, 200].map(Duration::from_millis).into_iter();
-        while has_writer(path).at(path.shown())? && Device::of(path)?.is_none() {
+        while has_writer(path).at(path.display_path())? && LoopDevice::of(path)?.is_none() {
             let reason = format!("another process is writing {path}; wait for it, or stop it");
             sleep(pauses.next().ok_or_else(|| Status::unavailable(reason))?);
         }
@@ -106,25 +106,25 @@ impl Found {
     }
 }
 
-impl Store {
+impl OpenPool {
     /// `lock` is the inspected directory, locked.
     pub(crate) fn open(
-        setup: &Arc<Setup>,
-        dir: Pinned,
-        resolved: &Resolved,
-        observed: &Observation,
+        setup: &Arc<PoolContext>,
+        dir: PinnedPath,
+        resolved: &ResolvedDir,
+        observed: &DiskObservation,
         lock: File,
     ) -> Result<Self, Status> {
         let mount = &resolved.mount;
-        let prepare = |kind| Images::prepare(&setup.host, &dir, kind, &setup.node);
+        let prepare = |kind| ImageDir::prepare(&setup.host, &dir, kind, &setup.node);
         let images = [prepare(ImageKind::Volume)?, prepare(ImageKind::Snapshot)?];
         let copy_on_write = match &*mount.fs_type {
-            "btrfs" if !btrfs::keep_blocks(&images)? => CopyOnWrite::Always,
+            "btrfs" if !btrfs::disable_copy_on_write(&images)? => CopyOnWrite::Always,
             fs_type if may_have_reflinks(fs_type) => CopyOnWrite::WhileShared,
             _ => CopyOnWrite::Never,
         };
-        let index = Arc::new(Index::new(images, copy_on_write));
-        let Setup { ledgers, socket_dir, keep_free, .. } = &**setup;
+        let index = Arc::new(ImageIndex::new(images, copy_on_write));
+        let PoolContext { ledgers, socket_dir, keep_free, .. } = &**setup;
         let store = Self {
             space: ledgers.join(
                 &dir,
@@ -133,10 +133,10 @@ impl Store {
                 socket_dir,
                 *keep_free,
             )?,
-            identity: Identity::new(&setup.node, resolved, observed),
-            freezes: Freezes::new(dir.join("freezes")),
-            thick: Thick::default(),
-            probe: Mutex::new(Probe::new(mount)),
+            identity: DiskIdentity::new(&setup.node, resolved, observed),
+            freezes: Freezer::new(dir.join("freezes")),
+            thick: ThickVolumes::default(),
+            probe: Mutex::new(DiskProbe::new(mount)),
             spare_failure: Mutex::default(),
             pool: observed.pool.name.clone(),
             setup: Arc::clone(setup),
@@ -162,7 +162,7 @@ impl Store {
         Ok(store)
     }
 
-    pub(crate) fn images(&self, kind: ImageKind) -> &Images {
+    pub(crate) fn images(&self, kind: ImageKind) -> &ImageDir {
         self.index.images(kind)
     }
 
@@ -171,8 +171,9 @@ impl Store {
         self.probe.lock().check(&self.dir, self.index.has_attached())?;
         let has_writes = self.index.update()?;
         if is_up {
-            self.thick
-                .refill(&self.space, |volume| matches!(self.index.used(volume), Use::Attached(_)));
+            self.thick.refill(&self.space, |volume| {
+                matches!(self.index.used(volume), AttachState::Attached(_))
+            });
             self.update_spare_file();
         }
         self.checkpoint(has_writes)
@@ -181,10 +182,10 @@ impl Store {
     /// Writes nothing, so that an idle disk can sleep. After an error, newer kernels refuse writes
     /// without a flag on the mount.
     pub(crate) fn is_writable(&self) -> Result<bool, Status> {
-        let file = self.dir.join(DISK_ID);
+        let file = self.dir.join(DISK_ID_FILE);
         match File::options().write(true).open(&file) {
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(false),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(file.shown()),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(file.display_path()),
             Ok(_) if self.identity.disk_id().is_some() => Ok(true),
             _ => {
                 let is_writable = !self.space.is_read_only()?;

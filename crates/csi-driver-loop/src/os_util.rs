@@ -53,7 +53,7 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 /// Fails on a kernel that is too old for the driver.
-pub(crate) fn check_kernel(release: &str) -> anyhow::Result<()> {
+pub(crate) fn check_kernel_version(release: &str) -> anyhow::Result<()> {
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version < OLDEST_KERNEL {
@@ -68,12 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_kernels_are_refused() {
+    fn kernels_before_5_10_are_rejected() {
         for release in ["5.10.0-38-amd64", "5.10", "6.1.0", "6.18.44-fc", "7-rc1"] {
-            check_kernel(release).unwrap();
+            check_kernel_version(release).unwrap();
         }
         for release in ["5.9.16", "4.18.0-553.el8", ""] {
-            let error = check_kernel(release).unwrap_err().to_string();
+            let error = check_kernel_version(release).unwrap_err().to_string();
             assert_eq!(error, format!("Linux {release} is too old: expected 5.10 or later"));
         }
     }

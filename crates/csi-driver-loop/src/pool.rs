@@ -16,12 +16,12 @@ use csi_identity::Fault;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use self::coordinator::Peers;
-use self::watcher::Watcher;
-use crate::disk_check::observation::Observation;
-use crate::disk_check::verdict::{Verdict, decide};
-use crate::open_pool::usage::Usage;
-use crate::open_pool::{Setup, Store};
+use self::coordinator::PoolCoordinator;
+use self::watcher::PoolWatcher;
+use crate::disk_check::observation::DiskObservation;
+use crate::disk_check::verdict::{DiskVerdict, decide};
+use crate::open_pool::usage::PoolUsage;
+use crate::open_pool::{OpenPool, PoolContext};
 use crate::pool_setting::PoolSetting;
 use crate::space::FreeSpace;
 
@@ -32,7 +32,7 @@ pub(crate) struct Pool {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum State {
+pub(crate) enum PoolState {
     Ready,
     Full,
     ReadOnly,
@@ -51,8 +51,8 @@ pub(crate) enum State {
 }
 
 #[derive(Clone, PartialEq)]
-pub(crate) struct Health {
-    pub(crate) state: State,
+pub(crate) struct PoolHealth {
+    pub(crate) state: PoolState,
     /// Empty if it is ready.
     pub(crate) reason: String,
     /// The disk ID in a directory that the pool refuses.
@@ -62,15 +62,15 @@ pub(crate) struct Health {
 /// The result of the last poll.
 #[derive(Clone)]
 pub(crate) struct PoolStatus {
-    pub(crate) health: Health,
-    pub(crate) store: Option<Arc<Store>>,
+    pub(crate) health: PoolHealth,
+    pub(crate) store: Option<Arc<OpenPool>>,
     pub(crate) free_space: Option<FreeSpace>,
-    pub(crate) usage: Option<Arc<Usage>>,
+    pub(crate) usage: Option<Arc<PoolUsage>>,
     /// During a poll, the time by which the disk must respond.
     deadline: Option<Instant>,
 }
 
-impl State {
+impl PoolState {
     /// All but `Absent`, with their names in metrics.
     pub(crate) const NAMES: [(Self, &str); 9] = [
         (Self::Ready, "ready"),
@@ -89,58 +89,58 @@ impl State {
         matches!(self, Self::Ready | Self::Full)
     }
 
-    pub(crate) fn because(self, reason: impl Into<String>) -> Health {
-        Health { state: self, reason: reason.into(), refused_disk: None }
+    pub(crate) fn because(self, reason: impl Into<String>) -> PoolHealth {
+        PoolHealth { state: self, reason: reason.into(), refused_disk: None }
     }
 }
 
-impl Health {
+impl PoolHealth {
     /// None if the pool may use its directory.
-    pub(crate) fn of(observed: &Observation) -> Option<Self> {
+    pub(crate) fn of(observed: &DiskObservation) -> Option<Self> {
         let health = match decide(observed) {
-            Verdict::Accepted | Verdict::Cloned => return None,
-            Verdict::Absent(reason) => State::Absent.because(reason),
-            Verdict::Missing(reason) => State::Missing.because(reason),
-            Verdict::Stale(reason) => State::Stale.because(reason),
+            DiskVerdict::Accepted | DiskVerdict::Cloned => return None,
+            DiskVerdict::Absent(reason) => PoolState::Absent.because(reason),
+            DiskVerdict::Missing(reason) => PoolState::Missing.because(reason),
+            DiskVerdict::Stale(reason) => PoolState::Stale.because(reason),
         };
         Some(Self { refused_disk: observed.disk.clone(), ..health })
     }
 
     pub(crate) fn fault(&self) -> Option<Fault> {
         match self.state {
-            State::Ready | State::Absent => None,
-            State::Full | State::ReadOnly => Some(Fault::Degraded(self.reason.clone())),
+            PoolState::Ready | PoolState::Absent => None,
+            PoolState::Full | PoolState::ReadOnly => Some(Fault::Degraded(self.reason.clone())),
             _ => Some(Fault::Unreachable(self.reason.clone())),
         }
     }
 }
 
-impl From<Status> for Health {
+impl From<Status> for PoolHealth {
     fn from(error: Status) -> Self {
-        State::Failed.because(error.message())
+        PoolState::Failed.because(error.message())
     }
 }
 
 impl PoolStatus {
-    pub(crate) fn closed(health: Health) -> Self {
+    pub(crate) fn closed(health: PoolHealth) -> Self {
         Self { health, store: None, free_space: None, usage: None, deadline: None }
     }
 
     fn starting(dir: &Path) -> Self {
-        Self::closed(State::Starting.because(format!("{} is being opened", dir.display())))
+        Self::closed(PoolState::Starting.because(format!("{} is being opened", dir.display())))
     }
 }
 
 impl Pool {
     pub(crate) fn start(
         setting: PoolSetting,
-        setup: &Arc<Setup>,
-        peers: &Arc<Peers>,
+        setup: &Arc<PoolContext>,
+        peers: &Arc<PoolCoordinator>,
     ) -> io::Result<Arc<Self>> {
         let PoolSetting { name, dir } = setting;
         let pool = Arc::new(Self { status: Mutex::new(PoolStatus::starting(&dir)), name, dir });
         let (setup, peers) = (Arc::clone(setup), Arc::clone(peers));
-        let watcher = Watcher { pool: Arc::clone(&pool), setup, peers };
+        let watcher = PoolWatcher { pool: Arc::clone(&pool), setup, peers };
         thread::Builder::new().name("pool".into()).spawn(move || watcher.run())?;
         Ok(pool)
     }
@@ -150,28 +150,28 @@ impl Pool {
         let status = self.status.lock();
         if status.deadline.is_some_and(|deadline| deadline < Instant::now()) {
             let reason = format!("{} does not respond", self.dir.display());
-            return PoolStatus::closed(State::Hanging.because(reason));
+            return PoolStatus::closed(PoolState::Hanging.because(reason));
         }
         status.clone()
     }
 
-    pub(crate) fn health(&self) -> Health {
+    pub(crate) fn health(&self) -> PoolHealth {
         self.status().health
     }
 
     /// The open directory, or why the pool is closed.
-    pub(crate) fn store(&self) -> Result<Arc<Store>, String> {
+    pub(crate) fn store(&self) -> Result<Arc<OpenPool>, String> {
         let PoolStatus { store, health, .. } = self.status();
         store.ok_or_else(|| self.describe(&health))
     }
 
     /// The open directory, or why the pool accepts no new images.
-    pub(crate) fn writable(&self) -> Result<Arc<Store>, String> {
+    pub(crate) fn writable(&self) -> Result<Arc<OpenPool>, String> {
         let PoolStatus { store, health, .. } = self.status();
         store.filter(|_| health.state.is_up()).ok_or_else(|| self.describe(&health))
     }
 
-    pub(crate) fn describe(&self, health: &Health) -> String {
+    pub(crate) fn describe(&self, health: &PoolHealth) -> String {
         format!("pool {}: {}", self.name, health.reason)
     }
 }

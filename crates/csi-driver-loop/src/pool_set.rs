@@ -11,14 +11,14 @@ use anyhow::ensure;
 use csi_identity::{Fault, run_with_timeout};
 use tonic::{Code, Status};
 
-use self::lookup::{ExpectedPool, Outcome, Search};
+use self::lookup::{ExpectedPool, LookupOutcome, SearchResults};
 use crate::disk_check::records::{DiskRecord, FaultyPools, KnownDisk};
-use crate::image_id::{DEFAULT, Id};
+use crate::image_id::{DEFAULT_POOL, ImageId};
 use crate::images::{Image, ImageKind, check_name};
-use crate::open_pool::{Found, Setup, Store};
+use crate::open_pool::{FoundImage, OpenPool, PoolContext};
 use crate::os_util::absolute;
-use crate::pool::coordinator::Peers;
-use crate::pool::{Health, Pool, PoolStatus, State};
+use crate::pool::coordinator::PoolCoordinator;
+use crate::pool::{Pool, PoolHealth, PoolState, PoolStatus};
 use crate::pool_setting::PoolSetting;
 
 /// How long a call waits for an unrelated pool, which may have just begun to hang.
@@ -26,17 +26,17 @@ const OTHER_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The default pool comes first. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Pools {
+pub(crate) struct PoolSet {
     pools: Arc<[Arc<Pool>]>,
-    setup: Arc<Setup>,
-    peers: Arc<Peers>,
+    setup: Arc<PoolContext>,
+    peers: Arc<PoolCoordinator>,
 }
 
 /// Where an image is, complete or damaged, and its name.
-type Located<'a> = Option<(Arc<Store>, &'a str)>;
+type ImageLocation<'a> = Option<(Arc<OpenPool>, &'a str)>;
 
 /// The result of looking up a name in one pool.
-enum Response {
+enum PoolLookup {
     Complete(Box<Image>),
     /// With the error for calls that need a complete image.
     Damaged(Status),
@@ -45,13 +45,13 @@ enum Response {
     Unavailable(Status),
 }
 
-impl Pools {
+impl PoolSet {
     pub(crate) fn start(
         dir: PathBuf,
         mut all: Vec<PoolSetting>,
-        setup: Setup,
+        setup: PoolContext,
     ) -> anyhow::Result<Self> {
-        all.insert(0, PoolSetting { name: DEFAULT.to_owned(), dir: absolute(dir) });
+        all.insert(0, PoolSetting { name: DEFAULT_POOL.to_owned(), dir: absolute(dir) });
         let real = |PoolSetting { dir, .. }: &PoolSetting| {
             let (host, link) = (Arc::clone(&setup.host), dir.clone());
             let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
@@ -73,7 +73,7 @@ impl Pools {
         }
         setup.records.tidy(&setup.node, &Vec::from_iter(all.iter().map(|pool| &*pool.dir)));
         let (setup, peers) =
-            (Arc::new(setup), Arc::new(Peers::new(all.iter().map(|pool| &*pool.name))));
+            (Arc::new(setup), Arc::new(PoolCoordinator::new(all.iter().map(|pool| &*pool.name))));
         let pools = all.into_iter().map(|setting| Pool::start(setting, &setup, &peers));
         Ok(Self { pools: pools.collect::<Result<_, _>>()?, setup, peers })
     }
@@ -90,18 +90,18 @@ impl Pools {
         self.pools.len() == 1
     }
 
-    pub(crate) fn stores(&self) -> impl Iterator<Item = Arc<Store>> {
+    pub(crate) fn stores(&self) -> impl Iterator<Item = Arc<OpenPool>> {
         self.all().filter_map(|pool| pool.store().ok())
     }
 
     /// The pool for new volumes of a StorageClass as it is now, or why this node cannot have them.
-    pub(crate) fn for_new(&self, name: &str) -> Result<Arc<Store>, String> {
+    pub(crate) fn pool_for_new_volume(&self, name: &str) -> Result<Arc<OpenPool>, String> {
         let Some(pool) = self.all().find(|pool| pool.name == name) else {
             let names = Vec::from_iter(self.all().map(|pool| &*pool.name)).join(", ");
             return Err(format!("unknown pool {name:?}; expected one of {names}"));
         };
         self.wait_for_ledgers();
-        if !pool.writable().is_ok_and(|store| store.is_there().unwrap_or(false)) {
+        if !pool.writable().is_ok_and(|store| store.is_still_valid().unwrap_or(false)) {
             self.poll_now();
         }
         pool.writable()
@@ -114,8 +114,9 @@ impl Pools {
 
     /// Whether a pool that is down may have an image under any name: it is about to be opened, or an
     /// earlier version has recorded no names.
-    pub(crate) fn may_have_image(&self, name: &str) -> bool {
-        let is_opening = |pool: &Pool| matches!(pool.health().state, State::Starting | State::Busy);
+    pub(crate) fn may_have_unlisted_images(&self, name: &str) -> bool {
+        let is_opening =
+            |pool: &Pool| matches!(pool.health().state, PoolState::Starting | PoolState::Busy);
         let is_nameless = |(_, record): &KnownDisk| {
             record.pool == name && record.has_images && record.images.is_none()
         };
@@ -131,13 +132,13 @@ impl Pools {
             let mut unavailable = Vec::new();
             for store in &stores {
                 match look_up(store, kind, name, self.is_single()) {
-                    Response::Complete(image) => return Ok(Some(image.id)),
-                    Response::Damaged(error) => return Err(error),
-                    Response::NotFound => {}
-                    Response::Unavailable(_) => unavailable.push(store.pool.clone()),
+                    PoolLookup::Complete(image) => return Ok(Some(image.id)),
+                    PoolLookup::Damaged(error) => return Err(error),
+                    PoolLookup::NotFound => {}
+                    PoolLookup::Unavailable(_) => unavailable.push(store.pool.clone()),
                 }
             }
-            let is_missing = |store: &Store| {
+            let is_missing = |store: &OpenPool| {
                 !unavailable.contains(&store.pool) && store.index.has(kind, name) && {
                     store.index.refresh(kind, name);
                     store.index.missing(kind, name).is_some()
@@ -158,14 +159,14 @@ impl Pools {
     }
 
     /// None only if the image surely does not exist.
-    pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<Found>, Status> {
+    pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<FoundImage>, Status> {
         let Some((store, name)) = self.locate(kind, id)? else { return Ok(None) };
         let image = store.images(kind).get(name);
         // The pod of a missing image may have the only copy of the data.
         if kind == ImageKind::Volume
             && (matches!(image, Ok(Some(_))) || store.previous_device(name).is_some())
         {
-            store.check_current(name)?;
+            store.check_not_replaced(name)?;
         }
         let Some(image) = image? else {
             return if store.index.has(kind, name) {
@@ -175,28 +176,32 @@ impl Pools {
             };
         };
         // A metadata file that was written by hand does not name the disk.
-        Ok(Some(Found { store, kind, image: Image { id: id.to_owned(), ..image } }))
+        Ok(Some(FoundImage { store, kind, image: Image { id: id.to_owned(), ..image } }))
     }
 
-    pub(crate) fn existing(&self, kind: ImageKind, id: &str) -> Result<Found, Status> {
+    pub(crate) fn existing(&self, kind: ImageKind, id: &str) -> Result<FoundImage, Status> {
         self.find(kind, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))?.complete()
     }
 
     /// Finds the pool of an image, also if the image is damaged or missing.
-    pub(crate) fn locate<'a>(&self, kind: ImageKind, id: &'a str) -> Result<Located<'a>, Status> {
-        let Some(id) = Id::parse(id, &self.setup.node)? else { return Ok(None) };
+    pub(crate) fn locate<'a>(
+        &self,
+        kind: ImageKind,
+        id: &'a str,
+    ) -> Result<ImageLocation<'a>, Status> {
+        let Some(id) = ImageId::parse(id, &self.setup.node)? else { return Ok(None) };
         self.with_retry(|| self.search(kind, id))
     }
 
-    pub(crate) fn locate_for_unstage<'a>(&self, id: &'a str) -> Result<Located<'a>, Status> {
-        Id::of_any_node(id, &self.setup.node)
+    pub(crate) fn locate_for_unstage<'a>(&self, id: &'a str) -> Result<ImageLocation<'a>, Status> {
+        ImageId::parse_for_any_node(id, &self.setup.node)
             .map_or(Ok(None), |id| self.search(ImageKind::Volume, id))
     }
 
     /// All complete images. Fails rather than omit the images of a missing disk.
     pub(crate) fn list(&self, kind: ImageKind) -> Result<Vec<Image>, Status> {
         self.with_retry(|| {
-            let present = self.all().filter(|pool| pool.health().state != State::Absent);
+            let present = self.all().filter(|pool| pool.health().state != PoolState::Absent);
             let stores: Result<Vec<_>, _> = present.map(Pool::store).collect();
             let stores = stores.map_err(Status::unavailable)?;
             if let Some(absent) =
@@ -204,27 +209,28 @@ impl Pools {
             {
                 return Err(Status::unavailable(self.why_absent(absent)));
             }
-            let list =
-                |store: &Arc<Store>| store.check_there().and_then(|()| store.images(kind).list());
+            let list = |store: &Arc<OpenPool>| {
+                store.check_still_valid().and_then(|()| store.images(kind).list())
+            };
             let lists: Result<Vec<_>, _> = stores.iter().map(list).collect();
             Ok(lists?.into_iter().flatten().collect())
         })
     }
 
     /// What is wrong with the pool of a volume.
-    pub(crate) fn fault_of<'a>(&self, id: &'a str) -> Option<Fault> {
-        let current = |(store, name): &(Arc<Store>, &str)| store.check_current(name);
-        let check = |found: Located<'a>| found.iter().try_for_each(current).map(|()| found);
+    pub(crate) fn volume_fault<'a>(&self, id: &'a str) -> Option<Fault> {
+        let current = |(store, name): &(Arc<OpenPool>, &str)| store.check_not_replaced(name);
+        let check = |found: ImageLocation<'a>| found.iter().try_for_each(current).map(|()| found);
         let (store, name) = match self.locate_for_unstage(id).and_then(check) {
             Ok(found) => found?,
             Err(error) => return Some(Fault::Unreachable(error.message().to_owned())),
         };
         let pool = self.all().find(|pool| pool.name == store.pool)?;
         let health = pool.health();
-        if health.state == State::Full && store.has_its_space(name) {
+        if health.state == PoolState::Full && store.is_fully_allocated(name) {
             return None;
         }
-        Health { reason: pool.describe(&health), ..health }.fault()
+        PoolHealth { reason: pool.describe(&health), ..health }.fault()
     }
 
     /// The ID and the reason for each disk with images that was replaced, or whose pool was removed.
@@ -233,7 +239,7 @@ impl Pools {
         self.setup.records.reload();
         let is_explained = |record: &DiskRecord| {
             self.all().any(|pool| match pool.health().state {
-                State::Starting => true,
+                PoolState::Starting => true,
                 _ => pool.dir == record.dir && pool.store().is_err(),
             })
         };
@@ -243,10 +249,10 @@ impl Pools {
     }
 
     /// Lets commands find the pools that have no record.
-    pub(crate) fn record_faulty(&self) {
+    pub(crate) fn record_faulty_pools(&self) {
         let is_faulty = |pool: &&Pool| match pool.status() {
             PoolStatus { store: Some(store), .. } => store.identity.is_tentative(),
-            PoolStatus { health, .. } => health.state != State::Absent,
+            PoolStatus { health, .. } => health.state != PoolState::Absent,
         };
         let named = |pool: &Pool| PoolSetting { name: pool.name.clone(), dir: pool.dir.clone() };
         let pools = self.all().filter(is_faulty).map(named).collect();
@@ -280,16 +286,19 @@ impl Pools {
         self.peers.wait();
     }
 
-    fn search<'a>(&self, kind: ImageKind, id: Id<'a>) -> Result<Located<'a>, Status> {
+    fn search<'a>(&self, kind: ImageKind, id: ImageId<'a>) -> Result<ImageLocation<'a>, Status> {
         let mut stores = Vec::from_iter(self.stores());
-        let is_expected = |store: &Store| match id.disk {
+        let is_expected = |store: &OpenPool| match id.disk {
             Some(disk) => store.identity.disk_id() == Some(disk),
-            None => store.pool == DEFAULT,
+            None => store.pool == DEFAULT_POOL,
         };
         stores.sort_by_key(|store| !is_expected(store));
         let expected_pool = stores.first().filter(|store| is_expected(store));
         let (mut search, mut holder) = (
-            Search { expected_pool: self.expected_pool(id, expected_pool), ..Search::default() },
+            SearchResults {
+                expected_pool: self.expected_pool(id, expected_pool),
+                ..SearchResults::default()
+            },
             None,
         );
         // The default pool may have got a name, or somebody has moved the files.
@@ -300,29 +309,29 @@ impl Pools {
                 continue;
             }
             let response = look_up(store, kind, id.name, is_expected(store));
-            if is_indexed && matches!(response, Response::NotFound | Response::Damaged(_)) {
+            if is_indexed && matches!(response, PoolLookup::NotFound | PoolLookup::Damaged(_)) {
                 store.index.refresh(kind, id.name);
             }
             let missing = store.index.missing(kind, id.name);
             let state = match response {
-                Response::Complete(image) if image.metadata.disk.as_deref() == id.disk => {
+                PoolLookup::Complete(image) if image.metadata.disk.as_deref() == id.disk => {
                     Some((image.size, image.modified))
                 }
-                Response::Complete(image)
+                PoolLookup::Complete(image)
                     if image.metadata.disk.is_none() && is_expected(store) =>
                 {
                     Some((image.size, image.modified))
                 }
-                Response::Damaged(_) if is_expected(store) || missing.is_some() => None,
-                Response::NotFound => {
+                PoolLookup::Damaged(_) if is_expected(store) || missing.is_some() => None,
+                PoolLookup::NotFound => {
                     search.removed.extend(missing.map(|state| (&*store.pool, state)));
                     continue;
                 }
-                Response::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
+                PoolLookup::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
                     search.uncertain.push(error.message().to_owned());
                     continue;
                 }
-                Response::Unavailable(error) if is_likely => return Err(error),
+                PoolLookup::Unavailable(error) if is_likely => return Err(error),
                 _ => continue,
             };
             if !is_indexed || missing.is_some() {
@@ -334,18 +343,20 @@ impl Pools {
         let absent = self.absent_disks(&stores);
         for pool in self.all() {
             let health = pool.health();
-            let may_have_image = match health.state {
-                State::Starting => true,
-                State::Ready | State::Full | State::ReadOnly | State::Absent => false,
+            let may_have_unlisted_images = match health.state {
+                PoolState::Starting => true,
+                PoolState::Ready | PoolState::Full | PoolState::ReadOnly | PoolState::Absent => {
+                    false
+                }
                 // Somebody may have moved the image to this pool.
                 _ if !search.removed.is_empty() => true,
                 // Only `/etc/fstab` knows of its disk.
-                State::Missing if !matches!(search.expected_pool, ExpectedPool::Forgotten) => {
+                PoolState::Missing if !matches!(search.expected_pool, ExpectedPool::Forgotten) => {
                     absent.iter().all(|(_, record)| record.dir != pool.dir)
                 }
                 _ => false,
             };
-            search.uncertain.extend(may_have_image.then(|| pool.describe(&health)));
+            search.uncertain.extend(may_have_unlisted_images.then(|| pool.describe(&health)));
         }
         search.absent =
             absent.iter().map(|disk| (&*disk.0, &*disk.1, self.why_absent(disk))).collect();
@@ -353,7 +364,7 @@ impl Pools {
             .iter()
             .filter(|store| search.removed.iter().any(|(pool, _)| *pool == store.pool));
         match lookup::decide(id, &kind.key(id.name), &search) {
-            Outcome::Found => {
+            LookupOutcome::Found => {
                 // A moved image enters the record of its new pool before it leaves the old record.
                 for source in sources.filter(|_| search.holders[0].1.is_some()) {
                     holder.iter().try_for_each(|store| store.commit())?;
@@ -361,18 +372,18 @@ impl Pools {
                 }
                 Ok(holder.map(|store| (store, id.name)))
             }
-            Outcome::Gone => Ok(sources.next().map(|store| (Arc::clone(store), id.name))),
-            Outcome::Unknown(reason) => Err(Status::unavailable(reason)),
+            LookupOutcome::Gone => Ok(sources.next().map(|store| (Arc::clone(store), id.name))),
+            LookupOutcome::Unknown(reason) => Err(Status::unavailable(reason)),
         }
     }
 
-    fn expected_pool(&self, id: Id, store: Option<&Arc<Store>>) -> ExpectedPool {
+    fn expected_pool(&self, id: ImageId, store: Option<&Arc<OpenPool>>) -> ExpectedPool {
         ExpectedPool::Unavailable(match (store, id.disk) {
             (Some(store), None) if store.identity.is_tentative() => {
                 self.setup.records.enable_files();
                 format!(
-                    "pool {DEFAULT} has never had a volume, so the disk for {} may not be mounted; mount \
-                 it, or run `csi-driver-loop confirm-disk {DEFAULT}`",
+                    "pool {DEFAULT_POOL} has never had a volume, so the disk for {} may not be mounted; mount \
+                 it, or run `csi-driver-loop confirm-disk {DEFAULT_POOL}`",
                     store.dir
                 )
             }
@@ -389,7 +400,7 @@ impl Pools {
     }
 
     /// The disks that the node remembers, and that none of these pools has open.
-    fn absent_disks(&self, stores: &[Arc<Store>]) -> Vec<KnownDisk> {
+    fn absent_disks(&self, stores: &[Arc<OpenPool>]) -> Vec<KnownDisk> {
         let mut records = self.setup.records.all();
         records.retain(|record| !stores.iter().any(|store| store.has_record(record)));
         records
@@ -403,13 +414,13 @@ impl Pools {
             .map(Pool::store)
         {
             Some(Err(reason)) => reason,
-            _ => why_lost(recorded),
+            _ => lost_disk_reason(recorded),
         }
     }
 }
 
 /// The reason for a disk that was replaced, or whose pool was removed.
-pub(crate) fn why_lost((disk, record): &KnownDisk) -> String {
+pub(crate) fn lost_disk_reason((disk, record): &KnownDisk) -> String {
     let (pool, dir) = (&record.pool, record.dir.display());
     format!(
         "the disk that pool {pool} had in {dir} is missing; add the disk as a pool, or run \
@@ -418,18 +429,23 @@ pub(crate) fn why_lost((disk, record): &KnownDisk) -> String {
 }
 
 /// A call waits without a timeout only for the pool that should have the image.
-fn look_up(store: &Arc<Store>, kind: ImageKind, name: &str, is_expected_pool: bool) -> Response {
+fn look_up(
+    store: &Arc<OpenPool>,
+    kind: ImageKind,
+    name: &str,
+    is_expected_pool: bool,
+) -> PoolLookup {
     let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
-    let read = move || match (store.images(kind).get(&name), store.check_there()) {
-        (_, Err(error)) => Response::Unavailable(Status::unavailable(error.message())),
-        (Ok(image), _) => image.map(Box::new).map_or(Response::NotFound, Response::Complete),
-        (Err(error), _) if error.code() == Code::FailedPrecondition => Response::Damaged(error),
-        (Err(error), _) => Response::Unavailable(error),
+    let read = move || match (store.images(kind).get(&name), store.check_still_valid()) {
+        (_, Err(error)) => PoolLookup::Unavailable(Status::unavailable(error.message())),
+        (Ok(image), _) => image.map(Box::new).map_or(PoolLookup::NotFound, PoolLookup::Complete),
+        (Err(error), _) if error.code() == Code::FailedPrecondition => PoolLookup::Damaged(error),
+        (Err(error), _) => PoolLookup::Unavailable(error),
     };
     if is_expected_pool {
         return read();
     }
     let unavailable =
-        |_| Response::Unavailable(Status::unavailable(format!("pool {pool} does not respond")));
+        |_| PoolLookup::Unavailable(Status::unavailable(format!("pool {pool} does not respond")));
     run_with_timeout("ask-disk", OTHER_POOL_TIMEOUT, read).unwrap_or_else(unavailable)
 }

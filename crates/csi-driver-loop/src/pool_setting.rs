@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::image_id::{DEFAULT, is_label};
+use crate::image_id::{DEFAULT_POOL, is_label};
 
 /// The value of `--pool`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ impl FromStr for PoolSetting {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let expected = match text.split_once('=') {
-            Some((DEFAULT, _)) => "another name, because default is the pool in --data-dir",
+            Some((DEFAULT_POOL, _)) => "another name, because default is the pool in --data-dir",
             Some((name, _)) if !is_label(name) => "a name of lower-case letters, digits and dashes",
             Some((name, dir)) if dir.starts_with('/') => {
                 return Ok(Self { name: name.to_owned(), dir: dir.into() });
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_has_a_name_and_an_absolute_path() {
+    fn parsing_a_pool_setting_requires_a_valid_name_and_an_absolute_path() {
         let PoolSetting { name, dir } = "fast-1=/mnt/a=b".parse().unwrap();
         assert_eq!((&*name, &*dir), ("fast-1", Path::new("/mnt/a=b")));
         for (text, expected) in [

@@ -34,7 +34,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use self::cluster_state::Facts;
+use self::cluster_state::ClusterState;
 use self::collect::collect;
 use self::kubectl::Kubectl;
 use self::plan::Plan;
@@ -47,7 +47,7 @@ const AFTER_HELP: &str = "Run this command where kubectl has an administrator's 
 
 #[derive(Subcommand)]
 #[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
-pub(crate) enum Recovery {
+pub(crate) enum RecoveryCommand {
     /// Create the PVs and snapshots for images that have no object in a rebuilt cluster
     ///
     /// Each image records the PVC or VolumeSnapshot that it was created for. The command creates a PV
@@ -68,7 +68,7 @@ pub(crate) enum Recovery {
         #[arg(long, value_name = "IMAGE")]
         except: Vec<String>,
         #[command(flatten)]
-        options: Options,
+        options: RecoveryOptions,
     },
     /// Update PVs and snapshots after their disk has moved to another node
     ///
@@ -84,7 +84,7 @@ pub(crate) enum Recovery {
         #[arg(long, value_name = "NODE")]
         from: String,
         #[command(flatten)]
-        options: Options,
+        options: RecoveryOptions,
     },
     /// Delete a node's PVCs, PVs and snapshots if their images no longer exist on any node
     ///
@@ -106,12 +106,12 @@ pub(crate) enum Recovery {
         #[arg(long, value_name = "DISK_ID")]
         disk: Vec<String>,
         #[command(flatten)]
-        options: Options,
+        options: RecoveryOptions,
     },
 }
 
 #[derive(Args)]
-pub(crate) struct Options {
+pub(crate) struct RecoveryOptions {
     #[command(flatten)]
     consent: Consent,
     /// Save a backup of the changed and deleted objects in this directory
@@ -128,7 +128,7 @@ pub(crate) struct Options {
     context: Option<String>,
 }
 
-impl Recovery {
+impl RecoveryCommand {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let (Self::RecoverVolumes { options, .. }
         | Self::MoveVolumes { options, .. }
@@ -156,14 +156,14 @@ impl Recovery {
         Ok(())
     }
 
-    fn plan(&self, facts: &Facts) -> anyhow::Result<Plan> {
+    fn plan(&self, cluster: &ClusterState) -> anyhow::Result<Plan> {
         match self {
             Self::RecoverVolumes { assign, except, .. } => {
-                recover_volumes::plan(facts, assign, except)
+                recover_volumes::plan(cluster, assign, except)
             }
-            Self::MoveVolumes { from, .. } => move_volumes::plan(facts, from),
+            Self::MoveVolumes { from, .. } => move_volumes::plan(cluster, from),
             Self::DeleteLostVolumes { node, disk, .. } => {
-                delete_lost_volumes::plan(facts, node, disk)
+                delete_lost_volumes::plan(cluster, node, disk)
             }
         }
     }

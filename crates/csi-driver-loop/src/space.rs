@@ -20,7 +20,7 @@ use rustix::fs::{StatVfsMountFlags, fstatvfs, syncfs};
 use tonic::Status;
 
 use self::needs::{Footprint, needed};
-use crate::host_mounts::Pinned;
+use crate::host_mounts::PinnedPath;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
 use crate::os_util::mounts;
 
@@ -33,17 +33,17 @@ const RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ledgers of all file systems that have a pool.
 #[derive(Default)]
-pub(crate) struct Ledgers(Mutex<HashMap<Owner, Weak<Ledger>>>);
+pub(crate) struct Ledgers(Mutex<HashMap<SpaceOwner, Weak<Ledger>>>);
 
 /// The images of one pool.
-pub(crate) trait Account: Send + Sync {
+pub(crate) trait LedgerAccount: Send + Sync {
     /// From memory.
     fn footprints(&self) -> Vec<Footprint>;
 }
 
 /// The space of one pool's file system.
-pub(crate) struct Space {
-    dir: Pinned,
+pub(crate) struct PoolSpace {
+    dir: PinnedPath,
     ledger: Arc<Ledger>,
     /// Percentage that volumes leave free.
     keep_free: u8,
@@ -67,36 +67,36 @@ pub(crate) struct FreeSpace {
 
 /// Space that no other operation gets until this is dropped.
 pub(crate) struct Reservation<'a> {
-    space: &'a Space,
+    space: &'a PoolSpace,
     bytes: u64,
     family: Option<u64>,
 }
 
 /// What has the free space: a file system, or the zpool of a ZFS dataset.
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Owner {
+enum SpaceOwner {
     Device(u64),
     Zpool(String),
 }
 
 #[derive(Default)]
 struct Ledger {
-    books: Mutex<Books>,
+    books: Mutex<LedgerState>,
     released: Condvar,
     /// The last needs of the pools that are down. Their pods may still write.
     absent: Mutex<HashMap<String, u64>>,
 }
 
 #[derive(Default)]
-struct Books {
-    pools: Vec<Weak<dyn Account>>,
+struct LedgerState {
+    pools: Vec<Weak<dyn LedgerAccount>>,
     /// The family of each reflink copy that is being made.
     new_members: Vec<u64>,
     reserved: u64,
 }
 
 impl Ledgers {
-    /// Ends [`Space::leave`], on whichever file system the pool was.
+    /// Ends [`PoolSpace::leave`], on whichever file system the pool was.
     pub(crate) fn end_absence(&self, pool: &str) {
         let ledgers = Vec::from_iter(self.0.lock().values().filter_map(Weak::upgrade));
         ledgers.iter().for_each(|ledger| _ = ledger.absent.lock().remove(pool));
@@ -108,15 +108,15 @@ impl Ledgers {
     /// frees nothing of the volumes.
     pub(crate) fn join(
         &self,
-        dir: &Pinned,
+        dir: &PinnedPath,
         mount: &Mount,
-        account: Weak<dyn Account>,
+        account: Weak<dyn LedgerAccount>,
         kubelet_dir: &Path,
         keep_free: u8,
-    ) -> Result<Space, Status> {
-        let (owner, mounts) = (Owner::of(mount), mounts()?);
+    ) -> Result<PoolSpace, Status> {
+        let (owner, mounts) = (SpaceOwner::of(mount), mounts()?);
         let kubelet_dir = kubelet_dir.ancestors().find_map(|dir| dir.canonicalize().ok());
-        let kubelets = kubelet_dir.and_then(|dir| mounts.above(&dir).map(Owner::of));
+        let kubelets = kubelet_dir.and_then(|dir| mounts.above(&dir).map(SpaceOwner::of));
         let is_kubelets = kubelets.as_ref() == Some(&owner);
         let ledger = {
             let mut ledgers = self.0.lock();
@@ -131,11 +131,11 @@ impl Ledgers {
         drop(books);
         let (keep_free, fs_type) = (if is_kubelets { keep_free } else { 0 }, mount.fs_type.clone());
         tracing::info!(%dir, keep_free, "storing volumes");
-        Ok(Space { dir: dir.clone(), ledger, keep_free, fs_type })
+        Ok(PoolSpace { dir: dir.clone(), ledger, keep_free, fs_type })
     }
 }
 
-impl Space {
+impl PoolSpace {
     /// Keeps the needs of a pool in the ledger while the pool is down.
     pub(crate) fn leave(&self, pool: &str, needed: u64) {
         self.ledger.absent.lock().insert(pool.to_owned(), needed);
@@ -203,7 +203,7 @@ impl Space {
     }
 
     pub(crate) fn is_read_only(&self) -> Result<bool, Status> {
-        let disk = fstatvfs(self.dir.dir()).at(self.dir.shown())?;
+        let disk = fstatvfs(self.dir.dir()).at(self.dir.display_path())?;
         Ok(disk.f_flag.contains(StatVfsMountFlags::RDONLY))
     }
 
@@ -213,14 +213,14 @@ impl Space {
 
     /// The needs come first. A pod's write lowers the free space before the index lowers the need,
     /// so the result errs on the safe side.
-    fn free_space_with(&self, books: &Books) -> Result<FreeSpace, Status> {
+    fn free_space_with(&self, books: &LedgerState) -> Result<FreeSpace, Status> {
         let absent = self.ledger.absent.lock().values().sum();
         let needed = needed(&books.footprints()).saturating_add(absent);
         Ok(FreeSpace { needed, reserved: books.reserved, ..self.measure()? })
     }
 
     fn measure(&self) -> Result<FreeSpace, Status> {
-        let disk = fstatvfs(self.dir.dir()).at(self.dir.shown())?;
+        let disk = fstatvfs(self.dir.dir()).at(self.dir.display_path())?;
         let kept = disk.f_blocks.saturating_mul(self.keep_free.into()).div_ceil(100);
         let [size, free, kept] =
             [disk.f_blocks, disk.f_bavail, kept].map(|blocks| blocks.saturating_mul(disk.f_frsize));
@@ -333,7 +333,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-impl Books {
+impl LedgerState {
     fn footprints(&self) -> Vec<Footprint> {
         let existing =
             self.pools.iter().filter_map(Weak::upgrade).flat_map(|pool| pool.footprints());
@@ -350,7 +350,7 @@ impl Books {
     }
 }
 
-impl Owner {
+impl SpaceOwner {
     fn of(mount: &Mount) -> Self {
         let source = mount.source.to_string_lossy();
         match (&*mount.fs_type, source.split('/').next()) {
@@ -371,13 +371,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn datasets_of_a_zpool_and_subvolumes_share_their_space() {
+    fn datasets_of_one_zpool_and_subvolumes_of_one_btrfs_share_their_free_space() {
         let mounts = Mounts::parse(
             b"1 0 0:30 / / rw - zfs rpool/ROOT rw\n2 1 0:31 / /a rw - zfs rpool/data rw\n\
               3 1 0:32 / /b rw - zfs tank rw\n\
               4 1 0:40 /@a /c rw - btrfs /dev/sda rw\n5 1 0:40 /@b /d rw - btrfs /dev/sda rw",
         );
-        let owners = Vec::from_iter(mounts.iter().map(Owner::of));
+        let owners = Vec::from_iter(mounts.iter().map(SpaceOwner::of));
         let same = Vec::from_iter(owners.windows(2).map(|pair| pair[0] == pair[1]));
         assert_eq!(same, [true, false, false, true]);
     }

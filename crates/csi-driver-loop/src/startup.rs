@@ -13,8 +13,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::os_util::replace_file;
-use crate::pool::State;
-use crate::pool_set::Pools;
+use crate::pool::PoolState;
+use crate::pool_set::PoolSet;
 
 /// After this time, the driver starts without the pools that are not open yet.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,15 +25,15 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// If a disk hangs, the kernel keeps the old driver's process and its locks until the disk responds.
 /// After a restart, all pools of the node then wait.
-pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow::Result<bool> {
+pub(crate) async fn wait(pools: &PoolSet, name: &str, options: &Options) -> anyhow::Result<bool> {
     let default = pools.default_pool();
     wait_for_first_look(pools).await;
-    if default.health().state == State::Busy {
+    if default.health().state == PoolState::Busy {
         let dir = default.dir.display();
         tracing::warn!(%dir, "another driver uses this directory; waiting for that driver to exit");
         let mut terminate = signal(SignalKind::terminate())?;
         let is_free = async {
-            while default.health().state == State::Busy {
+            while default.health().state == PoolState::Busy {
                 sleep(Duration::from_millis(50)).await;
             }
         };
@@ -58,7 +58,7 @@ pub(crate) async fn wait(pools: &Pools, name: &str, options: &Options) -> anyhow
 
 /// The provisioner keeps its files on the kubelet's disk, so that no pool depends on another pool.
 /// Earlier versions have kept them in the default pool, unless there were more pools.
-pub(crate) fn move_state(pools: &Pools, socket_dir: &Path) {
+pub(crate) fn move_provisioner_state(pools: &PoolSet, socket_dir: &Path) {
     let Ok(store) = pools.default_pool().writable() else { return };
     let from = store.dir.join(PROVISIONER_STATE_DIR);
     let to = socket_dir.join(PROVISIONER_STATE_DIR);
@@ -82,9 +82,9 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-async fn wait_for_first_look(pools: &Pools) {
+async fn wait_for_first_look(pools: &PoolSet) {
     let start = Instant::now();
-    while pools.all().any(|pool| pool.health().state == State::Starting)
+    while pools.all().any(|pool| pool.health().state == PoolState::Starting)
         && start.elapsed() < OPEN_TIMEOUT
     {
         sleep(Duration::from_millis(2)).await;

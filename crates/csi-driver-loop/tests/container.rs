@@ -8,7 +8,7 @@ const WITH_HOST_PID: &str = "--mount";
 const WITHOUT_HOST_PID: &str = "--mount --pid --fork --mount-proc";
 
 /// A node whose directory `kubelet` is shared with the container. The script runs before the driver.
-async fn start(namespaces: &str, script: &str) -> Node {
+async fn start(namespaces: &str, script: &str) -> TestNode {
     let folder = tempfile::tempdir().unwrap();
     let dir = path(folder.path());
     let host = "mount --bind --make-private . $PWD; cd $PWD; mkdir kubelet other";
@@ -21,7 +21,7 @@ async fn start(namespaces: &str, script: &str) -> Node {
         format!("exec unshare {namespaces} --propagation=unchanged sh -ec '{inside}' sh \"$@\"");
     fs::write(folder.path().join("container"), container).unwrap();
     let data_dir = folder.path().join("data");
-    Node::start_in(folder, data_dir).await
+    TestNode::start_in(folder, data_dir).await
 }
 
 fn flags(path: &str) -> StatVfsMountFlags {
@@ -31,17 +31,19 @@ fn flags(path: &str) -> StatVfsMountFlags {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_host_sees_the_flags_of_each_pod() {
+async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
     for namespaces in [WITH_HOST_PID, WITHOUT_HOST_PID] {
         let mut node = start(namespaces, "true").await;
         // `mount` wants to note the last two in /run.
-        let capability = || with_options("", "nosuid,_netdev,x-backup=daily");
-        let volume = node.create(request("pvc-1", 32 * MIB, capability())).await.unwrap();
+        let capability = || mount_capability_with_options("", "nosuid,_netdev,x-backup=daily");
+        let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
         let [writer, reader] = ["kubelet/writer", "kubelet/reader"].map(|pod| node.path(pod));
         node.stage(&volume, capability()).await.unwrap();
         node.publish(&volume, capability(), &reader, true).await.unwrap();
         // The PersistentVolume was edited while it is staged.
-        node.publish(&volume, with_options("", "noexec"), &writer, false).await.unwrap();
+        node.publish(&volume, mount_capability_with_options("", "noexec"), &writer, false)
+            .await
+            .unwrap();
         assert_eq!(flags(&reader), StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID);
         assert_eq!(flags(&writer), StatVfsMountFlags::NOEXEC | StatVfsMountFlags::NOSUID);
 
@@ -49,7 +51,7 @@ async fn the_host_sees_the_flags_of_each_pod() {
         run("mount", &["-o", "remount,bind,rw", &reader]);
         node.kill();
         node.restart();
-        node.until_ready().await;
+        node.wait_until_ready().await;
         node.publish(&volume, capability(), &reader, true).await.unwrap();
         assert!(flags(&reader).contains(StatVfsMountFlags::RDONLY));
     }
@@ -57,17 +59,18 @@ async fn the_host_sees_the_flags_of_each_pod() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_mount_that_does_not_reach_the_host_is_an_error() {
+async fn publish_fails_if_the_mount_does_not_propagate_to_the_host() {
     for (namespaces, mistake) in [
         (WITH_HOST_PID, "mount --make-slave kubelet"),
         (WITHOUT_HOST_PID, "mount --make-private kubelet"),
         (WITH_HOST_PID, "mount --make-private kubelet; mount --bind --make-shared other kubelet"),
     ] {
         let mut node = start(namespaces, mistake).await;
-        let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
-        node.stage(&volume, mounted("")).await.unwrap();
+        let volume =
+            node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
+        node.stage(&volume, mount_capability("")).await.unwrap();
         let target = node.path("kubelet/target");
-        let error = node.publish(&volume, mounted(""), &target, false).await.unwrap_err();
+        let error = node.publish(&volume, mount_capability(""), &target, false).await.unwrap_err();
         assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
         assert!(error.message().contains("mountPropagation: Bidirectional"), "{error}");
         // Fails if the target is still mounted.
@@ -78,12 +81,12 @@ async fn a_mount_that_does_not_reach_the_host_is_an_error() {
 /// `strace` removes the system calls that csi-node uses and Linux 4.19 does not have.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn checks_that_an_old_kernel_cannot_do_are_logged_once() {
+async fn on_an_old_kernel_each_unsupported_check_is_logged_once() {
     let calls = "openat2,fsopen,pidfd_open";
     let strace = format!("strace -f -o /dev/null -e trace={calls} -e inject={calls}:error=ENOSYS");
     let mut node = start(WITH_HOST_PID, &format!("set -- {strace} \"$@\"")).await;
-    let capability = || with_options("ext4", "commit=7");
-    let volume = node.create(request("pvc-1", 32 * MIB, capability())).await.unwrap();
+    let capability = || mount_capability_with_options("ext4", "commit=7");
+    let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
     node.stage(&volume, capability()).await.unwrap();
     for pod in ["kubelet/first", "kubelet/second"].map(|pod| node.path(pod)) {
         node.publish(&volume, capability(), &pod, false).await.unwrap();
@@ -99,21 +102,22 @@ async fn checks_that_an_old_kernel_cannot_do_are_logged_once() {
 /// A hostPath above the kubelet's directory brings them when the driver restarts.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn copies_of_the_mounts_in_the_container_are_not_in_the_way() {
+async fn duplicate_mounts_in_the_container_do_not_block_unstaging_or_deletion() {
     let hidden =
         "mount --rbind kubelet other; mount --make-rprivate kubelet; mount --move other kubelet";
     for copies in [hidden, "mount --rbind --make-rprivate kubelet other"] {
         let mut node = start(WITH_HOST_PID, copies).await;
         let target = node.path("kubelet/target");
-        let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
+        let volume =
+            node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
         for round in 0..2 {
-            node.stage(&volume, mounted("")).await.unwrap();
-            node.publish(&volume, mounted(""), &target, false).await.unwrap();
+            node.stage(&volume, mount_capability("")).await.unwrap();
+            node.publish(&volume, mount_capability(""), &target, false).await.unwrap();
             assert_eq!(Path::new(&target).join("0").exists(), round > 0);
             fs::write(format!("{target}/{round}"), "").unwrap();
             node.kill();
             node.restart();
-            node.until_ready().await;
+            node.wait_until_ready().await;
             let snapshot = node.snapshot(&volume, "snapshot").await.unwrap();
             node.delete_snapshot(&snapshot).await.unwrap();
             node.unpublish(&volume, &target).await.unwrap();

@@ -5,33 +5,39 @@ use std::os::unix::fs::MetadataExt;
 use super::*;
 
 #[tokio::test]
-async fn follows_the_rules_of_csi_and_kubernetes() {
-    let node = Node::start().await;
+async fn the_driver_passes_the_csi_conformance_checks() {
+    let node = TestNode::start().await;
     csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
 }
 
 #[tokio::test]
-async fn raw_volumes_are_created_once_and_take_their_space_at_once() {
-    assert_created_once_and_preallocated(raw()).await;
+async fn creating_a_raw_block_volume_is_idempotent_and_preallocates_its_space() {
+    assert_created_once_and_preallocated(block_capability()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs mkfs.ext4"]
-async fn formatted_volumes_are_created_once_and_take_their_space_at_once() {
-    assert_created_once_and_preallocated(mounted("")).await;
+async fn creating_a_filesystem_volume_is_idempotent_and_preallocates_its_space() {
+    assert_created_once_and_preallocated(mount_capability("")).await;
 }
 
 async fn assert_created_once_and_preallocated(capability: VolumeCapability) {
-    let mut node = Node::start().await;
-    let wanted = || request("pvc-1", 32 * MIB, capability.clone());
+    let mut node = TestNode::start().await;
+    let wanted = || create_request("pvc-1", 32 * MIB, capability.clone());
     let volume = node.create(wanted()).await.unwrap();
     assert_eq!((&*volume.volume_id, volume.capacity_bytes), ("node-1/pvc-1", 32 * MIB));
     assert_eq!(volume.accessible_topology[0].segments["topology.loop.csi.internal/node"], "node-1");
     assert_eq!(node.create(wanted()).await.unwrap(), volume);
-    assert_eq!(code(node.create(request("pvc-1", 64 * MIB, raw())).await), Code::AlreadyExists);
+    assert_eq!(
+        code(node.create(create_request("pvc-1", 64 * MIB, block_capability())).await),
+        Code::AlreadyExists
+    );
 
     let thin = [("thin".to_owned(), "true".to_owned())].into();
-    let wanted = CreateVolumeRequest { parameters: thin, ..request("pvc-2", 32 * MIB, raw()) };
+    let wanted = CreateVolumeRequest {
+        parameters: thin,
+        ..create_request("pvc-2", 32 * MIB, block_capability())
+    };
     node.create(wanted).await.unwrap();
     let taken = |name: &str| {
         let image = node.data_dir.join("volumes").join(name);
@@ -48,12 +54,12 @@ async fn assert_created_once_and_preallocated(capability: VolumeCapability) {
 }
 
 #[tokio::test]
-async fn impossible_volumes_are_refused() {
-    let mut node = Node::start().await;
-    let good = || request("pvc-1", 32 * MIB, mounted(""));
+async fn invalid_create_volume_requests_fail_and_leave_no_files() {
+    let mut node = TestNode::start().await;
+    let good = || create_request("pvc-1", 32 * MIB, mount_capability(""));
     let many_nodes = VolumeCapability {
         access_mode: Some(AccessMode { mode: Mode::MultiNodeMultiWriter.into() }),
-        ..mounted("")
+        ..mount_capability("")
     };
     let elsewhere = Topology {
         segments: [("topology.loop.csi.internal/node".to_owned(), "node-2".to_owned())].into(),
@@ -66,19 +72,27 @@ async fn impossible_volumes_are_refused() {
     let option = |option: &str| {
         let mount_flags = vec!["noatime".to_owned(), option.to_owned()];
         let mount = MountVolume { mount_flags, ..Default::default() };
-        request("pvc-1", 32 * MIB, used_as(AccessType::Mount(mount)))
+        create_request("pvc-1", 32 * MIB, capability_with(AccessType::Mount(mount)))
     };
     let limit = Some(CapacityRange { required_bytes: 0, limit_bytes: MIB });
     for (wanted, expected, message) in [
-        (request("../pvc", MIB, raw()), Code::InvalidArgument, "invalid name"),
-        (request("pvc-1", MIB, mounted("ntfs")), Code::InvalidArgument, "expected ext4 or xfs"),
-        (request("pvc-1", MIB, many_nodes), Code::InvalidArgument, "MULTI_NODE_MULTI_WRITER"),
+        (create_request("../pvc", MIB, block_capability()), Code::InvalidArgument, "invalid name"),
+        (
+            create_request("pvc-1", MIB, mount_capability("ntfs")),
+            Code::InvalidArgument,
+            "expected ext4 or xfs",
+        ),
+        (
+            create_request("pvc-1", MIB, many_nodes),
+            Code::InvalidArgument,
+            "MULTI_NODE_MULTI_WRITER",
+        ),
         (parameter("thn", "true"), Code::InvalidArgument, "\"thn\"; expected csi.storage.k8s.io/"),
         (parameter("thin", "yes"), Code::InvalidArgument, "\"yes\": expected \"true\""),
         (parameter("fsType", "btrfs"), Code::InvalidArgument, "\"btrfs\": expected ext4 or xfs"),
         (option("noatimee"), Code::InvalidArgument, "unknown mount option \"noatimee\" for ext4"),
         (CreateVolumeRequest { capacity_range: limit, ..good() }, Code::OutOfRange, "16777216"),
-        (request("pvc-1", 1 << 60, raw()), Code::ResourceExhausted, "are free"),
+        (create_request("pvc-1", 1 << 60, block_capability()), Code::ResourceExhausted, "are free"),
         (
             CreateVolumeRequest { accessibility_requirements: Some(elsewhere), ..good() },
             Code::ResourceExhausted,
@@ -104,22 +118,22 @@ async fn impossible_volumes_are_refused() {
 
 #[tokio::test]
 #[ignore = "needs mkfs.ext4"]
-async fn parameters_are_taken_as_people_type_them() {
-    let mut node = Node::start().await;
+async fn storage_class_parameters_are_accepted_in_different_letter_cases() {
+    let mut node = TestNode::start().await;
     for (number, (key, value)) in
         [("fsType", "ext4"), ("fstype", "EXT4"), ("thin", "True")].into_iter().enumerate()
     {
         let wanted = CreateVolumeRequest {
             parameters: [(key.to_owned(), value.to_owned())].into(),
-            ..request(&format!("pvc-{number}"), 16 * MIB, mounted(""))
+            ..create_request(&format!("pvc-{number}"), 16 * MIB, mount_capability(""))
         };
         node.create(wanted).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn sizes_are_whole_sectors() {
-    let mut node = Node::start().await;
+async fn requested_sizes_are_rounded_to_whole_sectors_within_the_limit() {
+    let mut node = TestNode::start().await;
     for (required, limit, expected) in [
         (16_777_217, 0, Ok(16_781_312)),
         (0, 20_000_001, Ok(19_996_672)),
@@ -127,7 +141,8 @@ async fn sizes_are_whole_sectors() {
     ] {
         let capacity_range = Some(CapacityRange { required_bytes: required, limit_bytes: limit });
         let name = format!("pvc-{required}-{limit}");
-        let wanted = CreateVolumeRequest { capacity_range, ..request(&name, 0, raw()) };
+        let wanted =
+            CreateVolumeRequest { capacity_range, ..create_request(&name, 0, block_capability()) };
         let volume = node.create(wanted.clone()).await;
         if let Ok(volume) = &volume {
             let image = node.data_dir.join(format!("volumes/{name}.img"));
@@ -140,8 +155,8 @@ async fn sizes_are_whole_sectors() {
 }
 
 #[tokio::test]
-async fn thin_volumes_may_be_larger_than_the_disk() {
-    let mut node = Node::start().await;
+async fn maximum_volume_size_exceeds_the_free_space_only_for_thin_volumes() {
+    let mut node = TestNode::start().await;
     for thin in [false, true] {
         let parameters = [("thin".to_owned(), thin.to_string())].into();
         let wanted = GetCapacityRequest { parameters, ..Default::default() };
@@ -153,9 +168,9 @@ async fn thin_volumes_may_be_larger_than_the_disk() {
 }
 
 #[tokio::test]
-async fn snapshots_outlive_their_volumes() {
-    let mut node = Node::start().await;
-    let volume = node.create(request("pvc-1", 4 * MIB, raw())).await.unwrap();
+async fn a_snapshot_can_be_restored_after_its_volume_is_deleted() {
+    let mut node = TestNode::start().await;
+    let volume = node.create(create_request("pvc-1", 4 * MIB, block_capability())).await.unwrap();
     let image = |name: &str| node.data_dir.join("volumes").join(name);
     let (original, restored) = (image("pvc-1.img"), image("pvc-2.img"));
     fs::write(&original, vec![b'x'; 4 << 20]).unwrap();
@@ -166,7 +181,7 @@ async fn snapshots_outlive_their_volumes() {
     let source = from_snapshot(&snapshot);
     let wanted = CreateVolumeRequest {
         volume_content_source: source.clone(),
-        ..request("pvc-2", 8 * MIB, raw())
+        ..create_request("pvc-2", 8 * MIB, block_capability())
     };
     assert_eq!(node.create(wanted).await.unwrap().content_source, source);
     let content = fs::read(restored).unwrap();
@@ -177,10 +192,10 @@ async fn snapshots_outlive_their_volumes() {
 }
 
 #[tokio::test]
-async fn lists_have_pages() {
-    let mut node = Node::start().await;
+async fn list_volumes_returns_pages_of_the_requested_size() {
+    let mut node = TestNode::start().await;
     for name in ["a", "b", "c", "d"] {
-        node.create(request(name, MIB, raw())).await.unwrap();
+        node.create(create_request(name, MIB, block_capability())).await.unwrap();
     }
     let mut pages = Vec::new();
     let mut starting_token = String::new();

@@ -13,7 +13,7 @@ macro_rules! repeat {
         let start = Instant::now();
         loop {
             let now = Instant::now();
-            let wait = $killed_at.map_or(LIMIT, |at: Instant| at.saturating_duration_since(now));
+            let wait = $killed_at.map_or(TIMEOUT, |at: Instant| at.saturating_duration_since(now));
             let result = tokio::select! {
                 result = $call => Some(result),
                 () = sleep(wait) => None,
@@ -21,7 +21,7 @@ macro_rules! repeat {
             match result {
                 Some(Ok(value)) => break value,
                 Some(Err(error)) => {
-                    assert!(start.elapsed() < LIMIT, "{error}");
+                    assert!(start.elapsed() < TIMEOUT, "{error}");
                     sleep(Duration::from_millis(5)).await;
                 }
                 None => {
@@ -37,19 +37,19 @@ macro_rules! repeat {
 /// `CRASHES=1000` runs more rounds than the usual 50.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn no_crash_loses_data_or_leaks() {
+async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_file() {
     let rounds = env::var("CRASHES").map_or(50, |rounds| rounds.parse().unwrap());
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let target = node.path("target");
     // Adapts to the machine, so that every step is hit.
     let mut duration = Duration::from_millis(300);
     for round in 0..rounds {
         let start = Instant::now();
         let mut killed_at = Some(start + duration.mul_f64(fastrand::f64()));
-        let wanted = || request(&format!("pvc-{round}"), 32 * MIB, mounted(""));
+        let wanted = || create_request(&format!("pvc-{round}"), 32 * MIB, mount_capability(""));
         let volume = repeat!(node, killed_at, node.create(wanted()));
-        repeat!(node, killed_at, node.stage(&volume, mounted("")));
-        repeat!(node, killed_at, node.publish(&volume, mounted(""), &target, false));
+        repeat!(node, killed_at, node.stage(&volume, mount_capability("")));
+        repeat!(node, killed_at, node.publish(&volume, mount_capability(""), &target, false));
         let text = format!("round {round}");
         let mut file = fs::File::create(format!("{target}/file")).unwrap();
         file.write_all(text.as_bytes()).unwrap();
@@ -62,7 +62,7 @@ async fn no_crash_loses_data_or_leaks() {
         repeat!(node, killed_at, node.unpublish(&volume, &target));
         repeat!(node, killed_at, node.unstage(&volume));
 
-        repeat!(node, killed_at, node.stage(&volume, mounted("")));
+        repeat!(node, killed_at, node.stage(&volume, mount_capability("")));
         let file = format!("{}/file", node.staging_path(&volume));
         assert_eq!(fs::read_to_string(file).unwrap(), text);
         repeat!(node, killed_at, node.unstage(&volume));

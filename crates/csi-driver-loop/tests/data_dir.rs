@@ -6,22 +6,22 @@ use std::net::{TcpListener, TcpStream};
 use super::*;
 
 /// Fills the directory with volumes and snapshots that the first version (c74a3ae) has stored.
-async fn start_with_format_1() -> Node {
+async fn start_with_format_1() -> TestNode {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = folder.path().join("data");
     fs::create_dir(&data_dir).unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/format-1.tar.gz");
     run("tar", &["--extract", "--gzip", "--file", archive, "--directory", path(&data_dir)]);
-    Node::start_in(folder, data_dir).await
+    TestNode::start_in(folder, data_dir).await
 }
 
-async fn ids(node: &mut Node) -> Vec<String> {
+async fn ids(node: &mut TestNode) -> Vec<String> {
     let list = node.controller.list_volumes(ListVolumesRequest::default()).await.unwrap();
     list.into_inner().entries.into_iter().map(|entry| entry.volume.unwrap().volume_id).collect()
 }
 
 #[tokio::test]
-async fn volumes_of_the_first_version_are_known() {
+async fn volumes_and_snapshots_that_the_first_release_created_are_listed() {
     let mut node = start_with_format_1().await;
     let all = ["ext4", "raw", "restored", "thin", "xfs"].map(|name| format!("node-1/{name}"));
     assert_eq!(ids(&mut node).await, all);
@@ -37,7 +37,7 @@ async fn volumes_of_the_first_version_are_known() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn volumes_of_the_first_version_have_their_data() {
+async fn volumes_that_the_first_release_created_can_be_staged_with_their_data() {
     let mut node = start_with_format_1().await;
     for (name, size, text) in [
         ("ext4", 16 * MIB, "ext4\n"),
@@ -49,16 +49,18 @@ async fn volumes_of_the_first_version_have_their_data() {
         let snapshot = source.map(|snapshot_id| Snapshot { snapshot_id, ..Default::default() });
         let volume_content_source = snapshot.as_ref().and_then(from_snapshot);
         // Kubernetes repeats the call that has created it.
-        let wanted =
-            CreateVolumeRequest { volume_content_source, ..request(name, size, mounted("")) };
+        let wanted = CreateVolumeRequest {
+            volume_content_source,
+            ..create_request(name, size, mount_capability(""))
+        };
         let volume = node.create(wanted).await.unwrap();
-        node.stage(&volume, mounted("")).await.unwrap();
+        node.stage(&volume, mount_capability("")).await.unwrap();
         let file = format!("{}/folder/file", node.staging_path(&volume));
         assert_eq!(fs::read_to_string(file).unwrap(), text);
         node.unstage(&volume).await.unwrap();
     }
-    let volume = node.create(request("raw", 1_500_001, raw())).await.unwrap();
-    node.stage(&volume, raw()).await.unwrap();
+    let volume = node.create(create_request("raw", 1_500_001, block_capability())).await.unwrap();
+    node.stage(&volume, block_capability()).await.unwrap();
     let device = node.devices().remove(0);
     assert!(fs::read(&device).unwrap().starts_with(b"raw\n"));
     // The device ends with a whole sector, and is as large as reported.
@@ -71,10 +73,10 @@ async fn volumes_of_the_first_version_have_their_data() {
 }
 
 #[tokio::test]
-async fn only_what_is_surely_unwanted_is_removed() {
-    let mut node = Node::start().await;
+async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
+    let mut node = TestNode::start().await;
     for name in ["whole", "no-json", "no-img", "empty-json", "finished"] {
-        node.create(request(name, MIB, raw())).await.unwrap();
+        node.create(create_request(name, MIB, block_capability())).await.unwrap();
     }
     node.kill();
     let file = |name: &str| node.data_dir.join("volumes").join(name);
@@ -92,7 +94,7 @@ async fn only_what_is_surely_unwanted_is_removed() {
         fs::write(file(name), "mine").unwrap();
     }
     node.restart();
-    node.until_ready().await;
+    node.wait_until_ready().await;
 
     let mut expected = vec![
         "empty-json.img",
@@ -116,7 +118,7 @@ async fn only_what_is_surely_unwanted_is_removed() {
     }
 
     // Its data would be lost.
-    let error = node.create(request("no-json", MIB, raw())).await.unwrap_err();
+    let error = node.create(create_request("no-json", MIB, block_capability())).await.unwrap_err();
     assert!(error.message().contains("no-json.json is missing"), "{error}");
     for name in ["no-json", "no-img", "empty-json"] {
         let volume = Volume { volume_id: format!("node-1/{name}"), ..Default::default() };
@@ -129,16 +131,16 @@ async fn only_what_is_surely_unwanted_is_removed() {
 }
 
 #[tokio::test]
-async fn a_second_driver_waits_and_is_alive() {
-    let mut first = Node::start().await;
+async fn a_second_driver_on_the_same_directory_is_live_but_not_ready_until_the_first_exits() {
+    let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let folder = tempfile::tempdir().unwrap();
-    let second = Node::spawn(folder, first.data_dir.clone(), &["--http-endpoint", &port]);
-    let client = Client::new(second.endpoint(), LIMIT);
+    let second = TestNode::spawn(folder, first.data_dir.clone(), &["--http-endpoint", &port]);
+    let client = Client::new(second.endpoint(), TIMEOUT);
     let is_ready = async |expected| {
         let start = Instant::now();
         while client.probe().await.ok() != Some(Some(expected)) {
-            assert!(start.elapsed() < LIMIT, "Probe does not answer ready={expected}");
+            assert!(start.elapsed() < TIMEOUT, "Probe does not answer ready={expected}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -156,21 +158,21 @@ async fn a_second_driver_waits_and_is_alive() {
 }
 
 #[tokio::test]
-async fn a_second_driver_takes_over_the_socket_and_keeps_its_port() {
-    let mut first = Node::start().await;
+async fn a_second_driver_takes_over_the_socket_and_keeps_its_http_port_when_the_first_exits() {
+    let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let second = spawn(&first.endpoint(), &first.data_dir, &["--http-endpoint", &port]);
     wait_for("it answers health checks", || TcpStream::connect(&port).is_ok());
     first.kill();
     first.driver = second;
-    first.until_ready().await;
+    first.wait_until_ready().await;
     TcpStream::connect(&port).unwrap();
 }
 
 /// One call of `losetup` for each would take more than ten seconds.
 #[tokio::test]
-async fn many_volumes_do_not_delay_the_start() {
-    let mut node = Node::start().await;
+async fn starting_with_1000_volumes_never_runs_losetup() {
+    let mut node = TestNode::start().await;
     node.kill();
     for number in 0..1000 {
         let file = |extension| node.data_dir.join(format!("volumes/pvc-{number}.{extension}"));
@@ -179,7 +181,7 @@ async fn many_volumes_do_not_delay_the_start() {
     }
     node.replace_tool("losetup", &format!("echo >>{}", node.path("calls")));
     node.restart();
-    node.until_ready().await;
+    node.wait_until_ready().await;
     assert!(!Path::new(&node.path("calls")).exists());
     assert_eq!(ids(&mut node).await.len(), 1000);
 }

@@ -5,51 +5,52 @@ use std::io::{Seek, SeekFrom};
 use super::*;
 
 /// Writes a file into a new volume, and unmounts it.
-async fn create_with_file(node: &mut Node, name: &str, fs_type: &str) -> Volume {
-    let volume = node.create(request(name, 300 * MIB, mounted(fs_type))).await.unwrap();
-    node.stage(&volume, mounted(fs_type)).await.unwrap();
+async fn create_with_file(node: &mut TestNode, name: &str, fs_type: &str) -> Volume {
+    let volume =
+        node.create(create_request(name, 300 * MIB, mount_capability(fs_type))).await.unwrap();
+    node.stage(&volume, mount_capability(fs_type)).await.unwrap();
     fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
     node.unstage(&volume).await.unwrap();
     volume
 }
 
-fn read(node: &Node, volume: &Volume) -> String {
+fn read(node: &TestNode, volume: &Volume) -> String {
     fs::read_to_string(format!("{}/file", node.staging_path(volume))).unwrap()
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_file_system_that_was_shut_down_is_unmounted() {
-    let mut node = Node::start().await;
+async fn a_filesystem_that_was_shut_down_can_be_unstaged_and_staged_again() {
+    let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "xfs").await;
     let target = node.path("target");
-    node.stage(&volume, mounted("xfs")).await.unwrap();
-    node.publish(&volume, mounted("xfs"), &target, false).await.unwrap();
+    node.stage(&volume, mount_capability("xfs")).await.unwrap();
+    node.publish(&volume, mount_capability("xfs"), &target, false).await.unwrap();
     run("xfs_io", &["-x", "-c", "shutdown", &target]);
     node.unpublish(&volume, &target).await.unwrap();
     node.unstage(&volume).await.unwrap();
     assert_eq!(node.mounts(), [""; 0]);
-    node.stage(&volume, mounted("xfs")).await.unwrap();
+    node.stage(&volume, mount_capability("xfs")).await.unwrap();
     assert_eq!(read(&node, &volume), "text");
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_call_that_fails_leaves_nothing_mounted() {
-    let mut node = Node::start().await;
+async fn a_failed_stage_leaves_no_mount_and_no_loop_device() {
+    let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     node.replace_tool("mount", "echo no >&2; exit 1");
-    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::Internal);
+    assert_eq!(code(node.stage(&volume, mount_capability("")).await), Code::Internal);
     assert!(node.mounts().is_empty() && node.devices().is_empty());
     node.delete(&volume).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_file_system_that_cannot_grow_is_mounted() {
-    let mut node = Node::start().await;
+async fn a_volume_can_still_be_staged_after_its_filesystem_fails_to_grow() {
+    let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
-    node.stage(&volume, mounted("")).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     node.replace_tool("resize2fs", "echo Permission denied to resize filesystem >&2; exit 1");
     let staged = node.staging_path(&volume);
     // The kubelet mounts on after this code alone.
@@ -57,17 +58,18 @@ async fn a_file_system_that_cannot_grow_is_mounted() {
         assert_eq!(code(node.expand(&volume, &staged, size).await), Code::FailedPrecondition);
     }
     node.unstage(&volume).await.unwrap();
-    node.stage(&volume, mounted("")).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     assert_eq!(read(&node, &volume), "text");
     assert!(node.log().contains("Permission denied to resize"));
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_larger_clone_grows_after_a_kill_at_any_write_of_resize2fs() {
-    let mut node = Node::start().await;
-    let source = node.create(request("source", 16 * MIB, mounted(""))).await.unwrap();
-    node.stage(&source, mounted("")).await.unwrap();
+async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
+    let mut node = TestNode::start().await;
+    let source =
+        node.create(create_request("source", 16 * MIB, mount_capability(""))).await.unwrap();
+    node.stage(&source, mount_capability("")).await.unwrap();
     fs::write(format!("{}/file", node.staging_path(&source)), "text").unwrap();
     node.unstage(&source).await.unwrap();
     let real = run("which", &["resize2fs"]);
@@ -80,7 +82,7 @@ async fn a_larger_clone_grows_after_a_kill_at_any_write_of_resize2fs() {
         for number in (1..).step_by(step) {
             let wanted = CreateVolumeRequest {
                 volume_content_source: from_volume(&source.volume_id),
-                ..request("clone", 160 * MIB, mounted(""))
+                ..create_request("clone", 160 * MIB, mount_capability(""))
             };
             let clone = node.create(wanted).await.unwrap();
             let strace = format!("strace -o /dev/null -e inject={call}:signal=KILL:when={number}");
@@ -88,22 +90,25 @@ async fn a_larger_clone_grows_after_a_kill_at_any_write_of_resize2fs() {
                 "resize2fs",
                 &format!("{refuse}\n{strace} {resize} || kill -9 $PPID"),
             );
-            let was_killed = node.stage(&clone, mounted("")).await.is_err();
+            let was_killed = node.stage(&clone, mount_capability("")).await.is_err();
             if was_killed {
                 node.kill();
                 node.replace_tool("resize2fs", &format!("{refuse}\n{resize}"));
                 node.restart();
-                node.until_ready().await;
+                node.wait_until_ready().await;
                 if number == 1 {
                     // With -y, it would overwrite that block.
                     node.replace_tool(
                         "e2fsck",
                         "test $2 = -n && echo Error reading block 7; exit 4",
                     );
-                    assert_eq!(code(node.stage(&clone, mounted("")).await), Code::Unavailable);
+                    assert_eq!(
+                        code(node.stage(&clone, mount_capability("")).await),
+                        Code::Unavailable
+                    );
                     node.restore_tool("e2fsck");
                 }
-                node.stage(&clone, mounted("")).await.unwrap();
+                node.stage(&clone, mount_capability("")).await.unwrap();
             }
             assert_eq!(read(&node, &clone), "text");
             let size = rustix::fs::statvfs(node.staging_path(&clone)).unwrap();
@@ -121,14 +126,14 @@ async fn a_larger_clone_grows_after_a_kill_at_any_write_of_resize2fs() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_damaged_file_system_is_repaired_or_reported() {
-    let mut node = Node::start().await;
+async fn staging_repairs_minor_filesystem_damage_and_returns_data_loss_for_severe_damage() {
+    let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     let image = node.data_dir.join("volumes/pvc-1.img");
     // A wrong number of free blocks, with a note that the file system has errors
     run("debugfs", &["-w", "-R", "set_super_value free_blocks_count 1", path(&image)]);
     run("debugfs", &["-w", "-R", "set_super_value state 2", path(&image)]);
-    node.stage(&volume, mounted("")).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     assert_eq!(read(&node, &volume), "text");
     node.unstage(&volume).await.unwrap();
     run("e2fsck", &["-f", "-n", path(&image)]);
@@ -136,26 +141,27 @@ async fn a_damaged_file_system_is_repaired_or_reported() {
     // The root directory is gone.
     run("debugfs", &["-w", "-R", "clri <2>", path(&image)]);
     run("debugfs", &["-w", "-R", "set_super_value state 2", path(&image)]);
-    let error = node.stage(&volume, mounted("")).await.unwrap_err();
+    let error = node.stage(&volume, mount_capability("")).await.unwrap_err();
     assert_eq!(error.code(), Code::DataLoss, "{error}");
     assert!(node.mounts().is_empty() && node.devices().is_empty());
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn file_systems_from_elsewhere_are_mounted() {
-    let mut node = Node::start().await;
+async fn a_filesystem_that_a_user_made_on_a_raw_volume_can_be_restored_and_mounted() {
+    let mut node = TestNode::start().await;
     // 512-byte sectors, and blocks of 1024 bytes
     for (name, fs_type) in [("xfs", "xfs"), ("ext4", "ext4"), ("other", "xfs")] {
-        let volume = node.create(request(name, 300 * MIB, raw())).await.unwrap();
+        let volume =
+            node.create(create_request(name, 300 * MIB, block_capability())).await.unwrap();
         let image = node.data_dir.join(format!("volumes/{name}.img"));
         run(&format!("mkfs.{fs_type}"), &["-q", path(&image)]);
         let snapshot = node.snapshot(&volume, name).await.unwrap();
         // The class may name another type than the one that is there.
-        let capability = || mounted(if name == "other" { "ext4" } else { fs_type });
+        let capability = || mount_capability(if name == "other" { "ext4" } else { fs_type });
         let wanted = CreateVolumeRequest {
             volume_content_source: from_snapshot(&snapshot),
-            ..request(&format!("{name}-restored"), 300 * MIB, capability())
+            ..create_request(&format!("{name}-restored"), 300 * MIB, capability())
         };
         let restored = node.create(wanted).await.unwrap();
         node.stage(&restored, capability()).await.unwrap();
@@ -165,20 +171,20 @@ async fn file_systems_from_elsewhere_are_mounted() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn one_pod_may_see_its_volume_at_two_paths() {
-    let mut node = Node::start().await;
+async fn a_single_pod_volume_is_published_even_if_propagation_shows_the_mount_at_two_paths() {
+    let mut node = TestNode::start().await;
     let folder = path(node.folder.path()).to_owned();
     let second = node.path("second");
     fs::create_dir(&second).unwrap();
     run("mount", &["--bind", &folder, &folder]);
     run("mount", &["--make-shared", &folder]);
     run("mount", &["--bind", &folder, &second]);
-    for capability in [mounted(""), raw()] {
+    for capability in [mount_capability(""), block_capability()] {
         let capability = || VolumeCapability {
             access_mode: Some(AccessMode { mode: Mode::SingleNodeSingleWriter.into() }),
             ..capability.clone()
         };
-        let volume = node.create(request("pvc-1", 32 * MIB, capability())).await.unwrap();
+        let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
         let (target, other) = (node.path("target"), node.path("other"));
         node.stage(&volume, capability()).await.unwrap();
         node.publish(&volume, capability(), &target, false).await.unwrap();
@@ -193,10 +199,10 @@ async fn one_pod_may_see_its_volume_at_two_paths() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_keeps_its_space_on_btrfs() {
-    let mut node = Node::with_disk("btrfs", "1200M").await;
+async fn a_thick_volume_on_a_full_btrfs_disk_can_be_overwritten() {
+    let mut node = TestNode::with_disk("btrfs", "1200M").await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
-    node.stage(&volume, mounted("")).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     let file = format!("{}/large", node.staging_path(&volume));
     let write = |byte: u8| {
         fs::write(&file, vec![byte; 200 << 20]).unwrap();
@@ -217,10 +223,10 @@ async fn a_volume_keeps_its_space_on_btrfs() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_snapshot_shares_blocks_on_btrfs() {
-    let mut node = Node::with_disk("btrfs", "1200M").await;
+async fn a_snapshot_on_btrfs_shares_blocks_with_its_volume() {
+    let mut node = TestNode::with_disk("btrfs", "1200M").await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
-    node.stage(&volume, mounted("")).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     node.snapshot(&volume, "snapshot-1").await.unwrap();
     let image = node.data_dir.join("snapshots/snapshot-1.img");
     assert!(run("filefrag", &["-v", path(&image)]).contains("shared"));
@@ -228,44 +234,44 @@ async fn a_snapshot_shares_blocks_on_btrfs() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn what_another_volume_left_is_not_given_to_a_pod() {
-    let mut node = Node::start().await;
+async fn a_pod_gets_its_own_volume_even_if_another_filesystem_is_mounted_at_its_paths() {
+    let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     let (staged, target) = (node.staging_path(&volume), node.path("target"));
     fs::create_dir_all(&target).unwrap();
     for path in [&staged, &target] {
         run("mount", &["-t", "tmpfs", "tmpfs", path]);
     }
-    node.stage(&volume, mounted("")).await.unwrap();
-    node.publish(&volume, mounted(""), &target, false).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
+    node.publish(&volume, mount_capability(""), &target, false).await.unwrap();
     assert_eq!(fs::read_to_string(format!("{target}/file")).unwrap(), "text");
 }
 
 /// As the block mover of Velero does.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_raw_volume_that_was_filled_becomes_a_file_system() {
-    let mut node = Node::with_disk("ext4", "256M").await;
-    let volume = node.create(request("pvc-1", 32 * MIB, raw())).await.unwrap();
-    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::FailedPrecondition);
-    node.stage(&volume, raw()).await.unwrap();
+async fn a_raw_block_volume_can_be_staged_as_a_filesystem_after_its_user_formats_it() {
+    let mut node = TestNode::with_disk("ext4", "256M").await;
+    let volume = node.create(create_request("pvc-1", 32 * MIB, block_capability())).await.unwrap();
+    assert_eq!(code(node.stage(&volume, mount_capability("")).await), Code::FailedPrecondition);
+    node.stage(&volume, block_capability()).await.unwrap();
     run("mkfs.ext4", &["-q", &node.device(&volume)]);
-    assert_eq!(code(node.stage(&volume, mounted("")).await), Code::FailedPrecondition);
+    assert_eq!(code(node.stage(&volume, mount_capability("")).await), Code::FailedPrecondition);
     node.unstage(&volume).await.unwrap();
 
-    node.stage(&volume, mounted("")).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
     let wanted = CreateVolumeRequest {
         volume_content_source: from_volume(&volume.volume_id),
-        ..request("pvc-2", 32 * MIB, mounted(""))
+        ..create_request("pvc-2", 32 * MIB, mount_capability(""))
     };
     let copy = node.create(wanted).await.unwrap();
-    node.stage(&copy, mounted("")).await.unwrap();
+    node.stage(&copy, mount_capability("")).await.unwrap();
     assert_eq!(read(&node, &copy), "text");
 
     // Only what was a raw volume can become one.
     for (volume, expected) in [(volume, Code::Ok), (copy, Code::FailedPrecondition)] {
         node.unstage(&volume).await.unwrap();
-        assert_eq!(code(node.stage(&volume, raw()).await), expected);
+        assert_eq!(code(node.stage(&volume, block_capability()).await), expected);
     }
 }

@@ -7,11 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 
 /// Returns a volume and where it is mounted.
-async fn staged(node: &mut Node, fs_type: &str) -> (Volume, String) {
+async fn staged(node: &mut TestNode, fs_type: &str) -> (Volume, String) {
     let parameters = [("thin".to_owned(), "true".to_owned())].into();
-    let wanted = CreateVolumeRequest { parameters, ..request(fs_type, MIB, mounted(fs_type)) };
+    let wanted = CreateVolumeRequest {
+        parameters,
+        ..create_request(fs_type, MIB, mount_capability(fs_type))
+    };
     let volume = node.create(wanted).await.unwrap();
-    node.stage(&volume, mounted(fs_type)).await.unwrap();
+    node.stage(&volume, mount_capability(fs_type)).await.unwrap();
     let path = node.staging_path(&volume);
     (volume, path)
 }
@@ -21,15 +24,15 @@ fn thaw(path: &str) -> bool {
     Command::new("fsfreeze").args(["--unfreeze", path]).output().unwrap().status.success()
 }
 
-fn wait_for_recovery(node: &Node) {
+fn wait_for_recovery(node: &TestNode) {
     let notes = node.data_dir.join("freezes");
     wait_for("the driver recovers", || notes.read_dir().unwrap().next().is_none());
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_that_a_backup_has_frozen_is_copied() {
-    let mut node = Node::start().await;
+async fn cloning_a_volume_that_a_backup_tool_has_frozen_succeeds_and_leaves_it_frozen() {
+    let mut node = TestNode::start().await;
     for fs_type in ["ext4", "xfs"] {
         let (volume, path) = staged(&mut node, fs_type).await;
         fs::write(format!("{path}/file"), "text").unwrap();
@@ -37,19 +40,19 @@ async fn a_volume_that_a_backup_has_frozen_is_copied() {
         let wanted = CreateVolumeRequest {
             volume_content_source: from_volume(&volume.volume_id),
             parameters: [("thin".to_owned(), "true".to_owned())].into(),
-            ..request(&format!("{fs_type}-copy"), MIB, mounted(""))
+            ..create_request(&format!("{fs_type}-copy"), MIB, mount_capability(""))
         };
         let copy = node.create(wanted).await.unwrap();
         assert!(thaw(&path));
-        node.stage(&copy, mounted("")).await.unwrap();
+        node.stage(&copy, mount_capability("")).await.unwrap();
         assert!(Path::new(&node.staging_path(&copy)).join("file").exists());
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_kill_at_any_step_thaws_only_our_freeze() {
-    let mut node = Node::start().await;
+async fn after_a_crash_during_a_snapshot_the_driver_thaws_only_its_own_freeze() {
+    let mut node = TestNode::start().await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     let kill = "kill -KILL $PPID";
     let steps = [
@@ -78,7 +81,7 @@ async fn a_kill_at_any_step_thaws_only_our_freeze() {
                 node.restore_tool("fsfreeze");
                 let old = Pid::from_child(&node.driver);
                 node.restart();
-                node.until_ready().await;
+                node.wait_until_ready().await;
                 fs::write(node.path("go"), "").unwrap();
                 while waitpgid(old, WaitOptions::empty()).is_ok() {}
                 wait_for_recovery(&node);
@@ -91,8 +94,8 @@ async fn a_kill_at_any_step_thaws_only_our_freeze() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_freeze_of_an_earlier_version_is_ended() {
-    let mut node = Node::start().await;
+async fn startup_thaws_a_volume_that_an_earlier_driver_version_left_frozen() {
+    let mut node = TestNode::start().await;
     let (_, path) = staged(&mut node, "ext4").await;
     for is_earlier in [true, false] {
         node.kill();
@@ -102,7 +105,7 @@ async fn the_freeze_of_an_earlier_version_is_ended() {
             fs::write(node.data_dir.join("snapshots/.monday.json.new"), "").unwrap();
         }
         node.restart();
-        node.until_ready().await;
+        node.wait_until_ready().await;
         wait_for_recovery(&node);
         assert_eq!(thaw(&path), !is_earlier);
     }
@@ -110,10 +113,11 @@ async fn the_freeze_of_an_earlier_version_is_ended() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_copy_fails_if_its_volume_is_written_meanwhile() {
-    let mut node = Node::with_disk("ext4", "512M").await;
-    let volume = node.create(request("pvc-1", 128 * MIB, mounted(""))).await.unwrap();
-    node.stage(&volume, mounted("")).await.unwrap();
+async fn a_snapshot_is_aborted_if_its_volume_is_written_during_the_copy() {
+    let mut node = TestNode::with_disk("ext4", "512M").await;
+    let volume =
+        node.create(create_request("pvc-1", 128 * MIB, mount_capability(""))).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     let file = File::create(format!("{}/file", node.staging_path(&volume))).unwrap();
     file.write_all_at(&vec![1; 64 << 20], 0).and_then(|()| file.sync_all()).unwrap();
     // As if a hook thawed it at once
@@ -129,7 +133,7 @@ async fn a_copy_fails_if_its_volume_is_written_meanwhile() {
     });
     let start = Instant::now();
     let error = loop {
-        assert!(start.elapsed() < LIMIT, "no copy fails");
+        assert!(start.elapsed() < TIMEOUT, "no copy fails");
         match node.snapshot(&volume, "snapshot").await {
             // The writer may not have run.
             Ok(snapshot) => node.delete_snapshot(&snapshot).await.unwrap(),
@@ -145,7 +149,7 @@ async fn a_copy_fails_if_its_volume_is_written_meanwhile() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
-    let mut node = Node::with_disk("xfs", "512M").await;
+    let mut node = TestNode::with_disk("xfs", "512M").await;
     let (volume, staging_path) = staged(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     // From then on, XFS returns EIO even for the files in the kernel's cache.
@@ -158,8 +162,8 @@ async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
 /// A frozen ext4 goes on with its discards.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_thin_volume_is_copied_after_many_deletions() {
-    let mut node = Node::with_disk("ext4", "256M").await;
+async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_were_deleted() {
+    let mut node = TestNode::with_disk("ext4", "256M").await;
     let (volume, path) = staged(&mut node, "ext4").await;
     let file = |number| format!("{path}/{number}");
     (0..2000).for_each(|number| fs::write(file(number), "text").unwrap());
@@ -170,8 +174,8 @@ async fn a_thin_volume_is_copied_after_many_deletions() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_driver_that_stops_waits_for_its_freeze_and_ends_it() {
-    let mut node = Node::start().await;
+async fn stopping_the_driver_during_a_freeze_leaves_the_volume_thawed() {
+    let mut node = TestNode::start().await;
     let (volume, path) = staged(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     // The second signal ends the wait for the call, and the freeze is complete only after that.

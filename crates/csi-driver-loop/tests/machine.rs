@@ -7,27 +7,30 @@ use super::*;
 const GIB: i64 = 1 << 30;
 
 /// A node with a volume of 64 MiB that is staged, and has a file.
-async fn start(is_thin: bool) -> (Node, Volume) {
+async fn start(is_thin: bool) -> (TestNode, Volume) {
     let options = fs::read_to_string("/proc/cmdline").unwrap();
     assert!(
         options.split_whitespace().any(|option| option == "csi.virtual-machine"),
         "this test needs a machine to itself; run it with interop/kernels"
     );
-    let mut node = Node::start().await;
+    let mut node = TestNode::start().await;
     let parameters = [("thin".to_owned(), is_thin.to_string())].into();
-    let wanted = CreateVolumeRequest { parameters, ..request("pvc-1", 64 * MIB, mounted("ext4")) };
+    let wanted = CreateVolumeRequest {
+        parameters,
+        ..create_request("pvc-1", 64 * MIB, mount_capability("ext4"))
+    };
     let volume = node.create(wanted).await.unwrap();
-    node.stage(&volume, mounted("ext4")).await.unwrap();
+    node.stage(&volume, mount_capability("ext4")).await.unwrap();
     fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
     (node, volume)
 }
 
-async fn grow(node: &mut Node, volume: &Volume, size: i64) {
+async fn grow(node: &mut TestNode, volume: &Volume, size: i64) {
     node.expand(volume, &node.staging_path(volume), size).await.unwrap();
     assert_size_and_data(node, volume, size);
 }
 
-fn assert_size_and_data(node: &Node, volume: &Volume, size: i64) {
+fn assert_size_and_data(node: &TestNode, volume: &Volume, size: i64) {
     let staged = node.staging_path(volume);
     let usage = rustix::fs::statvfs(&staged).unwrap();
     let found = (usage.f_blocks * usage.f_frsize).cast_signed();
@@ -48,7 +51,7 @@ async fn a_mounted_ext4_grows_to_many_times_its_size() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_thick_volume_keeps_its_space_after_it_has_grown() {
+async fn a_thick_volume_has_no_holes_after_an_online_expansion() {
     let (mut node, volume) = start(false).await;
     grow(&mut node, &volume, GIB).await;
     // This thread of the kernel zeroes the new inode tables, for which a loop device can make holes.
@@ -59,7 +62,7 @@ async fn a_thick_volume_keeps_its_space_after_it_has_grown() {
     };
     let start = Instant::now();
     while is_zeroing() {
-        assert!(start.elapsed() < 4 * LIMIT, "ext4lazyinit does not end");
+        assert!(start.elapsed() < 4 * TIMEOUT, "ext4lazyinit does not end");
         thread::sleep(Duration::from_millis(100));
     }
     let holes = || GIB - fs::metadata(node.image(&volume)).unwrap().blocks().cast_signed() * 512;
@@ -68,15 +71,15 @@ async fn a_thick_volume_keeps_its_space_after_it_has_grown() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn an_ext4_fills_the_larger_volume_that_it_is_restored_into() {
+async fn restoring_an_ext4_into_a_larger_volume_grows_the_filesystem() {
     let (mut node, volume) = start(false).await;
     let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
     let wanted = CreateVolumeRequest {
         volume_content_source: from_snapshot(&snapshot),
-        ..request("pvc-2", 300 * MIB, mounted("ext4"))
+        ..create_request("pvc-2", 300 * MIB, mount_capability("ext4"))
     };
     let restored = node.create(wanted).await.unwrap();
-    node.stage(&restored, mounted("ext4")).await.unwrap();
+    node.stage(&restored, mount_capability("ext4")).await.unwrap();
     assert_size_and_data(&node, &restored, 300 * MIB);
 }
 
@@ -89,6 +92,6 @@ async fn an_ext4_with_an_error_is_repaired_and_can_then_grow() {
     let sysfs = node.devices()[0].replace("/dev", "/sys/fs/ext4");
     fs::write(format!("{sysfs}/trigger_fs_error"), "test").unwrap();
     node.unstage(&volume).await.unwrap();
-    node.stage(&volume, mounted("ext4")).await.unwrap();
+    node.stage(&volume, mount_capability("ext4")).await.unwrap();
     grow(&mut node, &volume, 200 * MIB).await;
 }

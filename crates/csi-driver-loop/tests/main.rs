@@ -39,11 +39,11 @@ use rustix::process::{
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MIB: i64 = 1 << 20;
 
 /// A node with the driver. At the end, nothing of it is left on the machine.
-struct Node {
+struct TestNode {
     folder: TempDir,
     data_dir: PathBuf,
     driver: Child,
@@ -51,7 +51,7 @@ struct Node {
     node: NodeClient<Channel>,
 }
 
-impl Node {
+impl TestNode {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path().join("data");
@@ -74,7 +74,7 @@ impl Node {
 
     async fn start_in(folder: TempDir, data_dir: PathBuf) -> Self {
         let node = Self::spawn(folder, data_dir, &[]);
-        node.until_ready().await;
+        node.wait_until_ready().await;
         node
     }
 
@@ -91,11 +91,11 @@ impl Node {
         Endpoint::from_path(self.folder.path().join("csi.sock")).unwrap()
     }
 
-    async fn until_ready(&self) {
-        let client = Client::new(self.endpoint(), LIMIT);
+    async fn wait_until_ready(&self) {
+        let client = Client::new(self.endpoint(), TIMEOUT);
         let start = Instant::now();
         while !matches!(client.probe().await, Ok(Some(true))) {
-            assert!(start.elapsed() < LIMIT, "the driver does not start");
+            assert!(start.elapsed() < TIMEOUT, "the driver does not start");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -256,7 +256,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     fn drop(&mut self) {
         if thread::panicking() {
             let log = fs::read_to_string(self.path("csi.log")).unwrap_or_default();
@@ -315,7 +315,7 @@ fn run(program: &str, arguments: &[&str]) -> String {
 fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_done() {
-        assert!(start.elapsed() < LIMIT, "timed out: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -324,25 +324,28 @@ fn path(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn used_as(access_type: AccessType) -> VolumeCapability {
+fn capability_with(access_type: AccessType) -> VolumeCapability {
     let access_mode = Some(AccessMode { mode: Mode::SingleNodeWriter.into() });
     VolumeCapability { access_type: Some(access_type), access_mode }
 }
 
-fn mounted(fs_type: &str) -> VolumeCapability {
-    used_as(AccessType::Mount(MountVolume { fs_type: fs_type.into(), ..Default::default() }))
+fn mount_capability(fs_type: &str) -> VolumeCapability {
+    capability_with(AccessType::Mount(MountVolume {
+        fs_type: fs_type.into(),
+        ..Default::default()
+    }))
 }
 
-fn with_options(fs_type: &str, options: &str) -> VolumeCapability {
+fn mount_capability_with_options(fs_type: &str, options: &str) -> VolumeCapability {
     let (fs_type, mount_flags) = (fs_type.into(), vec![options.into()]);
-    used_as(AccessType::Mount(MountVolume { fs_type, mount_flags, ..Default::default() }))
+    capability_with(AccessType::Mount(MountVolume { fs_type, mount_flags, ..Default::default() }))
 }
 
-fn raw() -> VolumeCapability {
-    used_as(AccessType::Block(BlockVolume {}))
+fn block_capability() -> VolumeCapability {
+    capability_with(AccessType::Block(BlockVolume {}))
 }
 
-fn request(name: &str, size: i64, capability: VolumeCapability) -> CreateVolumeRequest {
+fn create_request(name: &str, size: i64, capability: VolumeCapability) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
         capacity_range: Some(CapacityRange { required_bytes: size, limit_bytes: 0 }),

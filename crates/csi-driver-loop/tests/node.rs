@@ -6,7 +6,7 @@ use super::*;
 
 const GIB: i64 = 1 << 30;
 
-async fn usage(node: &mut Node, volume: &Volume, path: &str) -> VolumeUsage {
+async fn usage(node: &mut TestNode, volume: &Volume, path: &str) -> VolumeUsage {
     let request = NodeGetVolumeStatsRequest {
         volume_id: volume.volume_id.clone(),
         volume_path: path.into(),
@@ -15,29 +15,29 @@ async fn usage(node: &mut Node, volume: &Volume, path: &str) -> VolumeUsage {
     node.node.node_get_volume_stats(request).await.unwrap().into_inner().usage[0]
 }
 
-async fn capacity(node: &mut Node) -> i64 {
+async fn capacity(node: &mut TestNode) -> i64 {
     let answer = node.controller.get_capacity(GetCapacityRequest::default()).await;
     answer.unwrap().into_inner().available_capacity
 }
 
-async fn expand(node: &mut Node, volume: &Volume, path: &str, size: i64) -> i64 {
+async fn expand(node: &mut TestNode, volume: &Volume, path: &str, size: i64) -> i64 {
     node.expand(volume, path, size).await.unwrap()
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_pod_gets_what_it_asked_for() {
-    let mut node = Node::start().await;
-    let volume = node.create(request("pvc-1", GIB, mounted(""))).await.unwrap();
+async fn a_published_volume_has_the_requested_size_and_read_only_setting() {
+    let mut node = TestNode::start().await;
+    let volume = node.create(create_request("pvc-1", GIB, mount_capability(""))).await.unwrap();
     let (target, reader) = (node.path("pods/1/mount"), node.path("pods/2/mount"));
     assert_eq!(
-        code(node.publish(&volume, mounted(""), &target, false).await),
+        code(node.publish(&volume, mount_capability(""), &target, false).await),
         Code::FailedPrecondition
     );
     for _ in 0..2 {
-        node.stage(&volume, mounted("")).await.unwrap();
-        node.publish(&volume, mounted(""), &target, false).await.unwrap();
-        node.publish(&volume, mounted(""), &reader, true).await.unwrap();
+        node.stage(&volume, mount_capability("")).await.unwrap();
+        node.publish(&volume, mount_capability(""), &target, false).await.unwrap();
+        node.publish(&volume, mount_capability(""), &reader, true).await.unwrap();
     }
     fs::write(format!("{target}/file"), "text").unwrap();
     assert_eq!(fs::read_to_string(format!("{reader}/file")).unwrap(), "text");
@@ -62,14 +62,14 @@ async fn a_pod_gets_what_it_asked_for() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_for_one_pod_has_one() {
-    let mut node = Node::start().await;
-    for capability in [mounted(""), raw()] {
+async fn publishing_a_single_pod_volume_for_a_second_pod_fails() {
+    let mut node = TestNode::start().await;
+    for capability in [mount_capability(""), block_capability()] {
         let capability = || VolumeCapability {
             access_mode: Some(AccessMode { mode: Mode::SingleNodeSingleWriter.into() }),
             ..capability.clone()
         };
-        let volume = node.create(request("pvc-1", 32 * MIB, capability())).await.unwrap();
+        let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
         let (first, second) = (node.path("first"), node.path("second"));
         node.stage(&volume, capability()).await.unwrap();
         for (target, expected) in
@@ -85,13 +85,13 @@ async fn a_volume_for_one_pod_has_one() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn raw_block_volumes_are_devices() {
-    let mut node = Node::start().await;
-    let volume = node.create(request("pvc-1", 8 * MIB, raw())).await.unwrap();
+async fn a_raw_block_volume_is_published_as_a_block_device_and_can_be_expanded() {
+    let mut node = TestNode::start().await;
+    let volume = node.create(create_request("pvc-1", 8 * MIB, block_capability())).await.unwrap();
     let target = node.path("pods/1/device");
     fs::create_dir_all(Path::new(&target).parent().unwrap()).unwrap();
-    node.stage(&volume, raw()).await.unwrap();
-    node.publish(&volume, raw(), &target, false).await.unwrap();
+    node.stage(&volume, block_capability()).await.unwrap();
+    node.publish(&volume, block_capability(), &target, false).await.unwrap();
     assert!(fs::metadata(&target).unwrap().file_type().is_block_device());
     assert_eq!(usage(&mut node, &volume, &target).await.total, 8 * MIB);
 
@@ -107,11 +107,11 @@ async fn raw_block_volumes_are_devices() {
 /// With XFS, because resizing a mounted ext4 takes CAP_SYS_RESOURCE, which root may lack.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn volumes_grow_and_are_copied_while_they_are_used() {
+async fn a_mounted_volume_can_be_expanded_and_snapshotted() {
     for disk in ["ext4", "xfs"] {
-        let mut node = Node::with_disk(disk, "4G").await;
-        let capability = || mounted("xfs");
-        let volume = node.create(request("pvc-1", 300 * MIB, capability())).await.unwrap();
+        let mut node = TestNode::with_disk(disk, "4G").await;
+        let capability = || mount_capability("xfs");
+        let volume = node.create(create_request("pvc-1", 300 * MIB, capability())).await.unwrap();
         let target = node.path("target");
         node.stage(&volume, capability()).await.unwrap();
         node.publish(&volume, capability(), &target, false).await.unwrap();
@@ -132,7 +132,7 @@ async fn volumes_grow_and_are_copied_while_they_are_used() {
         fs::write(format!("{target}/file"), "changed").unwrap();
         let wanted = CreateVolumeRequest {
             volume_content_source: from_snapshot(&snapshot),
-            ..request("pvc-2", 600 * MIB, capability())
+            ..create_request("pvc-2", 600 * MIB, capability())
         };
         let copy = node.create(wanted).await.unwrap();
         node.stage(&copy, capability()).await.unwrap();
@@ -144,11 +144,11 @@ async fn volumes_grow_and_are_copied_while_they_are_used() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_full_disk_is_reported_before_anything_is_created() {
-    let mut node = Node::with_disk("ext4", "64M").await;
-    node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
+async fn creating_a_volume_that_does_not_fit_fails_and_leaves_no_files() {
+    let mut node = TestNode::with_disk("ext4", "64M").await;
+    node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
     assert_eq!(
-        code(node.create(request("pvc-2", 32 * MIB, mounted(""))).await),
+        code(node.create(create_request("pvc-2", 32 * MIB, mount_capability(""))).await),
         Code::ResourceExhausted
     );
     assert_eq!(node.files().len(), 2);
@@ -157,10 +157,11 @@ async fn a_full_disk_is_reported_before_anything_is_created() {
 /// Without reflinks, each copy freezes the file system for a moment.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_is_copied_many_times_at_once() {
-    let mut node = Node::start().await;
-    let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
-    node.stage(&volume, mounted("")).await.unwrap();
+async fn concurrent_clones_of_a_mounted_volume_succeed_and_leave_it_thawed() {
+    let mut node = TestNode::start().await;
+    let volume =
+        node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     let file = format!("{}/file", node.staging_path(&volume));
     fs::write(&file, "text").unwrap();
     let mut copies = tokio::task::JoinSet::new();
@@ -168,13 +169,13 @@ async fn a_volume_is_copied_many_times_at_once() {
         let mut controller = node.controller.clone();
         let wanted = CreateVolumeRequest {
             volume_content_source: from_volume(&volume.volume_id),
-            ..request(&format!("copy-{number}"), 32 * MIB, mounted(""))
+            ..create_request(&format!("copy-{number}"), 32 * MIB, mount_capability(""))
         };
         copies.spawn(async move { controller.create_volume(wanted).await });
     }
     while let Some(copy) = copies.join_next().await {
         let copy = copy.unwrap().unwrap().into_inner().volume.unwrap();
-        node.stage(&copy, mounted("")).await.unwrap();
+        node.stage(&copy, mount_capability("")).await.unwrap();
         let file = format!("{}/file", node.staging_path(&copy));
         assert_eq!(fs::read_to_string(file).unwrap(), "text");
     }
@@ -184,34 +185,42 @@ async fn a_volume_is_copied_many_times_at_once() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_claim_is_refused_for_options_that_would_not_mount() {
-    let mut node = Node::start().await;
+async fn create_volume_rejects_mount_options_that_would_fail_to_mount() {
+    let mut node = TestNode::start().await;
     for (fs_type, options, expected) in [
         ("ext4", "data=writback", r#"option "data" "#),
         ("ext4", "noatime,commit=30,prjquota", r#"option "prjquota" on"#),
         ("xfs", "logbsize=300k", r#"option "logbsize" on"#),
         ("xfs", "norecovery", r#"option "norecovery" for xfs needs ro"#),
     ] {
-        let wanted = request("pvc-1", 300 * MIB, with_options(fs_type, options));
+        let wanted =
+            create_request("pvc-1", 300 * MIB, mount_capability_with_options(fs_type, options));
         let error = node.create(wanted).await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument, "{error}");
         assert!(error.message().contains(expected), "{error}");
     }
     assert!(node.files().is_empty() && node.mounts().is_empty());
     wait_for("the kernel detaches the sample", || node.devices().is_empty());
-    node.create(request("pvc-1", 32 * MIB, with_options("", "commit=30,discard"))).await.unwrap();
+    node.create(create_request(
+        "pvc-1",
+        32 * MIB,
+        mount_capability_with_options("", "commit=30,discard"),
+    ))
+    .await
+    .unwrap();
     assert!(node.log().contains("discard only works for thin volumes"));
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_pods_of_a_volume_end_together() {
-    let mut node = Node::start().await;
-    let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
-    node.stage(&volume, mounted("")).await.unwrap();
+async fn concurrent_unpublish_calls_for_one_volume_all_succeed() {
+    let mut node = TestNode::start().await;
+    let volume =
+        node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     let targets: Vec<_> = (0..30).map(|pod| node.path(&format!("pod-{pod}"))).collect();
     for target in &targets {
-        node.publish(&volume, mounted(""), target, false).await.unwrap();
+        node.publish(&volume, mount_capability(""), target, false).await.unwrap();
     }
     let mut calls = tokio::task::JoinSet::new();
     for target_path in targets {
@@ -225,10 +234,11 @@ async fn the_pods_of_a_volume_end_together() {
 /// The mount table and the list of loop devices grow with each volume of the node.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_calls_for_a_pod_read_no_list() {
-    let mut node = Node::start().await;
-    let volume = node.create(request("pvc-1", 32 * MIB, mounted(""))).await.unwrap();
-    node.stage(&volume, mounted("")).await.unwrap();
+async fn publish_stats_and_unpublish_read_neither_the_mount_table_nor_the_device_list() {
+    let mut node = TestNode::start().await;
+    let volume =
+        node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
+    node.stage(&volume, mount_capability("")).await.unwrap();
     let (target, trace) = (node.path("target"), node.path("trace"));
     let mut strace = Command::new("strace");
     strace.args(["-f", "-qq", "-e", "trace=%file", "-o", &trace]);
@@ -236,7 +246,7 @@ async fn the_calls_for_a_pod_read_no_list() {
     let status = format!("/proc/{}/status", node.driver.id());
     wait_for("strace", || !fs::read_to_string(&status).unwrap().contains("TracerPid:\t0"));
     for readonly in [false, true] {
-        node.publish(&volume, mounted(""), &target, readonly).await.unwrap();
+        node.publish(&volume, mount_capability(""), &target, readonly).await.unwrap();
         usage(&mut node, &volume, &target).await;
         node.unpublish(&volume, &target).await.unwrap();
     }

@@ -6,15 +6,15 @@ use std::net::{TcpListener, TcpStream};
 use super::*;
 
 /// A node whose pools are directories in its folder, and that serves metrics.
-struct Pools {
-    node: Node,
+struct MultiPoolNode {
+    node: TestNode,
     address: String,
 }
 
-impl Pools {
+impl MultiPoolNode {
     /// Runs a script in the folder, and starts with these pools as `NAME=DIR`.
     async fn start(script: &str, pools: &[&str]) -> Self {
-        let mut pools_node = Self { node: Node::start().await, address: String::new() };
+        let mut pools_node = Self { node: TestNode::start().await, address: String::new() };
         pools_node.sh(script);
         pools_node.restart(pools).await;
         pools_node
@@ -27,7 +27,7 @@ impl Pools {
         let pools = pools.iter().map(|it| format!("--pool={}", it.replace('=', &folder)));
         let options = Vec::from_iter(pools.chain([format!("--http-endpoint={}", self.address)]));
         self.node.restart_with(&Vec::from_iter(options.iter().map(String::as_str)));
-        self.node.until_ready().await;
+        self.node.wait_until_ready().await;
     }
 
     fn sh(&self, script: &str) -> String {
@@ -41,7 +41,7 @@ impl Pools {
     }
 
     async fn create(&mut self, name: &str, pool: &str) -> Result<Volume, Status> {
-        self.node.create(in_pool(pool, request(name, MIB, raw()))).await
+        self.node.create(in_pool(pool, create_request(name, MIB, block_capability()))).await
     }
 
     fn metrics(&self) -> String {
@@ -69,9 +69,9 @@ impl Pools {
     }
 
     /// Waits until metrics, Probe and health agree on the state of `fast`. Returns the reason.
-    async fn until_fast_is(&mut self, state: &str) -> String {
+    async fn wait_for_fast_state(&mut self, state: &str) -> String {
         let line = format!("csi_loop_pool_state{{pool=\"fast\",state=\"{state}\"}} 1");
-        let (client, start) = (Client::new(self.node.endpoint(), LIMIT), Instant::now());
+        let (client, start) = (Client::new(self.node.endpoint(), TIMEOUT), Instant::now());
         loop {
             let is_shown = self.metrics().contains(&line);
             let (ready, faults) = client.probe_with_faults().await.unwrap();
@@ -83,7 +83,7 @@ impl Pools {
             if is_shown && faults.is_none() == (state == "ready") && entries == faults.as_slice() {
                 return faults.unwrap_or_default();
             }
-            assert!(start.elapsed() < LIMIT * 3, "not {state}: {faults:?}");
+            assert!(start.elapsed() < TIMEOUT * 3, "not {state}: {faults:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -118,15 +118,15 @@ fn in_pool(pool: &str, mut request: CreateVolumeRequest) -> CreateVolumeRequest 
     request
 }
 
-const TWO: [&str; 2] = ["fast=a", "slow=b"];
+const TWO_POOLS: [&str; 2] = ["fast=a", "slow=b"];
 /// The driver of another test may just be replacing the free loop device.
-const XFS_AT_A: &str = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
+const MOUNT_XFS_AT_A: &str = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
                         for try in 1 2 3; do mount -o loop disk a && break; done";
-const PREPARE: &str = "mkdir -p a/volumes b/volumes";
+const CREATE_POOL_DIRS: &str = "mkdir -p a/volumes b/volumes";
 
 #[tokio::test]
-async fn volumes_and_copies_are_in_the_pool_of_their_class() {
-    let mut pools = Pools::start("mkdir -p a/volumes b", &TWO).await;
+async fn volumes_clones_and_restores_are_created_in_the_pool_of_their_storage_class() {
+    let mut pools = MultiPoolNode::start("mkdir -p a/volumes b", &TWO_POOLS).await;
     let fast = pools.create("one", "fast").await.unwrap();
     assert_eq!(fast.volume_id, format!("node-1/{}/one", pools.sh("cat a/disk-id").trim()));
     // The class was replaced while the first answer was on its way.
@@ -136,8 +136,10 @@ async fn volumes_and_copies_are_in_the_pool_of_their_class() {
     for (name, source) in
         [("clone", from_volume(&fast.volume_id)), ("restored", from_snapshot(&snapshot))]
     {
-        let copy =
-            CreateVolumeRequest { volume_content_source: source, ..request(name, MIB, raw()) };
+        let copy = CreateVolumeRequest {
+            volume_content_source: source,
+            ..create_request(name, MIB, block_capability())
+        };
         assert_eq!(pools.node.create(copy).await.unwrap().volume_id, format!("node-1/{name}"));
         assert_eq!(pools.sh(&format!("head -c4 data/volumes/{name}.img")), "text");
     }
@@ -158,8 +160,8 @@ async fn volumes_and_copies_are_in_the_pool_of_their_class() {
 }
 
 #[tokio::test]
-async fn changed_settings_lose_no_volume() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn volumes_do_not_count_as_deleted_after_their_pool_is_removed_or_renamed() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let (named, plain) =
         (pools.create("named", "fast").await.unwrap(), pools.create("plain", "").await.unwrap());
 
@@ -184,8 +186,8 @@ async fn changed_settings_lose_no_volume() {
 }
 
 #[tokio::test]
-async fn a_repeated_deletion_spares_an_image_of_the_same_name_in_another_pool() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn a_repeated_deletion_keeps_an_image_with_the_same_name_in_another_pool() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let old = pools.create("one", "fast").await.unwrap();
     pools.node.delete(&old).await.unwrap();
     pools.create("one", "slow").await.unwrap();
@@ -195,8 +197,8 @@ async fn a_repeated_deletion_spares_an_image_of_the_same_name_in_another_pool() 
 }
 
 #[tokio::test]
-async fn a_volume_whose_files_were_moved_to_another_pool_is_found() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn deleting_a_volume_finds_its_files_after_they_were_moved_to_another_pool() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "fast").await.unwrap();
     pools.sh("mv a/volumes/* b/volumes");
     pools.node.delete(&volume).await.unwrap();
@@ -204,20 +206,20 @@ async fn a_volume_whose_files_were_moved_to_another_pool_is_found() {
 }
 
 #[tokio::test]
-async fn only_forget_disk_gives_up_a_deleted_directory() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn after_the_pool_directory_is_removed_deleting_a_volume_fails_until_forget_disk_runs() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.node.kill();
     let disk = pools.sh("cat data/disk-id; rm -r data");
-    pools.restart(&TWO).await;
+    pools.restart(&TWO_POOLS).await;
     pools.assert_not_deleted(&volume, &format!("forget-disk {}", disk.trim())).await;
     pools.command(&format!("forget-disk {disk}"));
     pools.node.delete(&volume).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_removed_image_is_missing_until_it_is_deleted_or_confirmed() {
-    let mut pools = Pools::start("true", &[]).await;
+async fn a_manually_removed_image_is_reported_as_missing_until_delete_volume_or_confirm_disk() {
+    let mut pools = MultiPoolNode::start("true", &[]).await;
     let volumes = [pools.create("one", "").await.unwrap(), pools.create("two", "").await.unwrap()];
     pools.sh("rm data/volumes/*");
     for _ in 0..2 {
@@ -235,10 +237,10 @@ async fn a_removed_image_is_missing_until_it_is_deleted_or_confirmed() {
 }
 
 #[tokio::test]
-async fn an_image_that_is_being_written_or_is_incomplete_is_refused() {
+async fn a_snapshot_fails_while_another_process_writes_the_image_or_the_image_is_too_short() {
     // Earlier versions did not store the size in the metadata file.
     for change in ["true", r#"echo '{"fs": null}' >data/volumes/one.json"#] {
-        let mut pools = Pools::start("true", &[]).await;
+        let mut pools = MultiPoolNode::start("true", &[]).await;
         let volume = pools.create("one", "").await.unwrap();
         pools.sh(change);
         let mut restore = File::create(pools.node.image(&volume)).unwrap();
@@ -260,18 +262,18 @@ async fn an_image_that_is_being_written_or_is_incomplete_is_refused() {
 async fn a_new_driver_creates_no_files_next_to_its_socket() {
     let folder = tempfile::tempdir().unwrap();
     let empty = tempfile::tempdir().unwrap();
-    let node = Node::start_in(folder, empty.path().to_owned()).await;
+    let node = TestNode::start_in(folder, empty.path().to_owned()).await;
     csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
     assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\n");
 }
 
 #[tokio::test]
-async fn the_volumes_in_a_renamed_directory_do_not_count_as_deleted() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn volumes_do_not_count_as_deleted_after_their_pool_directory_is_renamed() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.sh("mv data moved");
     pools.assert_not_deleted(&volume, "were moved").await;
-    pools.restart(&TWO).await;
+    pools.restart(&TWO_POOLS).await;
     pools.assert_not_deleted(&volume, "were moved").await;
     pools.sh("ln -sT moved data");
     pools.node.delete(&volume).await.unwrap();
@@ -279,48 +281,53 @@ async fn the_volumes_in_a_renamed_directory_do_not_count_as_deleted() {
 }
 
 #[tokio::test]
-async fn an_image_that_cannot_be_read_stops_no_other_volume() {
+async fn an_unreadable_image_does_not_affect_other_volumes_in_its_pool() {
     let mut pools =
-        Pools::start("mkdir -p a/volumes; ln -s bad.img a/volumes/bad.img", &["fast=a"]).await;
+        MultiPoolNode::start("mkdir -p a/volumes; ln -s bad.img a/volumes/bad.img", &["fast=a"])
+            .await;
     let volume = pools.create("one", "fast").await.unwrap();
     pools.node.delete(&volume).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_pool_that_is_down_keeps_its_share_of_the_disk() {
-    let script = format!("{XFS_AT_A}; mkdir -p a/x/volumes a/y/volumes");
-    let mut pools = Pools::start(&script, &["fast=a/x", "slow=a/y"]).await;
-    let volume = pools.node.create(in_pool("fast", request("one", 64 * MIB, raw()))).await.unwrap();
+async fn space_reserved_by_a_pool_stays_reserved_while_the_pool_is_down() {
+    let script = format!("{MOUNT_XFS_AT_A}; mkdir -p a/x/volumes a/y/volumes");
+    let mut pools = MultiPoolNode::start(&script, &["fast=a/x", "slow=a/y"]).await;
+    let volume = pools
+        .node
+        .create(in_pool("fast", create_request("one", 64 * MIB, block_capability())))
+        .await
+        .unwrap();
     pools.sh("dd if=/dev/urandom of=a/x/volumes/one.img bs=1M count=64 conv=notrunc,fsync");
     pools.node.snapshot(&volume, "monday").await.unwrap();
     let before = pools.capacity("slow").await;
     pools.sh("rm a/x/generation");
-    pools.until_fast_is("stale").await;
+    pools.wait_for_fast_state("stale").await;
     assert!((pools.capacity("slow").await - before).abs() < 8 * MIB);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_loop_device_on_a_backup_is_left_alone() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn unstaging_a_volume_does_not_detach_the_loop_device_of_its_backup_copy() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let name = format!("pvc-{:036}", fastrand::u64(..));
     let volume = pools.create(&name, "fast").await.unwrap();
-    pools.node.stage(&volume, raw()).await.unwrap();
+    pools.node.stage(&volume, block_capability()).await.unwrap();
     let attach = format!(
         "cp a/volumes/*.img .; for try in 1 2 3; do losetup --find {name}.img && break; done"
     );
     pools.sh(&attach);
-    pools.restart(&TWO).await;
-    pools.until_fast_is("ready").await;
+    pools.restart(&TWO_POOLS).await;
+    pools.wait_for_fast_state("ready").await;
     pools.node.unstage(&volume).await.unwrap();
     assert_eq!(pools.node.devices().len(), 1);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_old_copy_under_the_mount_point_is_not_the_disk() {
-    let mut pools = Pools::start("mkdir a; mount -t tmpfs tmpfs a", &["fast=a"]).await;
+async fn an_old_copy_in_the_mount_point_of_an_unmounted_disk_is_not_accepted() {
+    let mut pools = MultiPoolNode::start("mkdir a; mount -t tmpfs tmpfs a", &["fast=a"]).await;
     pools.create("old", "fast").await.unwrap();
     pools.sh("cp -a a copy");
     let new = pools.create("new", "fast").await.unwrap();
@@ -332,9 +339,9 @@ async fn an_old_copy_under_the_mount_point_is_not_the_disk() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn blocks_that_a_snapshot_shares_are_promised_again() {
-    let mut pools = Pools::start(XFS_AT_A, &["fast=a"]).await;
-    let mut thin = in_pool("fast", request("thin", 8 * MIB, raw()));
+async fn the_promised_bytes_metric_includes_blocks_that_a_volume_shares_with_a_snapshot() {
+    let mut pools = MultiPoolNode::start(MOUNT_XFS_AT_A, &["fast=a"]).await;
+    let mut thin = in_pool("fast", create_request("thin", 8 * MIB, block_capability()));
     thin.parameters.insert("thin".into(), "true".into());
     let volume = pools.node.create(thin).await.unwrap();
     pools.sh("dd if=/dev/urandom of=a/volumes/thin.img bs=1M count=8 conv=notrunc,fsync");
@@ -344,14 +351,14 @@ async fn blocks_that_a_snapshot_shares_are_promised_again() {
 }
 
 #[tokio::test]
-async fn a_disk_with_the_same_id_closes_no_pool() {
-    let mut pools = Pools::start("mkdir -p a/volumes", &TWO).await;
+async fn a_second_disk_with_the_same_id_is_refused_until_confirmed_and_the_first_keeps_working() {
+    let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &TWO_POOLS).await;
     pools.sh("cp -a a copy; mv copy b");
     for _ in 0..2 {
         let error = pools.create("two", "slow").await.unwrap_err();
         assert!(error.message().contains("confirm-disk slow"), "{error}");
         assert!(pools.capacity("fast").await > 0);
-        pools.restart(&TWO).await;
+        pools.restart(&TWO_POOLS).await;
     }
     pools.command("confirm-disk slow");
     pools.create("two", "slow").await.unwrap();
@@ -360,11 +367,11 @@ async fn a_disk_with_the_same_id_closes_no_pool() {
 }
 
 #[tokio::test]
-async fn a_volume_that_only_a_refused_copy_has_is_not_deleted() {
-    let mut pools = Pools::start("mkdir -p a/volumes b", &["fast=a"]).await;
+async fn deleting_a_volume_fails_if_only_a_refused_copy_of_the_disk_has_its_image() {
+    let mut pools = MultiPoolNode::start("mkdir -p a/volumes b", &["fast=a"]).await;
     let volume = pools.create("one", "fast").await.unwrap();
     pools.sh("cp -a a/. b; rm a/volumes/*");
-    pools.restart(&TWO).await;
+    pools.restart(&TWO_POOLS).await;
     pools.assert_not_deleted(&volume, "has the same disk-id").await;
     pools.restart(&["fast=b"]).await;
     pools.node.delete(&volume).await.unwrap();
@@ -373,31 +380,32 @@ async fn a_volume_that_only_a_refused_copy_has_is_not_deleted() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_directory_under_the_disk_gets_no_volume() {
-    let mut pools = Pools::start("mkdir -p a/volumes; mount -t tmpfs tmpfs a", &["fast=a"]).await;
+async fn no_volume_is_created_in_the_mount_point_of_an_unmounted_disk() {
+    let mut pools =
+        MultiPoolNode::start("mkdir -p a/volumes; mount -t tmpfs tmpfs a", &["fast=a"]).await;
     pools.sh("umount --lazy a");
     pools.create("one", "fast").await.unwrap_err();
-    pools.until_fast_is("missing").await;
+    pools.wait_for_fast_state("missing").await;
     pools.restart(&["fast=a"]).await;
-    pools.until_fast_is("missing").await;
+    pools.wait_for_fast_state("missing").await;
     assert_eq!(pools.sh("find a"), "a\na/volumes\n");
 }
 
 #[tokio::test]
-async fn a_kill_between_the_two_records_of_the_first_volume_leaves_no_fault() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
+async fn a_crash_after_writing_only_the_legacy_record_leaves_the_pool_usable() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.sh("cp place-of-volumes saved");
     pools.node.delete(&volume).await.unwrap();
     pools.node.kill();
     pools.sh("mv saved place-of-volumes");
-    pools.restart(&TWO).await;
+    pools.restart(&TWO_POOLS).await;
     pools.create("one", "").await.unwrap();
 }
 
 #[tokio::test]
-async fn the_missing_disk_of_an_earlier_version_is_noticed() {
-    let mut pools = Pools::start("mkdir -p a/volumes", &["fast=a"]).await;
+async fn a_missing_disk_that_an_earlier_version_recorded_is_reported() {
+    let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &["fast=a"]).await;
     pools.node.kill();
     pools.sh(r"rm -r data/*; printf '%s\n/' $PWD/data >place-of-volumes");
     pools.restart(&["fast=a"]).await;
@@ -411,10 +419,10 @@ async fn the_missing_disk_of_an_earlier_version_is_noticed() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_that_is_full_read_only_or_gone_stops_only_its_pool() {
+async fn a_full_read_only_or_unmounted_disk_stops_only_its_own_pool() {
     // The second mount keeps the files while the first is gone.
     let disk = "mkdir a disk; mount -t tmpfs -o size=64M tmpfs disk; mount --bind disk a";
-    let mut pools = Pools::start(disk, &["fast=a"]).await;
+    let mut pools = MultiPoolNode::start(disk, &["fast=a"]).await;
     let volume = pools.create("one", "fast").await.unwrap();
     for (fault, state, repair) in [
         ("! cat /dev/zero >a/other", "full", "rm a/other"),
@@ -427,28 +435,30 @@ async fn a_disk_that_is_full_read_only_or_gone_stops_only_its_pool() {
             assert_eq!(code(pools.node.delete(&volume).await), Code::Unavailable);
             pools.restart(&["fast=a"]).await;
         }
-        assert!(pools.until_fast_is(state).await.starts_with("pool fast: "));
+        assert!(pools.wait_for_fast_state(state).await.starts_with("pool fast: "));
         pools.assert_only_fast_has_stopped().await;
         pools.sh(repair);
-        pools.until_fast_is("ready").await;
+        pools.wait_for_fast_state("ready").await;
     }
     pools.node.delete(&volume).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn pods_end_without_their_disk() {
-    let mut pools = Pools::start(XFS_AT_A, &["fast=a"]).await;
+async fn volumes_can_be_unstaged_after_their_disk_is_unmounted() {
+    let mut pools = MultiPoolNode::start(MOUNT_XFS_AT_A, &["fast=a"]).await;
     let (mut volumes, uid) = (Vec::new(), format!("pvc-{:035}", fastrand::u64(..)));
-    for (name, capability) in [(format!("{uid}a"), raw()), (format!("{uid}b"), mounted(""))] {
-        let wanted = in_pool("fast", request(&name, 16 * MIB, capability.clone()));
+    for (name, capability) in
+        [(format!("{uid}a"), block_capability()), (format!("{uid}b"), mount_capability(""))]
+    {
+        let wanted = in_pool("fast", create_request(&name, 16 * MIB, capability.clone()));
         let volume = pools.node.create(wanted).await.unwrap();
         pools.node.stage(&volume, capability).await.unwrap();
         volumes.push(volume);
     }
     pools.sh("umount --lazy a");
     pools.restart(&["fast=a"]).await;
-    let reason = pools.until_fast_is("missing").await;
+    let reason = pools.wait_for_fast_state("missing").await;
     for volume in &volumes {
         let volume_id = volume.volume_id.clone();
         let request = NodeGetVolumeHealthRequest { volume_id, ..Default::default() };
@@ -462,8 +472,8 @@ async fn pods_end_without_their_disk() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_disk_that_hangs_delays_no_scrape_and_stops_only_its_pool() {
-    let mut pools = Pools::start("mkdir a disk", &[]).await;
+async fn a_hanging_disk_stops_only_its_own_pool_and_does_not_delay_metrics() {
+    let mut pools = MultiPoolNode::start("mkdir a disk", &[]).await;
     let mut bindfs = Command::new("bindfs");
     let mut server =
         bindfs.args(["-f", &pools.node.path("disk"), &pools.node.path("a")]).spawn().unwrap();
@@ -473,23 +483,23 @@ async fn a_disk_that_hangs_delays_no_scrape_and_stops_only_its_pool() {
     let test = tokio::spawn(async move {
         // Before the driver has noticed
         pools.create("early", "default").await.unwrap();
-        assert!(pools.until_fast_is("hanging").await.ends_with("does not respond"));
+        assert!(pools.wait_for_fast_state("hanging").await.ends_with("does not respond"));
         pools.assert_only_fast_has_stopped().await;
         pools
     });
-    let result = tokio::time::timeout(LIMIT * 4, test).await;
+    let result = tokio::time::timeout(TIMEOUT * 4, test).await;
     run("kill", &["-CONT", &server.id().to_string()]);
     let mut pools = result.unwrap().unwrap();
-    pools.until_fast_is("ready").await;
+    pools.wait_for_fast_state("ready").await;
     server.kill().unwrap();
     server.wait().unwrap();
-    pools.until_fast_is("failed").await;
+    pools.wait_for_fast_state("failed").await;
 }
 
 #[tokio::test]
-async fn metrics_and_list_show_each_volume() {
-    let mut pools = Pools::start(PREPARE, &TWO).await;
-    let mut thin = in_pool("slow", request("a\"b", 64 * MIB, raw()));
+async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
+    let mut thin = in_pool("slow", create_request("a\"b", 64 * MIB, block_capability()));
     let claim =
         [("csi.storage.k8s.io/pvc/namespace", "shop"), ("csi.storage.k8s.io/pvc/name", "data")];
     thin.parameters

@@ -4,20 +4,23 @@ use std::os::unix::fs::MetadataExt;
 
 use super::*;
 
-fn taken(node: &Node, volume: &Volume) -> i64 {
+fn taken(node: &TestNode, volume: &Volume) -> i64 {
     fs::metadata(node.image(volume)).unwrap().blocks().cast_signed() * 512
 }
 
 /// The kernel gives out the free device with the lowest number, so these volumes follow each other.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn only_thin_volumes_give_space_back() {
-    let mut node = Node::with_disk("ext4", "256M").await;
+async fn fstrim_frees_disk_space_only_for_thin_volumes() {
+    let mut node = TestNode::with_disk("ext4", "256M").await;
     for (thin, is_killed) in [(false, false), (true, false), (false, true), (true, false)] {
         let parameters = [("thin".to_owned(), thin.to_string())].into();
-        let wanted = CreateVolumeRequest { parameters, ..request("pvc-1", 64 * MIB, mounted("")) };
+        let wanted = CreateVolumeRequest {
+            parameters,
+            ..create_request("pvc-1", 64 * MIB, mount_capability(""))
+        };
         let volume = node.create(wanted).await.unwrap();
-        node.stage(&volume, mounted("")).await.unwrap();
+        node.stage(&volume, mount_capability("")).await.unwrap();
         let (staged, device) = (node.staging_path(&volume), node.device(&volume));
         let file = format!("{staged}/file");
         fs::write(&file, vec![1; 32 << 20]).unwrap();
@@ -34,7 +37,7 @@ async fn only_thin_volumes_give_space_back() {
             node.kill();
             run("umount", &[&staged]);
             node.restart();
-            node.until_ready().await;
+            node.wait_until_ready().await;
         }
         node.unstage(&volume).await.unwrap();
         let queue = device.replace("/dev", "/sys/block") + "/queue/discard_max";
@@ -54,10 +57,10 @@ async fn only_thin_volumes_give_space_back() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_raw_volume_keeps_its_space() {
-    let mut node = Node::with_disk("ext4", "256M").await;
-    let volume = node.create(request("pvc-1", 64 * MIB, raw())).await.unwrap();
-    node.stage(&volume, raw()).await.unwrap();
+async fn holes_in_an_attached_raw_block_volume_are_allocated_again() {
+    let mut node = TestNode::with_disk("ext4", "256M").await;
+    let volume = node.create(create_request("pvc-1", 64 * MIB, block_capability())).await.unwrap();
+    node.stage(&volume, block_capability()).await.unwrap();
     let device = node.device(&volume);
     run("mkfs.ext4", &["-q", &device]);
     assert!(taken(&node, &volume) >= 64 * MIB);
@@ -75,10 +78,10 @@ async fn a_raw_volume_keeps_its_space() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_grows_on_an_xfs_with_less_free_space_than_its_size() {
-    let mut node = Node::with_disk("xfs", "700M").await;
-    let volume = node.create(request("pvc-1", 450 * MIB, raw())).await.unwrap();
-    node.stage(&volume, raw()).await.unwrap();
+async fn expansion_succeeds_on_an_xfs_disk_with_less_free_space_than_the_volume_size() {
+    let mut node = TestNode::with_disk("xfs", "700M").await;
+    let volume = node.create(create_request("pvc-1", 450 * MIB, block_capability())).await.unwrap();
+    node.stage(&volume, block_capability()).await.unwrap();
     node.expand(&volume, &node.device(&volume), 500 * MIB).await.unwrap();
     assert!(taken(&node, &volume) >= 500 * MIB);
 }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
 
-use super::inspector::{DriverArgs, Survey};
-use super::observation::Observation;
-use super::verdict::{Verdict, decide};
-use crate::host_mounts::Pinned;
-use crate::image_id::{is_disk, is_label};
+use super::inspector::{DiskInspector, DriverArgs};
+use super::observation::DiskObservation;
+use super::verdict::{DiskVerdict, decide};
+use crate::host_mounts::PinnedPath;
+use crate::image_id::{is_disk_id, is_label};
 use crate::images::ImageState;
 use crate::prompt::{Consent, printable};
 
@@ -60,7 +60,7 @@ impl DiskCommand {
     }
 }
 
-fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()> {
+fn confirm(survey: &DiskInspector, name: &str, consent: &Consent) -> anyhow::Result<()> {
     let (_, mut pools) = survey.pools();
     let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone())).join(", ");
     pools.retain(|pool| pool.name == name);
@@ -72,13 +72,13 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
     })?;
     let observed = survey.with_pool(pool, |observed, _| Ok(observed));
     let observed = observed.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
-    if let Verdict::Missing(reason) | Verdict::Absent(reason) =
-        decide(&Observation { is_confirmed: true, ..observed.clone() })
+    if let DiskVerdict::Missing(reason) | DiskVerdict::Absent(reason) =
+        decide(&DiskObservation { is_confirmed: true, ..observed.clone() })
     {
         bail!("pool {name} has no copy of its disk: {reason}");
     }
-    let is_refused =
-        decide(&Observation { is_confirmed: false, ..observed.clone() }) != Verdict::Accepted;
+    let is_refused = decide(&DiskObservation { is_confirmed: false, ..observed.clone() })
+        != DiskVerdict::Accepted;
     let effects = effects(&observed, is_refused);
     if !is_refused && !faulty.contains(pool) && effects.is_empty() {
         println!("Pool {name} already uses {}.", pool.dir.display());
@@ -108,7 +108,7 @@ fn confirm(survey: &Survey, name: &str, consent: &Consent) -> anyhow::Result<()>
 }
 
 /// How the images in the directory differ from those that the node has recorded.
-fn effects(observed: &Observation, is_refused: bool) -> Vec<String> {
+fn effects(observed: &DiskObservation, is_refused: bool) -> Vec<String> {
     let images = observed.images.clone().unwrap_or_default();
     let effect = |(key, recorded): (&String, &ImageState)| match (recorded, images.get(key)) {
         (ImageState::Incomplete, _) => None,
@@ -120,24 +120,24 @@ fn effects(observed: &Observation, is_refused: bool) -> Vec<String> {
     observed.own_record().iter().flat_map(|record| record.all_images()).filter_map(effect).collect()
 }
 
-fn forget(survey: &Survey, disk: &str, consent: &Consent) -> anyhow::Result<()> {
-    let is_id = is_disk(disk) || disk.strip_prefix('_').is_some_and(is_label);
+fn forget(survey: &DiskInspector, disk: &str, consent: &Consent) -> anyhow::Result<()> {
+    let is_id = is_disk_id(disk) || disk.strip_prefix('_').is_some_and(is_label);
     ensure!(is_id, "expected the ID of a disk, such as fast-95421917, got {disk:?}");
     for pool in survey.pools().1 {
         let wanted = disk.to_owned();
-        let is_in_use = move |observed: Observation, dir: Option<Pinned>| {
+        let is_in_use = move |observed: DiskObservation, dir: Option<PinnedPath>| {
             let is_locked = || {
                 dir.is_some_and(|dir| File::open(dir).is_ok_and(|file| file.try_lock().is_err()))
             };
             Ok(observed.disk == Some(wanted)
-                && decide(&observed) == Verdict::Accepted
+                && decide(&observed) == DiskVerdict::Accepted
                 && is_locked())
         };
         let is_in_use = survey.with_pool(&pool, is_in_use).unwrap_or(false);
         ensure!(!is_in_use, "pool {} uses the disk {disk}; unmount it first", pool.name);
     }
     match survey.records.all().into_iter().find(|(id, _)| id == disk) {
-        None if survey.records.is_forgotten(disk) || !is_disk(disk) => {
+        None if survey.records.is_forgotten(disk) || !is_disk_id(disk) => {
             println!("The node has already forgotten the disk {disk}.");
             return Ok(());
         }

@@ -14,12 +14,12 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::host_mounts::Pinned;
-use crate::image_id::is_disk;
+use crate::host_mounts::PinnedPath;
+use crate::image_id::is_disk_id;
 use crate::os_util::replace_file;
 
-pub(crate) const DISK_ID: &str = "disk-id";
-pub(crate) const GENERATION: &str = "generation";
+pub(crate) const DISK_ID_FILE: &str = "disk-id";
+pub(crate) const GENERATION_FILE: &str = "generation";
 
 /// The file fills a block. Btrfs would keep a smaller file in its metadata, where a direct read does
 /// not reach the disk.
@@ -53,18 +53,18 @@ impl FileIdentity {
 
 impl Generation {
     /// None if the file is missing or damaged.
-    pub(crate) fn read(pool: &Pinned) -> Result<Option<Self>, Status> {
+    pub(crate) fn read(pool: &PinnedPath) -> Result<Option<Self>, Status> {
         let parse = |(text, file): (Vec<u8>, Metadata)| {
             Some(Self { file: identity(&file), ..serde_json::from_slice(&text).ok()? })
         };
-        Ok(read(&pool.join(GENERATION))?.and_then(parse))
+        Ok(read(&pool.join(GENERATION_FILE))?.and_then(parse))
     }
 
     /// Overwrites the file in place, which also works on a full disk. The text is within one sector,
     /// so a power cut cannot tear it.
-    pub(crate) fn write(&mut self, pool: &Pinned) -> io::Result<()> {
+    pub(crate) fn write(&mut self, pool: &PinnedPath) -> io::Result<()> {
         let mut options = File::options();
-        let file = options.write(true).create(true).mode(0o600).open(pool.join(GENERATION))?;
+        let file = options.write(true).create(true).mode(0o600).open(pool.join(GENERATION_FILE))?;
         let before = file.metadata()?;
         if before.len() == 0 {
             // Only Btrfs has this flag, which also turns compression off.
@@ -86,17 +86,17 @@ impl Generation {
 }
 
 /// None if the file is missing or damaged.
-pub(crate) fn read_disk_id(pool: &Pinned) -> Result<Option<String>, Status> {
-    let text = read(&pool.join(DISK_ID))?.map(|(text, _)| text).unwrap_or_default();
-    Ok(Some(String::from_utf8_lossy(&text).trim().to_owned()).filter(|id| is_disk(id)))
+pub(crate) fn read_disk_id(pool: &PinnedPath) -> Result<Option<String>, Status> {
+    let text = read(&pool.join(DISK_ID_FILE))?.map(|(text, _)| text).unwrap_or_default();
+    Ok(Some(String::from_utf8_lossy(&text).trim().to_owned()).filter(|id| is_disk_id(id)))
 }
 
-pub(crate) fn write_disk_id(pool: &Pinned, id: &str) -> io::Result<()> {
-    replace_file(&pool.join(DISK_ID), format!("{id}\n").as_bytes())
+pub(crate) fn write_disk_id(pool: &PinnedPath, id: &str) -> io::Result<()> {
+    replace_file(&pool.join(DISK_ID_FILE), format!("{id}\n").as_bytes())
 }
 
 /// A new access time would wake an idle disk.
-fn read(path: &Pinned) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
+fn read(path: &PinnedPath) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
     let open = |flags| open(&**path, flags | OFlags::CLOEXEC, Mode::empty());
     let read = || {
         let file = File::from(match open(OFlags::NOATIME) {
@@ -109,7 +109,7 @@ fn read(path: &Pinned) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
     };
     match read() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => found.map(Some).at(path.shown()),
+        found => found.map(Some).at(path.display_path()),
     }
 }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 use csi_identity::{Endpoint, run_with_timeout};
 use tonic::Status;
 
-use super::observation::Observation;
-use super::records::Records;
-use crate::host_mounts::{Host, HostArgs, Pinned};
+use super::observation::DiskObservation;
+use super::records::RecordStore;
+use crate::host_mounts::{HostArgs, HostMounts, PinnedPath};
 use crate::pool_setting::PoolSetting;
 
-pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the driver is. The defaults are right in its container.
 #[derive(clap::Args)]
@@ -26,19 +26,19 @@ pub(crate) struct DriverArgs {
 }
 
 #[derive(Clone)]
-pub(crate) struct Survey {
-    pub(crate) host: Arc<Host>,
-    pub(crate) records: Arc<Records>,
+pub(crate) struct DiskInspector {
+    pub(crate) host: Arc<HostMounts>,
+    pub(crate) records: Arc<RecordStore>,
 }
 
 impl DriverArgs {
-    pub(crate) fn survey(&self) -> anyhow::Result<Survey> {
-        let records = Records::at(self.endpoint.path().parent().unwrap_or(Path::new("/")));
-        Ok(Survey { host: Arc::new(self.host.find()?), records: Arc::new(records) })
+    pub(crate) fn survey(&self) -> anyhow::Result<DiskInspector> {
+        let records = RecordStore::at(self.endpoint.path().parent().unwrap_or(Path::new("/")));
+        Ok(DiskInspector { host: Arc::new(self.host.find()?), records: Arc::new(records) })
     }
 }
 
-impl Survey {
+impl DiskInspector {
     /// The name of the node, and the pools that have a record or a fault. Other pools have no images.
     pub(crate) fn pools(&self) -> (Option<String>, Vec<PoolSetting>) {
         let records = self.records.all();
@@ -59,14 +59,14 @@ impl Survey {
     pub(crate) fn with_pool<T: Send + 'static>(
         &self,
         pool: &PoolSetting,
-        function: impl FnOnce(Observation, Option<Pinned>) -> Result<T, Status> + Send + 'static,
+        function: impl FnOnce(DiskObservation, Option<PinnedPath>) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let (Self { host, records }, pool) = (self.clone(), pool.clone());
         let read = move || {
             let dir = host.find_dir(&pool.dir)?;
-            function(Observation::read(&host, &records, &pool, dir.as_ref())?, dir)
+            function(DiskObservation::read(&host, &records, &pool, dir.as_ref())?, dir)
         };
-        run_with_timeout("ask-disk", TIME_LIMIT, read)
+        run_with_timeout("ask-disk", COMMAND_TIMEOUT, read)
             .unwrap_or(Err(Status::unavailable("its disk does not respond")))
     }
 }

@@ -7,21 +7,21 @@ use csi_node::At;
 use tonic::Status;
 
 use super::generation::{Generation, read_disk_id};
-use super::records::{Confirmation, DiskRecord, ImageStates, KnownDisk, Records};
-use crate::host_mounts::{Host, Location, Pinned};
-use crate::image_id::{DEFAULT, is_disk};
-use crate::images::{ImageKind, Images, VOLUMES};
+use super::records::{Confirmation, DiskRecord, ImageStates, KnownDisk, RecordStore};
+use crate::host_mounts::{DirLocation, HostMounts, PinnedPath};
+use crate::image_id::{DEFAULT_POOL, is_disk_id};
+use crate::images::{ImageDir, ImageKind, VOLUMES_DIR};
 use crate::pool_setting::PoolSetting;
 
 /// The inputs of [`decide`](super::verdict::decide).
 #[derive(Clone, Default)]
-pub(crate) struct Observation {
+pub(crate) struct DiskObservation {
     pub(crate) pool: PoolSetting,
     pub(crate) records: Vec<KnownDisk>,
     /// None for a named pool whose directory is not a mount point and has no `volumes`.
-    pub(crate) location: Option<Location>,
+    pub(crate) location: Option<DirLocation>,
     /// A mount point that `/etc/fstab` expects for the directory, and that has no disk.
-    pub(crate) late_mount: Option<PathBuf>,
+    pub(crate) unmounted_fstab_entry: Option<PathBuf>,
     pub(crate) disk: Option<String>,
     pub(crate) generation: Option<Generation>,
     /// None if the directory `volumes` does not exist.
@@ -29,22 +29,27 @@ pub(crate) struct Observation {
     pub(crate) is_confirmed: bool,
 }
 
-impl Observation {
+impl DiskObservation {
     /// `dir` is the pool's directory, if it exists. A driver may be using the directory, so the
     /// records are read first: the disk is then never behind them.
     pub(crate) fn read(
-        host: &Arc<Host>,
-        records: &Records,
+        host: &Arc<HostMounts>,
+        records: &RecordStore,
         pool: &PoolSetting,
-        dir: Option<&Pinned>,
+        dir: Option<&PinnedPath>,
     ) -> Result<Self, Status> {
         records.reload();
-        let late_mount = host.late_mount(&pool.dir);
-        let mut observed =
-            Self { pool: pool.clone(), records: records.all(), late_mount, ..Self::default() };
-        let is_pool = |dir: &Pinned| Ok(dir.join(VOLUMES).try_exists()? || dir.is_mount_point()?);
+        let unmounted_fstab_entry = host.unmounted_fstab_entry(&pool.dir);
+        let mut observed = Self {
+            pool: pool.clone(),
+            records: records.all(),
+            unmounted_fstab_entry,
+            ..Self::default()
+        };
+        let is_pool =
+            |dir: &PinnedPath| Ok(dir.join(VOLUMES_DIR).try_exists()? || dir.is_mount_point()?);
         let is_pool: std::io::Result<bool> = dir.map_or(Ok(false), is_pool);
-        if !is_pool.at(&pool.dir)? && pool.name != DEFAULT {
+        if !is_pool.at(&pool.dir)? && pool.name != DEFAULT_POOL {
             return Ok(observed);
         }
         observed.location = Some(host.resolve(&pool.dir)?.location);
@@ -62,7 +67,7 @@ impl Observation {
         Some(&self.records.iter().find(|(disk, _)| self.disk.as_ref() == Some(disk))?.1)
     }
 
-    pub(crate) fn records_of_dir(&self) -> impl Iterator<Item = &KnownDisk> + Clone {
+    pub(crate) fn disks_recorded_for_dir(&self) -> impl Iterator<Item = &KnownDisk> + Clone {
         self.records.iter().filter(|(_, record)| record.dir == self.pool.dir)
     }
 
@@ -88,12 +93,12 @@ impl Observation {
         }
     }
 
-    fn read_contents(&mut self, host: &Arc<Host>, dir: &Pinned) -> Result<(), Status> {
+    fn read_contents(&mut self, host: &Arc<HostMounts>, dir: &PinnedPath) -> Result<(), Status> {
         self.generation = Generation::read(dir)?;
         let mut id_in_images = None;
         let mut has_volumes = false;
         for kind in ImageKind::ALL {
-            let Some(images) = Images::open(host, dir, kind, "")? else { continue };
+            let Some(images) = ImageDir::open(host, dir, kind, "")? else { continue };
             has_volumes |= kind == ImageKind::Volume;
             let states = self.images.get_or_insert_default();
             for entry in images.names()?.keys().filter_map(|name| images.entry_or_damaged(name)) {
@@ -104,7 +109,7 @@ impl Observation {
         // The file `disk-id` may be lost, or not be copied yet.
         let id_in_generation = self.generation.as_ref().map(|found| found.disk.clone());
         let recorded = |matches: &dyn Fn(&DiskRecord) -> bool| {
-            let mut disks = self.records_of_dir().filter(|(disk, _)| is_disk(disk));
+            let mut disks = self.disks_recorded_for_dir().filter(|(disk, _)| is_disk_id(disk));
             disks.find(|(_, record)| matches(record)).map(|(disk, _)| disk.clone())
         };
         let candidates = [
@@ -115,7 +120,7 @@ impl Observation {
             id_in_images,
             recorded(&|record| record.has_plain_ids && !self.is_empty()),
         ];
-        self.disk = candidates.into_iter().flatten().find(|id| is_disk(id));
+        self.disk = candidates.into_iter().flatten().find(|id| is_disk_id(id));
         self.images.take_if(|_| !has_volumes);
         Ok(())
     }

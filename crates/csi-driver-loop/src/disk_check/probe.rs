@@ -11,20 +11,20 @@ use rustix::fs::{major, minor};
 use rustix::io::Errno;
 use tonic::Status;
 
-use super::generation::{DISK_ID, GENERATION};
-use crate::host_mounts::Pinned;
+use super::generation::{DISK_ID_FILE, GENERATION_FILE};
+use crate::host_mounts::PinnedPath;
 use crate::os_util::read_direct;
 
 const INTERVAL: Duration = Duration::from_secs(8);
 
-pub(crate) struct Probe {
+pub(crate) struct DiskProbe {
     /// The directory of the block device in sysfs, if the file system has a device.
     sysfs: Option<PathBuf>,
     device_state: [Option<String>; 3],
     last_read: Instant,
 }
 
-impl Probe {
+impl DiskProbe {
     pub(crate) fn new(mount: &Mount) -> Self {
         // Btrfs has a device number of its own.
         let number = match major(mount.device) {
@@ -40,7 +40,7 @@ impl Probe {
     }
 
     /// Reads from the disk only while a volume is attached, or if its device has changed in sysfs.
-    pub(crate) fn check(&mut self, pool: &Pinned, is_in_use: bool) -> Result<(), Status> {
+    pub(crate) fn check(&mut self, pool: &PinnedPath, is_in_use: bool) -> Result<(), Status> {
         let device_state = device_state(self.sysfs.as_deref());
         if device_state != self.device_state || (is_in_use && self.last_read.elapsed() > INTERVAL) {
             read_from_disk(pool)?;
@@ -51,12 +51,12 @@ impl Probe {
 }
 
 /// Reads past the kernel's cache. Not every file system can do that.
-pub(crate) fn read_from_disk(pool: &Pinned) -> Result<(), Status> {
-    for file in [GENERATION, DISK_ID] {
+pub(crate) fn read_from_disk(pool: &PinnedPath) -> Result<(), Status> {
+    for file in [GENERATION_FILE, DISK_ID_FILE] {
         match read_direct(&pool.join(file)) {
             Ok(_) | Err(Errno::INVAL | Errno::OPNOTSUPP) => break,
             Err(Errno::NOENT) => {}
-            Err(error) => return Err(error).at(pool.shown()),
+            Err(error) => return Err(error).at(pool.display_path()),
         }
     }
     Ok(())

@@ -11,7 +11,7 @@
 //! | `.troubled` | the [`FaultyPools`] |
 //!
 //! The CSI specification forbids files next to the socket, but earlier versions read them there after
-//! a rollback. So nothing is written before [`Records::enable_files`].
+//! a rollback. So nothing is written before [`RecordStore::enable_files`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,8 +26,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::generation::FileIdentity;
-use crate::host_mounts::Location;
-use crate::image_id::{DEFAULT, is_disk};
+use crate::host_mounts::DirLocation;
+use crate::image_id::{DEFAULT_POOL, is_disk_id};
 use crate::images::ImageState;
 use crate::os_util::{absolute, is_absent, is_present, replace_file};
 use crate::pool_setting::PoolSetting;
@@ -37,10 +37,10 @@ use crate::pool_setting::PoolSetting;
 const LEGACY_FILE: &str = "place-of-volumes";
 const FAULTY_POOLS_FILE: &str = ".troubled";
 
-pub(crate) struct Records {
+pub(crate) struct RecordStore {
     dir: PathBuf,
     has_files: AtomicBool,
-    cache: Mutex<BTreeMap<String, Cached>>,
+    cache: Mutex<BTreeMap<String, CachedRecord>>,
 }
 
 /// The ID of a disk, and its record.
@@ -92,7 +92,7 @@ pub(crate) struct FaultyPools {
     pub(crate) pools: Vec<PoolSetting>,
 }
 
-struct Cached {
+struct CachedRecord {
     record: Arc<DiskRecord>,
     /// None if the record could not be written.
     file: Option<FileVersion>,
@@ -110,17 +110,17 @@ impl DiskRecord {
         self.images.as_ref()?.get(key).or(self.missing.get(key)).copied()
     }
 
-    pub(crate) fn is_at(&self, location: &Location) -> bool {
+    pub(crate) fn is_at(&self, location: &DirLocation) -> bool {
         self.path_on_disk == location.path_on_disk
             && self.file_system.is_none_or(|id| id == location.file_system)
     }
 
     /// Whether a location is what the recorded mount has covered.
-    pub(crate) fn is_unmounted(&self, location: &Location) -> bool {
-        if let Some((point, plain_dirs)) =
-            self.mount_point.as_ref().zip(location.plain_dirs.as_ref())
+    pub(crate) fn is_unmounted(&self, location: &DirLocation) -> bool {
+        if let Some((point, dirs_below_mount_point)) =
+            self.mount_point.as_ref().zip(location.dirs_below_mount_point.as_ref())
         {
-            return plain_dirs.contains(point);
+            return dirs_below_mount_point.contains(point);
         }
         // Without the mount, the path starts with the mount point and ends with the recorded path.
         let end = self.path_on_disk.strip_prefix("/").unwrap_or(&self.path_on_disk);
@@ -139,7 +139,7 @@ impl Confirmation {
     }
 }
 
-impl Records {
+impl RecordStore {
     pub(crate) fn at(socket_dir: &Path) -> Self {
         let dir = socket_dir.join("disks");
         let records = Self { has_files: (!is_absent(&dir)).into(), dir, cache: Mutex::default() };
@@ -166,7 +166,7 @@ impl Records {
             let is_same =
                 |record: &DiskRecord| record.dir == dir && record.path_on_disk == Path::new(path);
             if !self.all().iter().any(|(_, record)| record.has_images && is_same(record)) {
-                let (node, pool) = (node.to_owned(), DEFAULT.to_owned());
+                let (node, pool) = (node.to_owned(), DEFAULT_POOL.to_owned());
                 let record = DiskRecord {
                     node,
                     pool,
@@ -203,7 +203,7 @@ impl Records {
                 && let Ok(mut record) = serde_json::from_slice::<DiskRecord>(&text)
             {
                 record.dir = absolute(record.dir);
-                cache.insert(disk, Cached { record: Arc::new(record), file: found });
+                cache.insert(disk, CachedRecord { record: Arc::new(record), file: found });
             }
         }
         cache.retain(|disk, cached| {
@@ -231,20 +231,20 @@ impl Records {
             self.enable_files();
         }
         let (mut cache, name) = (self.cache.lock(), file_name(disk, &record.pool));
-        if record.pool == DEFAULT && record.has_images {
+        if record.pool == DEFAULT_POOL && record.has_images {
             let text = [&record.dir, &record.path_on_disk]
                 .map(|path| path.as_os_str().as_bytes())
                 .join(&b'\n');
             if !fs::read(self.legacy_file()).is_ok_and(|old| old == text) {
                 report(&self.legacy_file(), save(&self.legacy_file(), &text));
             }
-        } else if record.pool == DEFAULT {
+        } else if record.pool == DEFAULT_POOL {
             report(&self.legacy_file(), remove(&self.legacy_file()));
         }
         if !cache.contains_key(&name) {
             _ = remove(&self.forgotten_file(&name));
         }
-        let mut cached = Cached { record: Arc::new(record), file: None };
+        let mut cached = CachedRecord { record: Arc::new(record), file: None };
         let saved = self.save_record(&name, &mut cached);
         if cache.insert(name, cached).is_none_or(|old| old.file.is_some()) {
             report(&self.dir, saved);
@@ -256,7 +256,7 @@ impl Records {
         let mut cache = self.cache.lock();
         cache.remove(disk);
         // Only the IDs of named pools contain the disk. Kubernetes may still retry a deletion.
-        if record.pool != DEFAULT {
+        if record.pool != DEFAULT_POOL {
             report(&self.dir, self.mark_forgotten(disk));
         }
         report(&self.dir, remove(&self.dir.join(disk)));
@@ -307,7 +307,7 @@ impl Records {
         }
     }
 
-    fn save_record(&self, name: &str, cached: &mut Cached) -> io::Result<()> {
+    fn save_record(&self, name: &str, cached: &mut CachedRecord) -> io::Result<()> {
         if self.has_files.load(Ordering::SeqCst) {
             save(&self.dir.join(name), &serde_json::to_vec(&*cached.record)?)?;
             cached.file = version(&self.dir.join(name));
@@ -316,7 +316,7 @@ impl Records {
     }
 
     fn mark_forgotten(&self, disk: &str) -> io::Result<()> {
-        if is_disk(disk) { save(&self.forgotten_file(disk), b"") } else { Ok(()) }
+        if is_disk_id(disk) { save(&self.forgotten_file(disk), b"") } else { Ok(()) }
     }
 
     fn forgotten_file(&self, disk: &str) -> PathBuf {

@@ -13,13 +13,13 @@
 
 use std::path::Path;
 
-use super::observation::Observation;
+use super::observation::DiskObservation;
 use super::records::{DiskRecord, KnownDisk};
-use crate::image_id::is_disk;
+use crate::image_id::is_disk_id;
 use crate::images::ImageState;
 
 #[derive(Debug, PartialEq)]
-pub(crate) enum Verdict {
+pub(crate) enum DiskVerdict {
     /// The right disk, a complete and current copy of it, or a disk that is new to this node.
     Accepted,
     /// Another disk with the ID of a known disk, as from a cloned VM. It needs a new ID.
@@ -32,11 +32,11 @@ pub(crate) enum Verdict {
     Stale(String),
 }
 
-pub(crate) fn decide(observed: &Observation) -> Verdict {
+pub(crate) fn decide(observed: &DiskObservation) -> DiskVerdict {
     let dir = observed.pool.dir.display();
     let confirm = format!("run `csi-driver-loop confirm-disk {}`", observed.pool.name);
     if let Some((problem, disk)) = awaited_disk(observed) {
-        return Verdict::Missing(match observed.disk.as_ref() == Some(disk) {
+        return DiskVerdict::Missing(match observed.disk.as_ref() == Some(disk) {
             true => format!("{problem}, or {confirm} to use the directory as it is now"),
             false => format!(
                 "{problem}, or run `csi-driver-loop forget-disk {disk}` to continue without its volumes"
@@ -44,42 +44,44 @@ pub(crate) fn decide(observed: &Observation) -> Verdict {
         });
     }
     let is_recorded = observed.own_record().is_some()
-        || (!observed.is_empty() && observed.records_of_dir().any(|(_, record)| record.has_images));
+        || (!observed.is_empty()
+            && observed.disks_recorded_for_dir().any(|(_, record)| record.has_images));
     if let Some(point) =
-        observed.late_mount.as_ref().filter(|_| !is_recorded && !observed.is_confirmed)
+        observed.unmounted_fstab_entry.as_ref().filter(|_| !is_recorded && !observed.is_confirmed)
     {
         let point = point.display();
-        return Verdict::Missing(format!(
+        return DiskVerdict::Missing(format!(
             "the disk for {dir} is not mounted; mount {point}, or remove it from /etc/fstab"
         ));
     }
     if observed.location.is_none() {
-        return Verdict::Absent(format!(
+        return DiskVerdict::Absent(format!(
             "not on this node: no disk is mounted at {dir}, and {dir}/volumes does not exist"
         ));
     }
     if observed.own_record().is_some_and(|record| is_other_disk(observed, record)) {
-        return Verdict::Cloned;
+        return DiskVerdict::Cloned;
     }
     match copy_problem(observed).filter(|_| !observed.is_confirmed) {
-        Some(problem) => Verdict::Stale(format!(
+        Some(problem) => DiskVerdict::Stale(format!(
             "{dir} {problem}; mount the right disk, or {confirm} to use this copy"
         )),
-        None => Verdict::Accepted,
+        None => DiskVerdict::Accepted,
     }
 }
 
 /// The reason and a disk ID, if the directory can replace none of the disks that were there.
-fn awaited_disk(observed: &Observation) -> Option<(String, &String)> {
+fn awaited_disk(observed: &DiskObservation) -> Option<(String, &String)> {
     // A disk that never had an image counts only if no disk here had one.
-    let has_images = observed.records_of_dir().any(|(_, record)| record.has_images);
-    let disks = observed.records_of_dir().filter(|(_, record)| record.has_images == has_images);
+    let has_images = observed.disks_recorded_for_dir().any(|(_, record)| record.has_images);
+    let disks =
+        observed.disks_recorded_for_dir().filter(|(_, record)| record.has_images == has_images);
     let awaited: Option<Vec<_>> =
         disks.map(|disk| Some((why_awaited(observed, disk)?, &disk.0))).collect();
     awaited?.into_iter().max_by_key(|(_, disk)| observed.disk.as_ref() == Some(disk))
 }
 
-fn why_awaited(observed: &Observation, (disk, record): &KnownDisk) -> Option<String> {
+fn why_awaited(observed: &DiskObservation, (disk, record): &KnownDisk) -> Option<String> {
     let dir = record.dir.display();
     let unmounted =
         format!("the disk for {dir} is not mounted, or another mount hides it; mount the disk");
@@ -101,7 +103,7 @@ fn why_awaited(observed: &Observation, (disk, record): &KnownDisk) -> Option<Str
     let lacks_images = record.has_images && observed.is_empty();
     if record.is_at(location) {
         // A blank disk can get the filesystem ID of the disk that it replaces.
-        let is_moved = if has_its_id || !is_disk(disk) {
+        let is_moved = if has_its_id || !is_disk_id(disk) {
             observed.images.is_none()
         } else {
             location.path_on_disk != Path::new("/")
@@ -113,7 +115,7 @@ fn why_awaited(observed: &Observation, (disk, record): &KnownDisk) -> Option<Str
     (is_hidden || is_unmounted).then_some(unmounted)
 }
 
-fn is_other_disk(observed: &Observation, record: &DiskRecord) -> bool {
+fn is_other_disk(observed: &DiskObservation, record: &DiskRecord) -> bool {
     let Some(recorded) = &record.images else { return false };
     // Any other empty directory may be the start of a copy.
     let is_empty_clone =
@@ -124,7 +126,7 @@ fn is_other_disk(observed: &Observation, record: &DiskRecord) -> bool {
 }
 
 /// Why the directory may lack data that the recorded disk has.
-fn copy_problem(observed: &Observation) -> Option<String> {
+fn copy_problem(observed: &DiskObservation) -> Option<String> {
     let unsure = |reason: &str| {
         Some(format!("{reason}, so the driver cannot tell whether it is up to date"))
     };
@@ -164,7 +166,7 @@ mod tests {
 
     use super::*;
     use crate::disk_check::generation::{FileIdentity, Generation};
-    use crate::host_mounts::Location;
+    use crate::host_mounts::DirLocation;
     use crate::pool_setting::PoolSetting;
 
     const FILE: FileIdentity = FileIdentity { time: Some(1), inode: 12 };
@@ -191,33 +193,36 @@ mod tests {
         let generation =
             Generation { disk: DISK.into(), number: 7, file: FILE, is_tentative: false };
         let mut record = Some(record());
-        let location =
-            Location { path_on_disk: "/".into(), file_system: 1, plain_dirs: Some(Vec::new()) };
-        let mut observed = Observation {
+        let location = DirLocation {
+            path_on_disk: "/".into(),
+            file_system: 1,
+            dirs_below_mount_point: Some(Vec::new()),
+        };
+        let mut observed = DiskObservation {
             pool: PoolSetting { name: "fast".into(), dir: "/mnt/fast".into() },
             location: Some(location),
             disk: Some(DISK.into()),
             generation: Some(generation),
             images: Some([(ONE.into(), IDLE)].into()),
-            ..Observation::default()
+            ..DiskObservation::default()
         };
         changes.iter().for_each(|change| change(&mut observed, &mut record));
         observed.records.extend(record.map(|record| (DISK.into(), Arc::new(record))));
         match decide(&observed) {
-            Verdict::Accepted => "accepted",
-            Verdict::Absent(_) => "absent",
-            Verdict::Missing(_) => "missing",
-            Verdict::Stale(reason) if reason.contains("cannot tell") => "unknown",
-            Verdict::Stale(_) => "stale",
-            Verdict::Cloned => "cloned",
+            DiskVerdict::Accepted => "accepted",
+            DiskVerdict::Absent(_) => "absent",
+            DiskVerdict::Missing(_) => "missing",
+            DiskVerdict::Stale(reason) if reason.contains("cannot tell") => "unknown",
+            DiskVerdict::Stale(_) => "stale",
+            DiskVerdict::Cloned => "cloned",
         }
     }
 
-    fn location(observed: &mut Observation) -> &mut Location {
+    fn location(observed: &mut DiskObservation) -> &mut DirLocation {
         observed.location.as_mut().unwrap()
     }
 
-    type Change = fn(&mut Observation, &mut Option<DiskRecord>);
+    type Change = fn(&mut DiskObservation, &mut Option<DiskRecord>);
 
     // What is in the directory
     const COPY: Change = |found, _| found.generation.as_mut().unwrap().file.time = Some(2);
@@ -242,15 +247,18 @@ mod tests {
     };
     // Where it is
     const UNMOUNTED: Change = |found, _| {
-        let plain_dirs = Some(vec!["/mnt/fast".into()]);
-        found.location =
-            Some(Location { path_on_disk: "/mnt/fast".into(), file_system: 9, plain_dirs });
+        let dirs_below_mount_point = Some(vec!["/mnt/fast".into()]);
+        found.location = Some(DirLocation {
+            path_on_disk: "/mnt/fast".into(),
+            file_system: 9,
+            dirs_below_mount_point,
+        });
     };
-    const IN_A_CONTAINER: Change = |found, _| location(found).plain_dirs = None;
+    const IN_A_CONTAINER: Change = |found, _| location(found).dirs_below_mount_point = None;
     const BOUND: Change = |found, _| location(found).path_on_disk = "/k8s".into();
     const OTHER_FILE_SYSTEM: Change = |found, _| location(found).file_system = 2;
     const UNPREPARED: Change = |found, _| found.location = None;
-    const IN_FSTAB: Change = |found, _| found.late_mount = Some("/mnt/fast".into());
+    const IN_FSTAB: Change = |found, _| found.unmounted_fstab_entry = Some("/mnt/fast".into());
     const CONFIRMED: Change = |found, _| found.is_confirmed = true;
     // What the node remembers
     const NEW_NODE: Change = |_, record| *record = None;
@@ -284,7 +292,7 @@ mod tests {
     };
 
     #[test]
-    fn the_right_disk_is_told_from_all_others() {
+    fn the_recorded_disk_is_accepted_and_missing_stale_or_cloned_disks_are_detected() {
         let table: &[(&str, &[Change], &str)] = &[
             ("the disk", &[], "accepted"),
             ("after a power cut", &[ATTACHED, NEWER], "accepted"),

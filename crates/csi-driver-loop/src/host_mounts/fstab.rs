@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_mounts_that_happen_at_boot_count() {
+    fn fstab_parsing_skips_comments_root_swap_and_noauto_entries() {
         let text = "# /dev/sdz /old ext4\nUUID=1 / ext4 defaults 0 1\n/swap none swap sw\n\n\
                     \tLABEL=a\t/mnt/my\\040disk  xfs nofail\n/dev/sr0 /cd auto user,noauto\nalone";
         assert_eq!(Vec::from_iter(mount_points(text)), [PathBuf::from("/mnt/my disk")]);
@@ -33,7 +33,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn other_lines_do_not_hide_an_entry(noise in "\\PC{0,40}", point in "/[a-z][a-z ]{0,9}") {
+        fn an_fstab_entry_is_found_between_arbitrary_lines(noise in "\\PC{0,40}", point in "/[a-z][a-z ]{0,9}") {
             let text = format!("{noise}\nUUID=1 {} xfs\n{noise}", point.replace(' ', r"\040"));
             prop_assert!(mount_points(&text).any(|found| found.as_os_str() == &*point));
         }

@@ -21,15 +21,15 @@ static OPEN_FILES: LazyLock<PathBuf> = LazyLock::new(|| {
 /// A path below an open directory. A call that has begun on a disk ends on the same disk, and never
 /// writes under its mount point.
 ///
-/// The path leads through `/proc`. Do not canonicalize it, and use [`shown`](Self::shown) in messages.
+/// The path leads through `/proc`. Do not canonicalize it, and use [`display_path`](Self::display_path) in messages.
 #[derive(Clone)]
-pub(crate) struct Pinned {
+pub(crate) struct PinnedPath {
     dir: Arc<File>,
     path: PathBuf,
     shown: PathBuf,
 }
 
-impl Pinned {
+impl PinnedPath {
     pub(crate) fn new(dir: File, shown: &Path) -> Self {
         let path = OPEN_FILES.join(dir.as_raw_fd().to_string());
         Self { dir: Arc::new(dir), path, shown: shown.to_owned() }
@@ -41,16 +41,16 @@ impl Pinned {
     }
 
     /// The path as people know it.
-    pub(crate) fn shown(&self) -> &Path {
+    pub(crate) fn display_path(&self) -> &Path {
         &self.shown
     }
 
-    pub(crate) fn shown_as(self, shown: &Path) -> Self {
+    pub(crate) fn with_display_path(self, shown: &Path) -> Self {
         Self { shown: shown.to_owned(), ..self }
     }
 
     /// Puts the path that people know into the error of a library or a tool.
-    pub(crate) fn reword(&self, error: &Status) -> Status {
+    pub(crate) fn rewrite_error(&self, error: &Status) -> Status {
         let message = error.message().replace(&*self.path.to_string_lossy(), &self.to_string());
         Status::new(error.code(), message)
     }
@@ -77,7 +77,7 @@ impl Pinned {
     }
 }
 
-impl Deref for Pinned {
+impl Deref for PinnedPath {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -85,13 +85,13 @@ impl Deref for Pinned {
     }
 }
 
-impl AsRef<Path> for Pinned {
+impl AsRef<Path> for PinnedPath {
     fn as_ref(&self) -> &Path {
         &self.path
     }
 }
 
-impl Display for Pinned {
+impl Display for PinnedPath {
     fn fmt(&self, formatter: &mut Formatter) -> fmt::Result {
         self.shown.display().fmt(formatter)
     }

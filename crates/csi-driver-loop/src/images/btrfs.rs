@@ -8,18 +8,18 @@ use csi_node::At;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use tonic::Status;
 
-use super::Images;
+use super::ImageDir;
 
 /// Turns copy-on-write off. Otherwise each write takes new blocks, and a full disk stops volumes that
 /// have their space.
 ///
 /// Images with and without this attribute cannot share blocks, so it needs two empty directories.
 /// Returns whether both directories have the attribute.
-pub(crate) fn keep_blocks(all: &[Images; 2]) -> Result<bool, Status> {
+pub(crate) fn disable_copy_on_write(all: &[ImageDir; 2]) -> Result<bool, Status> {
     let are_new = all[0].is_empty()? && all[1].is_empty()?;
     let mut is_set = true;
-    for Images { dir, .. } in all {
-        let flags = ioctl_getflags(dir.dir()).at(dir.shown())?;
+    for ImageDir { dir, .. } in all {
+        let flags = ioctl_getflags(dir.dir()).at(dir.display_path())?;
         if !flags.contains(IFlags::NOCOW)
             && (!are_new || ioctl_setflags(dir.dir(), flags | IFlags::NOCOW).is_err())
         {

@@ -6,14 +6,14 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::Image;
-use crate::filesystem::FileSystem;
+use crate::filesystem::FsType;
 
 /// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
 /// again.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ImageMetadata {
     /// None for raw block volumes.
-    pub(crate) fs: Option<FileSystem>,
+    pub(crate) fs: Option<FsType>,
     /// A shorter image file is incomplete. Earlier versions do not write or update this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) min_size: Option<u64>,
@@ -27,7 +27,7 @@ pub(crate) struct ImageMetadata {
     #[serde(default)]
     pub(crate) thin: bool,
     #[serde(default)]
-    pub(crate) source: Option<Source>,
+    pub(crate) source: Option<ImageSource>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) created: Option<SystemTime>,
     /// The bytes that versions before 0.2.0 reserve for shared blocks, also after a rollback.
@@ -53,13 +53,13 @@ pub(crate) struct ImageMetadata {
 /// The ID of what an image was copied from.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Source {
+pub(crate) enum ImageSource {
     Volume(String),
     Snapshot(String),
 }
 
 impl ImageMetadata {
-    pub(crate) fn new(fs: Option<FileSystem>, thin: bool, source: Option<Source>) -> Self {
+    pub(crate) fn new(fs: Option<FsType>, thin: bool, source: Option<ImageSource>) -> Self {
         Self { fs, thin, source, created: Some(SystemTime::now()), ..Self::default() }
     }
 
@@ -72,7 +72,8 @@ impl ImageMetadata {
 
     /// The family of the image with this name.
     pub(crate) fn family<'a>(&'a self, name: &'a str) -> &'a str {
-        let source = self.source.as_ref().filter(|_| self.has_unknown_family()).map(Source::name);
+        let source =
+            self.source.as_ref().filter(|_| self.has_unknown_family()).map(ImageSource::name);
         self.family.as_deref().or(source).unwrap_or(name)
     }
 
@@ -82,7 +83,7 @@ impl ImageMetadata {
     }
 }
 
-impl Source {
+impl ImageSource {
     /// The rest of the ID changes when the disk moves to another node.
     pub(crate) fn name(&self) -> &str {
         self.id().rsplit('/').next().unwrap_or_default()

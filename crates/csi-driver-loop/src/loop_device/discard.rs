@@ -8,11 +8,11 @@ use csi_node::At;
 use rustix::io::Errno;
 use tonic::Status;
 
-use super::{Device, ioctls};
+use super::{LoopDevice, ioctls};
 
 const LIMIT: &str = "queue/discard_max_bytes";
 
-pub(crate) fn turn_off(device: Device) -> Result<(), Status> {
+pub(crate) fn turn_off(device: LoopDevice) -> Result<(), Status> {
     // The kernel stops the device for a moment to change it.
     if device.read(LIMIT).is_some_and(|limit| limit == "0") {
         return Ok(());
@@ -21,7 +21,7 @@ pub(crate) fn turn_off(device: Device) -> Result<(), Status> {
 }
 
 /// False if the disk of the image cannot make holes anyway.
-pub(crate) fn is_turned_off(device: Device) -> bool {
+pub(crate) fn is_turned_off(device: LoopDevice) -> bool {
     let is_zero = |file| device.read(file).is_some_and(|limit| limit == "0");
     is_zero(LIMIT) && !is_zero("queue/discard_max_hw_bytes")
 }
@@ -31,7 +31,7 @@ pub(crate) fn is_turned_off(device: Device) -> bool {
 ///
 /// If other software takes the device before it is replaced, that software gets no discards. The same
 /// applies to an earlier version of the driver after a rollback.
-pub(crate) fn restore(device: Device) {
+pub(crate) fn restore(device: LoopDevice) {
     for attempt in 1..=10 {
         if !device.is_free() || !is_turned_off(device) {
             return;

@@ -1,6 +1,6 @@
 //! The kernel's requests for loop devices.
 //!
-//! `losetup` cannot attach a [`Pinned`](crate::host_mounts::Pinned) path, because it resolves the path again.
+//! `losetup` cannot attach a [`PinnedPath`](crate::host_mounts::PinnedPath) path, because it resolves the path again.
 //! It would also outlive a killed driver, and attach an image a second time.
 
 use std::ffi::c_void;
@@ -20,33 +20,37 @@ use linux_raw_sys::loop_device::{
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Ioctl, IoctlOutput, Opcode, ioctl};
 
-use super::Device;
+use super::LoopDevice;
 
 /// Other programs and other calls compete for the same free device.
 const ATTEMPTS: u64 = 200;
 
 #[derive(Clone, Copy)]
-pub(crate) struct Settings {
+pub(crate) struct LoopSettings {
     pub(crate) sector_size: u32,
     pub(crate) is_read_only: bool,
     /// The kernel detaches such a device after its last use, also when the driver is gone.
-    pub(crate) is_temporary: bool,
+    pub(crate) is_autoclear: bool,
 }
 
-enum Request {
+enum LoopRequest {
     GetFree,
-    Add(Device),
-    Remove(Device),
+    Add(LoopDevice),
+    Remove(LoopDevice),
     Configure(Box<loop_config>),
 }
 
 /// Attaches an image to a free device. Returns the device, and opens it for reading.
-pub(super) fn attach(image: &File, name: &Path, settings: Settings) -> io::Result<(Device, File)> {
+pub(super) fn attach(
+    image: &File,
+    name: &Path,
+    settings: LoopSettings,
+) -> io::Result<(LoopDevice, File)> {
     let attempt = || {
-        let device = Device(control(Request::GetFree)?.cast_unsigned());
+        let device = LoopDevice(control(LoopRequest::GetFree)?.cast_unsigned());
         let writable =
             File::options().read(true).write(!settings.is_read_only).open(device.path())?;
-        send(&writable, Request::Configure(Box::new(config(image, name, settings))))?;
+        send(&writable, LoopRequest::Configure(Box::new(config(image, name, settings))))?;
         // Some kernels do not mount a device that is open for writing.
         io::Result::Ok((device, File::open(device.path())?))
     };
@@ -68,12 +72,12 @@ pub(super) fn backing_file(device: &File) -> io::Result<(u64, u64)> {
     Ok((info.lo_device, info.lo_inode))
 }
 
-pub(super) fn add(device: Device) -> io::Result<()> {
-    control(Request::Add(device)).map(drop)
+pub(super) fn add(device: LoopDevice) -> io::Result<()> {
+    control(LoopRequest::Add(device)).map(drop)
 }
 
-pub(super) fn remove(device: Device) -> io::Result<()> {
-    control(Request::Remove(device)).map(drop)
+pub(super) fn remove(device: LoopDevice) -> io::Result<()> {
+    control(LoopRequest::Remove(device)).map(drop)
 }
 
 /// Whether somebody else has taken or replaced the free device.
@@ -82,7 +86,7 @@ fn is_taken(error: &io::Error) -> bool {
         || matches!(Errno::from_io_error(error), Some(Errno::BUSY | Errno::NXIO | Errno::AGAIN))
 }
 
-fn config(image: &File, name: &Path, settings: Settings) -> loop_config {
+fn config(image: &File, name: &Path, settings: LoopSettings) -> loop_config {
     let mut lo_file_name = [0; 64];
     lo_file_name[..63]
         .iter_mut()
@@ -92,7 +96,7 @@ fn config(image: &File, name: &Path, settings: Settings) -> loop_config {
         // Otherwise direct I/O depends on the disk, and on whether the image shares blocks.
         (LO_FLAGS_DIRECT_IO, true),
         (LO_FLAGS_READ_ONLY, settings.is_read_only),
-        (LO_FLAGS_AUTOCLEAR, settings.is_temporary),
+        (LO_FLAGS_AUTOCLEAR, settings.is_autoclear),
     ];
     let info = loop_info64 {
         lo_flags: flags
@@ -117,12 +121,12 @@ fn config(image: &File, name: &Path, settings: Settings) -> loop_config {
     loop_config { fd, block_size, info, __reserved: [0; 8] }
 }
 
-fn control(request: Request) -> io::Result<IoctlOutput> {
+fn control(request: LoopRequest) -> io::Result<IoctlOutput> {
     send(&File::open("/dev/loop-control")?, request)
 }
 
 #[expect(unsafe_code, reason = "no crate has LOOP_CONFIGURE and LOOP_CTL_REMOVE")]
-fn send(file: &File, request: Request) -> io::Result<IoctlOutput> {
+fn send(file: &File, request: LoopRequest) -> io::Result<IoctlOutput> {
     // SAFETY: callers pass /dev/loop-control or a loop device.
     Ok(unsafe { ioctl(file, request) }?)
 }
@@ -130,7 +134,7 @@ fn send(file: &File, request: Request) -> io::Result<IoctlOutput> {
 // SAFETY: each request has the argument that <linux/loop.h> defines for it. That is a number, or a
 // `loop_config` that the kernel only reads, and that lives until the call returns.
 #[expect(unsafe_code, reason = "see `send`")]
-unsafe impl Ioctl for Request {
+unsafe impl Ioctl for LoopRequest {
     type Output = IoctlOutput;
 
     const IS_MUTATING: bool = false;

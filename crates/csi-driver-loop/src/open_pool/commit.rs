@@ -10,14 +10,14 @@ use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::Store;
+use super::OpenPool;
 use crate::disk_check::generation::{Generation, read_disk_id, write_disk_id};
-use crate::disk_check::observation::Observation;
+use crate::disk_check::observation::DiskObservation;
 use crate::disk_check::records::{DiskRecord, KnownDisk};
-use crate::host_mounts::Resolved;
-use crate::image_id::{DEFAULT, is_disk, new_disk};
+use crate::host_mounts::ResolvedDir;
+use crate::image_id::{DEFAULT_POOL, is_disk_id, new_disk_id};
 use crate::images::{ImageKind, ImageState};
-use crate::space::Account;
+use crate::space::LedgerAccount;
 use crate::space::needs::needed;
 
 /// While pods write, the generation advances this often. That bounds the age of a block-level copy
@@ -25,7 +25,7 @@ use crate::space::needs::needed;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The ID and generation of an open pool.
-pub(crate) struct Identity {
+pub(crate) struct DiskIdentity {
     /// Empty while a full or read-only disk cannot get an ID.
     disk_id: OnceLock<String>,
     /// The ID that the disk had before its file `disk-id` was lost.
@@ -35,10 +35,10 @@ pub(crate) struct Identity {
     is_tentative: AtomicBool,
     is_closed: AtomicBool,
     /// Held while the disk and the record are written.
-    written: Mutex<Written>,
+    written: Mutex<LastCommit>,
 }
 
-struct Written {
+struct LastCommit {
     record: DiskRecord,
     /// The version of the index, and its number of changes.
     version: Option<u64>,
@@ -48,8 +48,8 @@ struct Written {
     is_outdated: bool,
 }
 
-impl Identity {
-    pub(super) fn new(node: &str, resolved: &Resolved, observed: &Observation) -> Self {
+impl DiskIdentity {
+    pub(super) fn new(node: &str, resolved: &ResolvedDir, observed: &DiskObservation) -> Self {
         let record = DiskRecord {
             node: node.to_owned(),
             pool: observed.pool.name.clone(),
@@ -63,13 +63,18 @@ impl Identity {
         let is_tentative = match &observed.generation {
             Some(generation) => generation.is_tentative,
             None => {
-                record.pool == DEFAULT
+                record.pool == DEFAULT_POOL
                     && resolved.may_be_mount_point
-                    && observed.records_of_dir().next().is_none()
+                    && observed.disks_recorded_for_dir().next().is_none()
             }
         };
-        let written =
-            Written { record, version: None, changes: 0, time: Instant::now(), is_outdated: false };
+        let written = LastCommit {
+            record,
+            version: None,
+            changes: 0,
+            time: Instant::now(),
+            is_outdated: false,
+        };
         Self {
             disk_id: OnceLock::new(),
             known_id: observed.disk.clone(),
@@ -90,18 +95,18 @@ impl Identity {
     }
 }
 
-impl Store {
+impl OpenPool {
     /// Whether this is the disk of a record.
     pub(crate) fn has_record(&self, (disk, record): &KnownDisk) -> bool {
-        match is_disk(disk) {
+        match is_disk_id(disk) {
             true => self.identity.disk_id() == Some(disk),
-            false => record.dir == self.dir.shown(),
+            false => record.dir == self.dir.display_path(),
         }
     }
 
     /// False if the disk was unmounted, another disk is in its place, a backup was unpacked over it,
     /// or a sync has failed. The pool's thread then has to decide again.
-    pub(crate) fn is_there(&self) -> Result<bool, Status> {
+    pub(crate) fn is_still_valid(&self) -> Result<bool, Status> {
         if self.identity.is_closed.load(Ordering::SeqCst) {
             return Ok(false);
         }
@@ -112,8 +117,8 @@ impl Store {
         })
     }
 
-    pub(crate) fn check_there(&self) -> Result<(), Status> {
-        if self.is_there()? { Ok(()) } else { Err(self.gone()) }
+    pub(crate) fn check_still_valid(&self) -> Result<(), Status> {
+        if self.is_still_valid()? { Ok(()) } else { Err(self.gone()) }
     }
 
     /// Records the images as the index has them. A change counts as done only after this.
@@ -130,7 +135,7 @@ impl Store {
     }
 
     /// Makes this directory the disk. If it is a copy, its source is stale from now on.
-    pub(super) fn take_over(&self, observed: &Observation) -> Result<(), Status> {
+    pub(super) fn take_over(&self, observed: &DiskObservation) -> Result<(), Status> {
         match read_disk_id(&self.dir)? {
             Some(id) => _ = self.identity.disk_id.set(id),
             None => self.write_disk_id(),
@@ -152,7 +157,7 @@ impl Store {
                 && old.all_images().all(|(key, _)| written.record.state(key).is_some());
             if disk != own_id
                 && old.dir == observed.pool.dir
-                && (!is_disk(&disk) || !old.has_images || is_included)
+                && (!is_disk_id(&disk) || !old.has_images || is_included)
             {
                 self.setup.records.retire(&disk, &old);
             }
@@ -179,7 +184,7 @@ impl Store {
 
     /// A failure is retried with the next poll.
     pub(super) fn write_disk_id(&self) {
-        let id = self.identity.known_id.clone().unwrap_or_else(|| new_disk(&self.pool));
+        let id = self.identity.known_id.clone().unwrap_or_else(|| new_disk_id(&self.pool));
         match write_disk_id(&self.dir, &id) {
             Ok(()) => {
                 _ = self.identity.disk_id.set(id);
@@ -191,7 +196,7 @@ impl Store {
         }
     }
 
-    fn write(&self, written: &mut Written, must_advance: bool) -> Result<(), Status> {
+    fn write(&self, written: &mut LastCommit, must_advance: bool) -> Result<(), Status> {
         if self.identity.is_closed.load(Ordering::SeqCst) || !self.is_unchanged()? {
             return Err(self.gone());
         }
@@ -216,7 +221,7 @@ impl Store {
     }
 
     /// A full or read-only disk keeps its generation. The states in the record still show an old copy.
-    fn advance(&self, written: &mut Written) {
+    fn advance(&self, written: &mut LastCommit) {
         let Some(disk) = self.identity.disk_id().map(str::to_owned) else { return };
         let current = self.identity.generation.lock().as_ref().map_or(0, |found| found.number);
         let number = current.max(written.record.generation) + 1;
@@ -242,8 +247,10 @@ impl Store {
         if ImageKind::ALL.into_iter().any(|kind| self.images(kind).has_failed_sync()) {
             return Ok(false);
         }
-        let Some(dir) = self.setup.host.find_dir(self.dir.shown())? else { return Ok(false) };
-        Ok(dir.is_same_dir(&self.dir).at(dir.shown())?
+        let Some(dir) = self.setup.host.find_dir(self.dir.display_path())? else {
+            return Ok(false);
+        };
+        Ok(dir.is_same_dir(&self.dir).at(dir.display_path())?
             && self.images(ImageKind::Volume).is_in(&dir)?
             && self.has_own_files()?)
     }

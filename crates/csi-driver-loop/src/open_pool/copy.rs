@@ -9,17 +9,17 @@ use rustix::fs::{Advice, SeekFrom, fadvise, ioctl_ficlone, seek};
 use rustix::io::Errno;
 use tonic::Status;
 
-use super::Found;
-use super::freeze::Locked;
+use super::FoundImage;
+use super::freeze::LockedImage;
 use crate::images::{Image, xfs};
-use crate::loop_device::Device;
+use crate::loop_device::LoopDevice;
 use crate::space::Reservation;
 
 /// A copy gives back its reservation in steps of this size, as the free space falls.
 const PIECE: u64 = 64 << 20;
 
 /// An empty file that gets a copy.
-pub(super) struct Target<'a, 'b> {
+pub(super) struct CopyTarget<'a, 'b> {
     pub(super) file: &'a File,
     /// None if it will be thin.
     pub(super) thick_size: Option<u64>,
@@ -29,11 +29,11 @@ pub(super) struct Target<'a, 'b> {
 }
 
 /// Makes a point-in-time copy of an image. Returns whether the copy shares the blocks of the source.
-pub(super) fn copy(from: &Found, mut to: Target) -> Result<bool, Status> {
-    let Found { store, image, .. } = from;
+pub(super) fn copy(from: &FoundImage, mut to: CopyTarget) -> Result<bool, Status> {
+    let FoundImage { store, image, .. } = from;
     // One copy at a time: the end of the first copy would thaw the file system for the others.
     let source = store.freezes.lock(&image.path)?;
-    match Device::of(&image.path)? {
+    match LoopDevice::of(&image.path)? {
         Some(device) if image.metadata.fs.is_some() => {
             let copied =
                 source.freeze(device).and_then(|()| match to.share(from, &source, true)? {
@@ -53,15 +53,20 @@ pub(super) fn copy(from: &Found, mut to: Target) -> Result<bool, Status> {
 
 /// The bytes that a thin copy of an image takes.
 pub(super) fn data_bytes(image: &Image) -> Result<u64, Status> {
-    let file = File::open(&image.path).at(image.path.shown())?;
+    let file = File::open(&image.path).at(image.path.display_path())?;
     // Unwritten blocks count as data while they are in the page cache.
     _ = fadvise(&file, 0, None, Advice::DontNeed);
-    Ok(length(&data(&file).at(image.path.shown())?))
+    Ok(length(&data(&file).at(image.path.display_path())?))
 }
 
-impl Target<'_, '_> {
+impl CopyTarget<'_, '_> {
     /// Returns false if the blocks cannot be shared.
-    fn share(&self, from: &Found, source: &Locked, is_attached: bool) -> Result<bool, Status> {
+    fn share(
+        &self,
+        from: &FoundImage,
+        source: &LockedImage,
+        is_attached: bool,
+    ) -> Result<bool, Status> {
         if !self.may_share {
             return Ok(false);
         }
@@ -83,12 +88,12 @@ impl Target<'_, '_> {
 
     /// Copies what was written. The rest stays a hole.
     fn fill(&mut self, image: &Image, from: &File) -> Result<(), Status> {
-        let ranges = data(from).at(image.path.shown())?;
+        let ranges = data(from).at(image.path.display_path())?;
         self.reservation.raise_to(self.thick_size.unwrap_or(length(&ranges)))?;
         for range in ranges {
             for start in range.clone().step_by(PIECE as usize) {
                 let piece = start..range.end.min(start + PIECE);
-                copy_range(from, self.file, &piece).at(image.path.shown())?;
+                copy_range(from, self.file, &piece).at(image.path.display_path())?;
                 self.reservation.spend(piece.end - piece.start);
             }
         }
@@ -101,9 +106,9 @@ impl Target<'_, '_> {
 /// Anybody can thaw a file system, and the copy would then mix two moments.
 fn copy_frozen(
     from: &Image,
-    source: &Locked,
-    device: Device,
-    to: &mut Target,
+    source: &LockedImage,
+    device: LoopDevice,
+    to: &mut CopyTarget,
 ) -> Result<(), Status> {
     let before = source.writes(device);
     to.fill(from, &source.file)?;
@@ -150,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_keep_holes() {
+    fn copying_a_sparse_file_keeps_its_holes() {
         let from = tempfile::tempfile().unwrap();
         let to = tempfile::tempfile().unwrap();
         from.set_len(64 << 20).unwrap();

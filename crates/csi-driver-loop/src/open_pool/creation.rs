@@ -7,10 +7,10 @@ use std::fs::File;
 use csi_node::At;
 use tonic::Status;
 
-use super::copy::{Target, copy, data_bytes};
-use super::{Found, Store, check_size};
-use crate::host_mounts::Pinned;
-use crate::image_id::DEFAULT;
+use super::copy::{CopyTarget, copy, data_bytes};
+use super::{FoundImage, OpenPool, check_size};
+use crate::host_mounts::PinnedPath;
+use crate::image_id::DEFAULT_POOL;
 use crate::images::metadata::ImageMetadata;
 use crate::images::{Image, ImageKind, check_name, extend};
 use crate::space::Reservation;
@@ -20,10 +20,10 @@ pub(crate) struct NewImage<'a> {
     pub(crate) name: &'a str,
     pub(crate) size: u64,
     pub(crate) metadata: ImageMetadata,
-    pub(crate) from: Option<&'a Found>,
+    pub(crate) from: Option<&'a FoundImage>,
 }
 
-impl Store {
+impl OpenPool {
     /// `check` runs when the space is reserved, and before anything is copied.
     pub(crate) fn create(
         &self,
@@ -34,7 +34,7 @@ impl Store {
         check_name(name)?;
         check_size(new.size, new.metadata.thin && kind == ImageKind::Volume)?;
         // IDs in the default pool stay as earlier versions expect them.
-        if self.pool != DEFAULT {
+        if self.pool != DEFAULT_POOL {
             let failed =
                 || Status::resource_exhausted(format!("cannot write to pool {}", self.pool));
             new.metadata.disk = Some(self.identity.disk_id().ok_or_else(failed)?.to_owned());
@@ -88,14 +88,14 @@ impl Store {
         // If the node reboots now and the disk is late, the retry must not get a final error.
         let _announced = self.index.announce(kind, name, metadata.disk.is_none());
         self.commit()?;
-        let fill = |file: &File, path: &Pinned, metadata: &mut ImageMetadata| {
+        let fill = |file: &File, path: &PinnedPath, metadata: &mut ImageMetadata| {
             let thick_size = (!metadata.thin).then_some(size);
             if let Some(from) = from
-                && copy(from, Target { file, thick_size, may_share, reservation })?
+                && copy(from, CopyTarget { file, thick_size, may_share, reservation })?
             {
                 metadata.share_blocks_of(&from.image);
             }
-            extend(file, size, metadata.thin).at(path.shown())?;
+            extend(file, size, metadata.thin).at(path.display_path())?;
             if from.is_none() {
                 reservation.spend(thick_size.unwrap_or(0));
                 metadata.fs.map_or(Ok(()), |fs| fs.make(path, size, metadata.thin))?;

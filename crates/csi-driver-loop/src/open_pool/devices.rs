@@ -6,32 +6,32 @@ use std::thread;
 use csi_node::At;
 use tonic::Status;
 
-use super::Store;
-use super::index::Use;
-use crate::disk_check::observation::Observation;
-use crate::host_mounts::Pinned;
-use crate::images::{Entry, Image, ImageKind, ImageState};
-use crate::loop_device::{Attachment, Device, Devices, Settings, discard};
+use super::OpenPool;
+use super::index::AttachState;
+use crate::disk_check::observation::DiskObservation;
+use crate::host_mounts::PinnedPath;
+use crate::images::{Image, ImageEntry, ImageKind, ImageState};
+use crate::loop_device::{AttachedDevices, Attachment, LoopDevice, LoopSettings, discard};
 use crate::os_util::is_present;
 
 /// How many free loop devices are tried for a thin volume.
 const ATTEMPTS: usize = 8;
 
-impl Store {
+impl OpenPool {
     /// The file keeps a temporary device from being detached.
     pub(crate) fn attach(
         &self,
         image: &Image,
-        settings: Settings,
-    ) -> Result<(Device, File), Status> {
-        if let Err(error) = image.take_space(self.space.spare()?) {
+        settings: LoopSettings,
+    ) -> Result<(LoopDevice, File), Status> {
+        if let Err(error) = image.reallocate_holes(self.space.spare()?) {
             tracing::warn!(volume = image.id, error = error.message(), "preallocation failed");
         }
         self.images(ImageKind::Volume).record_size(&image.name);
         self.index.refresh(ImageKind::Volume, &image.name);
         // The record has to say so before the first write.
-        if self.index.used(&image.name) == Use::Idle {
-            self.index.set_used(&image.name, Use::Attaching);
+        if self.index.used(&image.name) == AttachState::Idle {
+            self.index.set_used(&image.name, AttachState::Attaching);
         }
         let attached = self.commit().and_then(|()| self.attach_image(image, settings));
         match &attached {
@@ -42,8 +42,8 @@ impl Store {
     }
 
     /// The loop device of a volume, also if its image file was moved or replaced.
-    pub(crate) fn device(&self, volume: &str) -> Result<Option<Device>, Status> {
-        let own = Device::of(&self.images(ImageKind::Volume).path(volume))?;
+    pub(crate) fn device(&self, volume: &str) -> Result<Option<LoopDevice>, Status> {
+        let own = LoopDevice::of(&self.images(ImageKind::Volume).path(volume))?;
         Ok(own.or_else(|| Some(self.previous_device(volume)?.device)))
     }
 
@@ -51,7 +51,7 @@ impl Store {
     pub(crate) fn release(&self, volume: &str) -> Result<(), Status> {
         self.thick.forget(volume);
         self.previous_device(volume).map_or(Ok(()), Attachment::release)?;
-        let device = Device::release(&self.images(ImageKind::Volume).path(volume))?;
+        let device = LoopDevice::release(&self.images(ImageKind::Volume).path(volume))?;
         device.into_iter().for_each(discard::restore);
         // Pods have to terminate in any case. The pool's thread or the next start repeats this.
         if let Err(error) = self.track(volume).and_then(|()| self.commit()) {
@@ -61,9 +61,9 @@ impl Store {
     }
 
     /// Fails for a volume whose image file was moved or replaced while a pod could write to it.
-    pub(crate) fn check_current(&self, volume: &str) -> Result<(), Status> {
+    pub(crate) fn check_not_replaced(&self, volume: &str) -> Result<(), Status> {
         let previous = self.previous_device(volume);
-        if self.index.used(volume) != Use::Unconfirmed {
+        if self.index.used(volume) != AttachState::Unconfirmed {
             return Ok(());
         }
         let first =
@@ -82,7 +82,7 @@ impl Store {
         // The same file may have been renamed back.
         if Attachment::of(&self.images(ImageKind::Volume).path(volume)).ok() == Some(Some(previous))
         {
-            self.index.set_used(volume, Use::Attached(previous));
+            self.index.set_used(volume, AttachState::Attached(previous));
             return None;
         }
         Some(previous)
@@ -104,11 +104,11 @@ impl Store {
     /// Ends what was interrupted on the loop devices, and takes over those that stay attached.
     pub(super) fn recover_devices(
         &self,
-        observed: &Observation,
+        observed: &DiskObservation,
         was_copying: bool,
     ) -> Result<(), Status> {
-        let devices = Devices::read();
-        let describe = |kind, Entry { name, metadata, .. }: &Entry, _| {
+        let devices = AttachedDevices::read();
+        let describe = |kind, ImageEntry { name, metadata, .. }: &ImageEntry, _| {
             let metadata = metadata.as_ref().map(|metadata| (metadata.thin, metadata.fs.is_some()));
             (kind == ImageKind::Volume).then(|| (name.clone(), metadata))
         };
@@ -117,7 +117,7 @@ impl Store {
             let Ok(Some(attachment @ Attachment { device, .. })) = devices.of(&image) else {
                 continue;
             };
-            self.index.set_used(&name, Use::Attached(attachment));
+            self.index.set_used(&name, AttachState::Attached(attachment));
             self.images(ImageKind::Volume).record_size(&name);
             let (is_thin, has_fs) = metadata.unwrap_or((true, false));
             if !is_thin {
@@ -126,7 +126,7 @@ impl Store {
             // An earlier version has attached it and not yet mounted it. Raw block volumes stay until
             // they are unstaged.
             if has_fs
-                && !device.is_temporary()
+                && !device.is_autoclear()
                 && let Err(error) = device.detach()
             {
                 // The other volumes of the node are worth more than this one.
@@ -144,7 +144,7 @@ impl Store {
     }
 
     /// A freeze that is still under way must not delay the other volumes.
-    fn thaw(&self, image: Pinned) -> Result<(), Status> {
+    fn thaw(&self, image: PinnedPath) -> Result<(), Status> {
         let freezes = self.freezes.clone();
         let recover = move || match freezes.recover(&image) {
             Ok(()) => tracing::info!(%image, "cleaned up after an interrupted freeze"),
@@ -156,23 +156,24 @@ impl Store {
     }
 
     /// Marks the volumes that were in use, and whose image file is gone or is another file now.
-    fn find_replaced_images(&self, observed: &Observation, devices: &Devices) {
+    fn find_replaced_images(&self, observed: &DiskObservation, devices: &AttachedDevices) {
         for (key, state) in observed.own_record().iter().flat_map(|record| record.all_images()) {
-            let Some((kind, name)) = ImageKind::of_key(key).filter(|_| state.may_lack_writes())
+            let Some((kind, name)) =
+                ImageKind::parse_record_key(key).filter(|_| state.may_lack_writes())
             else {
                 continue;
             };
-            if self.index.used(name) != Use::Idle {
+            if self.index.used(name) != AttachState::Idle {
                 continue;
             }
-            let previous = devices.named(name).find(|other| !other.is_foreign_reader());
+            let previous = devices.named(name).find(|other| !other.is_unrelated_read_only());
             let was_replaced =
                 *state == ImageState::Unconfirmed || !is_present(&self.images(kind).path(name));
             // A device that returns errors is from before the same disk was reconnected.
             if previous.is_some_and(Attachment::is_readable)
                 || (was_replaced && !observed.is_confirmed)
             {
-                self.index.set_used(name, Use::Unconfirmed);
+                self.index.set_used(name, AttachState::Unconfirmed);
             }
             self.index.set_previous(name, previous);
         }
@@ -182,28 +183,33 @@ impl Store {
     fn track(&self, volume: &str) -> Result<(), Status> {
         let attachment = Attachment::of(&self.images(ImageKind::Volume).path(volume))?;
         self.index.refresh(ImageKind::Volume, volume);
-        if self.index.used(volume) != Use::Unconfirmed {
-            self.index.set_used(volume, attachment.map_or(Use::Idle, Use::Attached));
+        if self.index.used(volume) != AttachState::Unconfirmed {
+            self.index
+                .set_used(volume, attachment.map_or(AttachState::Idle, AttachState::Attached));
         }
         Ok(())
     }
 
     /// Only the device of a thin volume takes discards.
-    fn attach_image(&self, image: &Image, settings: Settings) -> Result<(Device, File), Status> {
-        let attach = || Device::attach(&image.path, settings);
+    fn attach_image(
+        &self,
+        image: &Image,
+        settings: LoopSettings,
+    ) -> Result<(LoopDevice, File), Status> {
+        let attach = || LoopDevice::attach(&image.path, settings);
         if !image.metadata.thin {
             return attach()
                 .inspect(|(device, _)| self.thick.keep(&image.name, &image.path, *device));
         }
         // A thick volume may have had the device a moment ago.
         for _ in 0..ATTEMPTS {
-            let is_new = Device::of(&image.path)?.is_none();
+            let is_new = LoopDevice::of(&image.path)?.is_none();
             let (device, file) = attach()?;
             if !is_new || !discard::is_turned_off(device) {
                 return Ok((device, file));
             }
             drop(file);
-            Device::release(&image.path)?;
+            LoopDevice::release(&image.path)?;
             discard::restore(device);
         }
         tracing::warn!(

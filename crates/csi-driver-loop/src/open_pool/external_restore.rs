@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use super::Found;
+use super::FoundImage;
 use super::copy::data_bytes;
 use super::index::LastWriter;
 use crate::images::holes;
@@ -25,9 +25,9 @@ const QUIET_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until a foreign write is long enough ago. Fails as soon as the image changes again.
-pub(super) fn wait_for_end(Found { store, kind, image }: &Found) -> Result<(), Status> {
+pub(super) fn wait_for_end(FoundImage { store, kind, image }: &FoundImage) -> Result<(), Status> {
     let path = &image.path;
-    let before = fs::metadata(path).at(path.shown())?;
+    let before = fs::metadata(path).at(path.display_path())?;
     if !ends_with_write(&before) {
         return Ok(());
     }
@@ -45,11 +45,11 @@ pub(super) fn wait_for_end(Found { store, kind, image }: &Found) -> Result<(), S
              if the image is complete, run `chmod 600 {path}`"
         )));
     }
-    let age = before.modified().at(path.shown())?.elapsed().unwrap_or_default();
+    let age = before.modified().at(path.display_path())?.elapsed().unwrap_or_default();
     let deadline = Instant::now() + QUIET_TIME.saturating_sub(age);
     while Instant::now() < deadline {
         sleep(POLL_INTERVAL);
-        if version(&fs::metadata(path).at(path.shown())?) != version(&before) {
+        if version(&fs::metadata(path).at(path.display_path())?) != version(&before) {
             let reason = format!("another process is writing {path}; wait for it, or stop it");
             return Err(Status::unavailable(reason));
         }

@@ -28,9 +28,9 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use crate::host_mounts::Pinned;
-use crate::images::Images;
-use crate::loop_device::Device;
+use crate::host_mounts::PinnedPath;
+use crate::images::ImageDir;
+use crate::loop_device::LoopDevice;
 use crate::os_util::{is_absent, mounts};
 
 /// With the wait for running calls, this is within the 30 s after which Kubernetes kills the driver.
@@ -41,21 +41,21 @@ const FROZEN: &str = "\nfrozen\n";
 
 /// The directory of the notes.
 #[derive(Clone)]
-pub(super) struct Freezes {
-    dir: Pinned,
+pub(super) struct Freezer {
+    dir: PinnedPath,
     is_stopping: Arc<AtomicBool>,
 }
 
 /// An image that no other copy, and no `fsfreeze` of a driver that was killed, works on.
-pub(super) struct Locked {
+pub(super) struct LockedImage {
     pub(super) file: File,
-    image: Pinned,
-    note: Pinned,
+    image: PinnedPath,
+    note: PinnedPath,
     is_stopping: Arc<AtomicBool>,
 }
 
-impl Freezes {
-    pub(super) fn new(dir: Pinned) -> Self {
+impl Freezer {
+    pub(super) fn new(dir: PinnedPath) -> Self {
         Self { dir, is_stopping: Arc::default() }
     }
 
@@ -68,38 +68,38 @@ impl Freezes {
     }
 
     /// The volumes that we may have frozen.
-    pub(super) fn images(&self, volumes: &Images) -> Vec<Pinned> {
+    pub(super) fn images(&self, volumes: &ImageDir) -> Vec<PinnedPath> {
         let notes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         notes.map(|note| volumes.follow(note.file_name())).collect()
     }
 
     /// Waits for the lock of an image.
-    pub(super) fn lock(&self, image: &Pinned) -> Result<Locked, Status> {
+    pub(super) fn lock(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
         let locked = self.open(image)?;
-        locked.file.lock().at(image.shown())?;
+        locked.file.lock().at(image.display_path())?;
         Ok(locked)
     }
 
     /// Ends a freeze that a killed driver has left. The kernel may still be busy with it.
-    pub(super) fn recover(&self, image: &Pinned) -> Result<(), Status> {
+    pub(super) fn recover(&self, image: &PinnedPath) -> Result<(), Status> {
         if is_absent(image) {
             return remove_note(&self.note(image));
         }
         let locked = self.lock(image)?;
-        match Device::of(image)? {
+        match LoopDevice::of(image)? {
             Some(device) => locked.thaw(device),
             None => remove_note(&locked.note),
         }
     }
 
     /// Ends the freezes of copies that still run. These fail if a pod writes before they end.
-    pub(super) fn stop(&self, volumes: &Images) {
+    pub(super) fn stop(&self, volumes: &ImageDir) {
         self.is_stopping.store(true, Ordering::SeqCst);
         for locked in self.images(volumes).iter().filter_map(|image| self.open(image).ok()) {
             // A freeze that is not complete cannot be thawed yet, or lets the thaw hang.
             let _ = thread::Builder::new().spawn(move || {
                 while !is_absent(&locked.note) {
-                    if let Ok(Some(device)) = Device::of(&locked.image)
+                    if let Ok(Some(device)) = LoopDevice::of(&locked.image)
                         && locked.unfreeze(device).is_ok_and(|was_frozen| was_frozen)
                     {
                         let _ = fs::remove_file(&locked.note);
@@ -118,47 +118,52 @@ impl Freezes {
     }
 
     /// Thaws an image that an earlier version may have frozen, which made no notes.
-    pub(super) fn thaw_without_note(&self, image: &Pinned, device: Device) -> Result<(), Status> {
+    pub(super) fn thaw_without_note(
+        &self,
+        image: &PinnedPath,
+        device: LoopDevice,
+    ) -> Result<(), Status> {
         self.open(image)?.thaw_any(device).map(drop)
     }
 
-    fn open(&self, image: &Pinned) -> Result<Locked, Status> {
+    fn open(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
         let (file, is_stopping) =
-            (File::open(image).at(image.shown())?, Arc::clone(&self.is_stopping));
-        Ok(Locked { file, image: image.clone(), note: self.note(image), is_stopping })
+            (File::open(image).at(image.display_path())?, Arc::clone(&self.is_stopping));
+        Ok(LockedImage { file, image: image.clone(), note: self.note(image), is_stopping })
     }
 
-    fn note(&self, image: &Pinned) -> Pinned {
-        self.dir.join(image.shown().file_name().unwrap_or_default())
+    fn note(&self, image: &PinnedPath) -> PinnedPath {
+        self.dir.join(image.display_path().file_name().unwrap_or_default())
     }
 }
 
-impl Locked {
+impl LockedImage {
     /// Brings the file system into a state that can be copied. Call [`thaw`](Self::thaw) afterwards,
     /// also after an error.
     ///
     /// It also succeeds if somebody else has frozen it, or only another container has it mounted.
     /// Then writes may go on at any time: see [`writes`](Self::writes).
-    pub(super) fn freeze(&self, device: Device) -> Result<(), Status> {
+    pub(super) fn freeze(&self, device: LoopDevice) -> Result<(), Status> {
         self.thaw(device)?;
         let Some(point) = mount_point(device)? else { return Ok(()) };
-        fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(self.note.shown())?;
-        let mut note = File::create(&self.note).at(self.note.shown())?;
-        note.write_all(self.counters(device).as_bytes()).at(self.note.shown())?;
+        fs::create_dir_all(self.note.parent().unwrap_or(&self.note))
+            .at(self.note.display_path())?;
+        let mut note = File::create(&self.note).at(self.note.display_path())?;
+        note.write_all(self.counters(device).as_bytes()).at(self.note.display_path())?;
         if self.is_stopping.load(Ordering::SeqCst) {
             return Err(Status::unavailable("the driver is stopping"));
         }
         if self.fsfreeze("--freeze", &point, "Device or resource busy")? {
-            note.write_all(FROZEN.as_bytes()).at(self.note.shown())
+            note.write_all(FROZEN.as_bytes()).at(self.note.display_path())
         } else {
             tracing::info!(image = %self.image, "filesystem already frozen; copying it as it is");
-            fs::remove_file(&self.note).at(self.note.shown())
+            fs::remove_file(&self.note).at(self.note.display_path())
         }
     }
 
     /// Ends our freeze, if there is one. This also thaws if the pool's disk has failed meanwhile,
     /// because a pod that waits for a frozen file system cannot terminate.
-    pub(super) fn thaw(&self, device: Device) -> Result<(), Status> {
+    pub(super) fn thaw(&self, device: LoopDevice) -> Result<(), Status> {
         if is_absent(&self.note) {
             return Ok(());
         }
@@ -167,7 +172,7 @@ impl Locked {
     }
 
     /// Changes with each write to the image. A frozen ext4 goes on discarding what it has freed.
-    pub(super) fn writes(&self, device: Device) -> String {
+    pub(super) fn writes(&self, device: LoopDevice) -> String {
         let counts =
             device.read("stat").filter(|_| device.read("queue/iostats").as_deref() != Some("0"));
         match counts.as_ref().and_then(|counts| counts.split_whitespace().nth(6)) {
@@ -179,7 +184,7 @@ impl Locked {
     }
 
     /// Returns whether it has thawed the file system.
-    fn unfreeze(&self, device: Device) -> Result<bool, Status> {
+    fn unfreeze(&self, device: LoopDevice) -> Result<bool, Status> {
         let is_ours = match fs::read_to_string(&self.note) {
             Ok(note) => !note.is_empty() && note != self.counters(device),
             Err(error) => error.kind() != ErrorKind::NotFound,
@@ -187,14 +192,14 @@ impl Locked {
         Ok(is_ours && self.thaw_any(device)?)
     }
 
-    fn thaw_any(&self, device: Device) -> Result<bool, Status> {
+    fn thaw_any(&self, device: LoopDevice) -> Result<bool, Status> {
         let point = mount_point(device)?;
         point.map_or(Ok(false), |point| self.fsfreeze("--unfreeze", &point, "Invalid argument"))
     }
 
     /// They change when a file system freezes, and not while it is frozen. An ext4 writes its superblock.
     /// An idle XFS writes nothing, but counts that it has flushed its log.
-    fn counters(&self, device: Device) -> String {
+    fn counters(&self, device: LoopDevice) -> String {
         let stats = fs::read_to_string(format!("/sys/fs/xfs/loop{}/stats/stats", device.0));
         let stats = stats.unwrap_or_default();
         let log = stats.lines().find(|line| line.starts_with("log "));
@@ -209,7 +214,7 @@ impl Locked {
         tool.arg(flag)
             .arg(point)
             .env("LC_ALL", "C")
-            .stdin(self.file.try_clone().at(self.image.shown())?);
+            .stdin(self.file.try_clone().at(self.image.display_path())?);
         let output = tool.output().at("fsfreeze")?;
         let message = String::from_utf8_lossy(&output.stderr);
         if output.status.success() || message.contains(refusal) {
@@ -219,15 +224,15 @@ impl Locked {
     }
 }
 
-fn remove_note(note: &Pinned) -> Result<(), Status> {
+fn remove_note(note: &PinnedPath) -> Result<(), Status> {
     match fs::remove_file(note) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(note.shown()),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(note.display_path()),
         _ => Ok(()),
     }
 }
 
 /// One place where the file system on a device is mounted for writing, and can be reached.
-fn mount_point(device: Device) -> Result<Option<PathBuf>, Status> {
+fn mount_point(device: LoopDevice) -> Result<Option<PathBuf>, Status> {
     let (path, mounts) = (device.path(), mounts()?);
     let number = fs::metadata(&path).at(&path)?.rdev();
     let mut own = mounts.iter().filter(|it| it.device == number && it.root.parent().is_none());

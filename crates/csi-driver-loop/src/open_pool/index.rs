@@ -12,25 +12,25 @@ use tonic::Status;
 
 use crate::disk_check::records::{DiskRecord, ImageStates};
 use crate::images::metadata::ImageMetadata;
-use crate::images::{Entry, ImageKind, ImageState, Images};
+use crate::images::{ImageDir, ImageEntry, ImageKind, ImageState};
 use crate::loop_device::Attachment;
-use crate::space::Account;
+use crate::space::LedgerAccount;
 use crate::space::needs::{CopyOnWrite, Footprint};
 
 /// Two changes to a directory within this time may get the same modification time.
 const TIME_STEP: Duration = Duration::from_secs(2);
 
-pub(crate) struct Index {
-    images: [Images; 2],
+pub(crate) struct ImageIndex {
+    images: [ImageDir; 2],
     copy_on_write: CopyOnWrite,
     /// Never held during I/O, so that a disk that hangs blocks no other pool.
-    state: Mutex<State>,
+    state: Mutex<IndexState>,
     /// Keeps an older read from overwriting a newer read.
     reading: Mutex<()>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) enum Use {
+pub(super) enum AttachState {
     #[default]
     Idle,
     Attaching,
@@ -48,51 +48,51 @@ pub(super) enum LastWriter {
     OtherInNewFile,
 }
 
-/// Ends [`Index::announce`] when it is dropped.
+/// Ends [`ImageIndex::announce`] when it is dropped.
 pub(super) struct Announcement<'a> {
-    index: &'a Index,
-    key: Key,
+    index: &'a ImageIndex,
+    key: ImageKey,
 }
 
-type Key = (ImageKind, String);
+type ImageKey = (ImageKind, String);
 
 #[derive(Default)]
-struct State {
-    images: BTreeMap<Key, Tracked>,
+struct IndexState {
+    images: BTreeMap<ImageKey, IndexedImage>,
     /// Images that are being created, and whether their ID names no disk.
-    announced: BTreeMap<Key, bool>,
+    announced: BTreeMap<ImageKey, bool>,
     /// The modification time of each directory when it was last listed.
     listed: [Option<SystemTime>; 2],
     version: u64,
     /// Counts the changes that make earlier copies of the pool outdated.
     changes: u64,
-    /// Whether an attached image has changed since the last [`Index::update`].
+    /// Whether an attached image has changed since the last [`ImageIndex::update`].
     has_writes: bool,
 }
 
 #[derive(Default)]
-struct Tracked {
+struct IndexedImage {
     /// None if the image file does not exist.
-    entry: Option<Entry>,
+    entry: Option<ImageEntry>,
     /// The size and modification time when the image was last complete.
     last_complete: Option<(u64, i64)>,
     /// The modification time after the last write of the driver or a pod.
     own_write: Option<(i64, i64)>,
     /// Whether another process has created the image file since that write.
     is_new_file: bool,
-    used: Use,
+    used: AttachState,
     /// The loop device of an image file that was moved or replaced.
     previous: Option<Attachment>,
     /// False while somebody may still be writing the files.
     is_settled: bool,
 }
 
-impl Index {
-    pub(super) fn new(images: [Images; 2], copy_on_write: CopyOnWrite) -> Self {
+impl ImageIndex {
+    pub(super) fn new(images: [ImageDir; 2], copy_on_write: CopyOnWrite) -> Self {
         Self { images, copy_on_write, state: Mutex::default(), reading: Mutex::default() }
     }
 
-    pub(super) fn images(&self, kind: ImageKind) -> &Images {
+    pub(super) fn images(&self, kind: ImageKind) -> &ImageDir {
         &self.images[kind as usize]
     }
 
@@ -116,13 +116,13 @@ impl Index {
     }
 
     pub(super) fn last_writer(&self, kind: ImageKind, name: &str) -> LastWriter {
-        self.read(kind, name, Tracked::last_writer).unwrap_or(LastWriter::Other)
+        self.read(kind, name, IndexedImage::last_writer).unwrap_or(LastWriter::Other)
     }
 
     /// Records that the driver has made the last write that the index shows for a volume.
     pub(super) fn mark_own_write(&self, volume: &str) {
         let key = (ImageKind::Volume, volume.to_owned());
-        self.state.lock().images.entry(key).and_modify(Tracked::mark_own_write);
+        self.state.lock().images.entry(key).and_modify(IndexedImage::mark_own_write);
     }
 
     /// Takes the last write of each image for our own, unless the record shows that the image was missing, or
@@ -160,7 +160,10 @@ impl Index {
     }
 
     /// Calls a function, which must not block, for each image file.
-    pub(super) fn map<T>(&self, function: impl Fn(ImageKind, &Entry, Footprint) -> T) -> Vec<T> {
+    pub(super) fn map<T>(
+        &self,
+        function: impl Fn(ImageKind, &ImageEntry, Footprint) -> T,
+    ) -> Vec<T> {
         let state = self.state.lock();
         let files =
             state.images.iter().filter_map(|(key, image)| Some((key.0, image.entry.as_ref()?)));
@@ -171,9 +174,10 @@ impl Index {
     pub(super) fn expect(&self, record: &DiskRecord, is_expected: impl Fn(&str) -> bool) {
         for (key, recorded) in record.all_images().filter(|(key, _)| is_expected(key)) {
             if let (Some((kind, name)), ImageState::Idle(size, time)) =
-                (ImageKind::of_key(key), *recorded)
+                (ImageKind::parse_record_key(key), *recorded)
             {
-                let image = Tracked { last_complete: Some((size, time)), ..Tracked::default() };
+                let image =
+                    IndexedImage { last_complete: Some((size, time)), ..IndexedImage::default() };
                 self.state.lock().images.insert((kind, name.to_owned()), image);
             }
         }
@@ -212,10 +216,12 @@ impl Index {
         let is_being_created = state.announced.contains_key(&key);
         let image = state.images.entry(key.clone()).or_default();
         let has_changed = image.apply(name, entry);
-        if is_being_created || matches!(image.used, Use::Attaching | Use::Attached(_)) {
+        if is_being_created
+            || matches!(image.used, AttachState::Attaching | AttachState::Attached(_))
+        {
             image.mark_own_write();
         }
-        let is_attached = matches!(image.used, Use::Attached(_));
+        let is_attached = matches!(image.used, AttachState::Attached(_));
         if image.entry.is_none() && !image.is_missing() {
             state.images.remove(&key);
         }
@@ -245,7 +251,7 @@ impl Index {
         }
         let mut attached = Vec::new();
         for (key, image) in &self.state.lock().images {
-            if let Use::Attached(attachment) = image.used {
+            if let AttachState::Attached(attachment) = image.used {
                 attached.push((key.1.clone(), attachment));
             } else if image.entry.is_some() && !(image.is_settled && image.is_complete()) {
                 due.insert(key.clone());
@@ -264,19 +270,19 @@ impl Index {
                 && state
                     .images
                     .get(&key)
-                    .is_some_and(|image| image.used == Use::Attached(attachment))
+                    .is_some_and(|image| image.used == AttachState::Attached(attachment))
             {
-                state.set_used(key, Use::Idle);
+                state.set_used(key, AttachState::Idle);
             }
         }
         Ok(std::mem::take(&mut self.state.lock().has_writes))
     }
 
-    pub(super) fn used(&self, volume: &str) -> Use {
+    pub(super) fn used(&self, volume: &str) -> AttachState {
         self.read(ImageKind::Volume, volume, |image| image.used).unwrap_or_default()
     }
 
-    pub(super) fn set_used(&self, volume: &str, used: Use) {
+    pub(super) fn set_used(&self, volume: &str, used: AttachState) {
         if self.used(volume) != used {
             self.state.lock().set_used((ImageKind::Volume, volume.to_owned()), used);
         }
@@ -292,7 +298,11 @@ impl Index {
     }
 
     pub(super) fn has_attached(&self) -> bool {
-        self.state.lock().images.values().any(|image| matches!(image.used, Use::Attached(_)))
+        self.state
+            .lock()
+            .images
+            .values()
+            .any(|image| matches!(image.used, AttachState::Attached(_)))
     }
 
     /// Puts an image into the record before it exists.
@@ -309,12 +319,17 @@ impl Index {
         Announcement { index: self, key }
     }
 
-    fn read<T>(&self, kind: ImageKind, name: &str, read: impl FnOnce(&Tracked) -> T) -> Option<T> {
+    fn read<T>(
+        &self,
+        kind: ImageKind,
+        name: &str,
+        read: impl FnOnce(&IndexedImage) -> T,
+    ) -> Option<T> {
         self.state.lock().images.get(&(kind, name.to_owned())).map(read)
     }
 
     /// The images whose file was added, removed or replaced.
-    fn changed_files(&self, kind: ImageKind) -> Result<Vec<Key>, Status> {
+    fn changed_files(&self, kind: ImageKind) -> Result<Vec<ImageKey>, Status> {
         let modified = self.images(kind).modified()?;
         if self.state.lock().listed[kind as usize] == Some(modified) {
             return Ok(Vec::new());
@@ -333,7 +348,7 @@ impl Index {
         Ok(changed)
     }
 
-    fn footprint_of(&self, kind: ImageKind, entry: &Entry) -> Footprint {
+    fn footprint_of(&self, kind: ImageKind, entry: &ImageEntry) -> Footprint {
         let metadata = entry.metadata.as_ref();
         // Two families with the same hash count as one, which only raises the needs.
         let mut family = DefaultHasher::new();
@@ -354,39 +369,39 @@ impl Index {
     }
 }
 
-impl Account for Index {
+impl LedgerAccount for ImageIndex {
     fn footprints(&self) -> Vec<Footprint> {
         self.map(|_, _, footprint| footprint)
     }
 }
 
-impl State {
-    fn set_used(&mut self, key: Key, used: Use) {
+impl IndexState {
+    fn set_used(&mut self, key: ImageKey, used: AttachState) {
         let image = self.images.entry(key).or_default();
-        self.changes += u64::from(image.used == Use::Idle || used == Use::Idle);
+        self.changes += u64::from(image.used == AttachState::Idle || used == AttachState::Idle);
         self.version += 1;
         image.used = used;
     }
 
     fn has_plain_ids(&self) -> bool {
         let is_plain =
-            |image: &Tracked| image.metadata().is_none_or(|metadata| metadata.disk.is_none());
+            |image: &IndexedImage| image.metadata().is_none_or(|metadata| metadata.disk.is_none());
         self.announced.values().any(|is_plain| *is_plain) || self.images.values().any(is_plain)
     }
 }
 
-impl Tracked {
+impl IndexedImage {
     /// Returns whether the files have changed.
-    fn apply(&mut self, name: &str, entry: Option<Entry>) -> bool {
-        let inode = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.inode);
-        if let Use::Attached(attachment) = self.used
+    fn apply(&mut self, name: &str, entry: Option<ImageEntry>) -> bool {
+        let inode = |entry: &Option<ImageEntry>| entry.as_ref().map(|entry| entry.inode);
+        if let AttachState::Attached(attachment) = self.used
             && inode(&entry) != inode(&self.entry)
         {
             tracing::warn!(
                 volume = name,
                 "image moved or replaced while in use; its pod still writes to the old file"
             );
-            self.used = Use::Unconfirmed;
+            self.used = AttachState::Unconfirmed;
             self.previous = Some(attachment);
         }
         self.is_new_file |= self.last_complete.is_some() && inode(&entry) != inode(&self.entry);
@@ -429,10 +444,10 @@ impl Tracked {
 
     fn state(&self) -> ImageState {
         match (self.used, self.last_complete) {
-            (Use::Attaching | Use::Attached(_), _) => ImageState::Attached,
-            (Use::Unconfirmed, _) => ImageState::Unconfirmed,
-            (Use::Idle, Some((size, time))) => ImageState::Idle(size, time),
-            (Use::Idle, None) => ImageState::Incomplete,
+            (AttachState::Attaching | AttachState::Attached(_), _) => ImageState::Attached,
+            (AttachState::Unconfirmed, _) => ImageState::Unconfirmed,
+            (AttachState::Idle, Some((size, time))) => ImageState::Idle(size, time),
+            (AttachState::Idle, None) => ImageState::Incomplete,
         }
     }
 }

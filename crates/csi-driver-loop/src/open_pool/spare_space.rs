@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use super::Store;
+use super::OpenPool;
 use crate::images::extend;
 use crate::space::FreeSpace;
 
@@ -22,7 +22,7 @@ const MAX_SIZE: u64 = 128 << 20;
 /// Some filesystems cannot allocate space in advance.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
-impl Store {
+impl OpenPool {
     /// Creates the file if the pool has thin volumes and enough free space. Removes it after the last such volume.
     pub(super) fn update_spare_file(&self) {
         let Some(mut failed_at) = self.spare_failure.try_lock() else { return };
@@ -71,7 +71,7 @@ impl Store {
         }
         let _reservation = self.space.reserve(size)?;
         let path = self.dir.join(FILE);
-        File::create(&path).and_then(|file| extend(&file, size, false)).at(path.shown())?;
+        File::create(&path).and_then(|file| extend(&file, size, false)).at(path.display_path())?;
         if self.spare_bytes() < Some(size) {
             return Err(Status::internal(format!("{path} takes no space on the disk")));
         }

@@ -12,25 +12,25 @@ use csi_node::At;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::host_mounts::Pinned;
+use crate::host_mounts::PinnedPath;
 use crate::images::{allocate, holes};
-use crate::loop_device::{Device, discard};
-use crate::space::Space;
+use crate::loop_device::{LoopDevice, discard};
+use crate::space::PoolSpace;
 
 /// The images that keep their space, with what is known about their holes.
 #[derive(Default)]
-pub(super) struct Thick(Mutex<HashMap<String, (Pinned, Holes)>>);
+pub(super) struct ThickVolumes(Mutex<HashMap<String, (PinnedPath, RefillState)>>);
 
 #[derive(Clone, Copy, Default)]
-struct Holes {
+struct RefillState {
     /// The blocks of the image after it was last filled. On a disk that compresses, holes remain.
     filled: u64,
     is_reported: bool,
 }
 
-impl Thick {
+impl ThickVolumes {
     /// Fills the holes that have come since the last time.
-    pub(super) fn refill(&self, space: &Space, is_attached: impl Fn(&str) -> bool) {
+    pub(super) fn refill(&self, space: &PoolSpace, is_attached: impl Fn(&str) -> bool) {
         let mut images = self.0.lock().clone();
         images.retain(|name, _| is_attached(name));
         for (name, (image, before)) in images {
@@ -39,12 +39,12 @@ impl Thick {
         }
     }
 
-    pub(super) fn keep(&self, name: &str, image: &Pinned, device: Device) {
+    pub(super) fn keep(&self, name: &str, image: &PinnedPath, device: LoopDevice) {
         if let Err(error) = discard::turn_off(device) {
             let error = error.message();
             tracing::warn!(%image, error, "cannot turn discards off; fstrim can briefly free space");
         }
-        self.0.lock().insert(name.to_owned(), (image.clone(), Holes::default()));
+        self.0.lock().insert(name.to_owned(), (image.clone(), RefillState::default()));
     }
 
     pub(super) fn forget(&self, name: &str) {
@@ -52,8 +52,8 @@ impl Thick {
     }
 }
 
-impl Holes {
-    fn refill(self, image: &Pinned, space: &Space) -> Self {
+impl RefillState {
+    fn refill(self, image: &PinnedPath, space: &PoolSpace) -> Self {
         if !fs::metadata(image).is_ok_and(|file| holes(&file) > 0 && file.blocks() != self.filled) {
             return self;
         }
@@ -71,19 +71,19 @@ impl Holes {
 }
 
 /// Returns the blocks that the image has afterwards, or 0 if this has to wait.
-fn fill(image: &Pinned, space: &Space) -> Result<u64, Status> {
-    let file = File::options().write(true).open(image).at(image.shown())?;
+fn fill(image: &PinnedPath, space: &PoolSpace) -> Result<u64, Status> {
+    let file = File::options().write(true).open(image).at(image.display_path())?;
     // A copy would take this for a write.
     if file.try_lock().is_err() {
         return Ok(0);
     }
-    let (before, available) = (file.metadata().at(image.shown())?, space.spare()?);
+    let (before, available) = (file.metadata().at(image.display_path())?, space.spare()?);
     if holes(&before) > available {
         let reason = format!("{} bytes are needed, but only {available} are free", holes(&before));
         return Err(Status::resource_exhausted(reason));
     }
-    allocate(&file, before.len()).at(image.shown())?;
-    let after = file.metadata().at(image.shown())?.blocks();
+    allocate(&file, before.len()).at(image.display_path())?;
+    let after = file.metadata().at(image.display_path())?.blocks();
     // If this has helped, what is left may be a new hole.
     Ok(if after == before.blocks() { after } else { 0 })
 }

@@ -8,20 +8,20 @@ use parking_lot::{Condvar, Mutex};
 /// How long a call or a pool waits for other pools, one of which may hang.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-pub(crate) struct Peers {
-    state: Mutex<State>,
+pub(crate) struct PoolCoordinator {
+    state: Mutex<CoordinatorState>,
     changed: Condvar,
     start: Instant,
 }
 
-struct State {
+struct CoordinatorState {
     /// Rises with each request to poll now.
     round: u64,
-    pools: BTreeMap<String, Peer>,
+    pools: BTreeMap<String, PollProgress>,
 }
 
 #[derive(Default)]
-struct Peer {
+struct PollProgress {
     /// The round in which its last complete poll has begun.
     round: u64,
     /// Since when a requested poll is pending.
@@ -32,10 +32,10 @@ struct Peer {
     is_open: bool,
 }
 
-impl Peers {
+impl PoolCoordinator {
     pub(crate) fn new<'a>(pools: impl Iterator<Item = &'a str>) -> Self {
-        let pools = pools.map(|name| (name.to_owned(), Peer::default())).collect();
-        let state = Mutex::new(State { round: 0, pools });
+        let pools = pools.map(|name| (name.to_owned(), PollProgress::default())).collect();
+        let state = Mutex::new(CoordinatorState { round: 0, pools });
         Self { state, changed: Condvar::new(), start: Instant::now() }
     }
 
@@ -100,8 +100,9 @@ impl Peers {
             && state.pools.values().any(|peer| !peer.has_reported)
             && !self.changed.wait_until(&mut state, self.start + MAX_WAIT).timed_out()
         {}
-        let is_rival =
-            |peer: &Peer| peer.disk.as_deref() == Some(disk) && (peer.is_open || !is_recorded);
+        let is_rival = |peer: &PollProgress| {
+            peer.disk.as_deref() == Some(disk) && (peer.is_open || !is_recorded)
+        };
         if let Some((other, _)) =
             state.pools.iter().find(|(name, peer)| *name != pool && is_rival(peer))
         {

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use csi_node::At;
 use tonic::Status;
 
-use super::coordinator::Peers;
-use super::{Health, Pool, PoolStatus, State};
-use crate::disk_check::generation::{GENERATION, write_disk_id};
-use crate::disk_check::observation::Observation;
+use super::coordinator::PoolCoordinator;
+use super::{Pool, PoolHealth, PoolState, PoolStatus};
+use crate::disk_check::generation::{GENERATION_FILE, write_disk_id};
+use crate::disk_check::observation::DiskObservation;
 use crate::disk_check::probe::read_from_disk;
-use crate::disk_check::verdict::{Verdict, decide};
-use crate::host_mounts::Pinned;
-use crate::image_id::new_disk;
-use crate::open_pool::{Setup, Store};
+use crate::disk_check::verdict::{DiskVerdict, decide};
+use crate::host_mounts::PinnedPath;
+use crate::image_id::new_disk_id;
+use crate::open_pool::{OpenPool, PoolContext};
 use crate::pool_setting::PoolSetting;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -26,21 +26,24 @@ const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for uncached reads, and for work that grows with the number of volumes.
 const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) struct Watcher {
+pub(super) struct PoolWatcher {
     pub(super) pool: Arc<Pool>,
-    pub(super) setup: Arc<Setup>,
-    pub(super) peers: Arc<Peers>,
+    pub(super) setup: Arc<PoolContext>,
+    pub(super) peers: Arc<PoolCoordinator>,
 }
 
-impl Watcher {
+impl PoolWatcher {
     pub(super) fn run(self) -> ! {
         loop {
             let round = self.peers.round();
             let status = self.poll().unwrap_or_else(PoolStatus::closed);
-            if matches!(status.health.state, State::Missing | State::Stale | State::Failed) {
+            if matches!(
+                status.health.state,
+                PoolState::Missing | PoolState::Stale | PoolState::Failed
+            ) {
                 self.setup.records.enable_files();
             }
-            let is_busy = status.health.state == State::Busy;
+            let is_busy = status.health.state == PoolState::Busy;
             self.publish(status);
             self.peers.sleep(
                 &self.pool.name,
@@ -50,7 +53,7 @@ impl Watcher {
         }
     }
 
-    fn poll(&self) -> Result<PoolStatus, Health> {
+    fn poll(&self) -> Result<PoolStatus, PoolHealth> {
         let PoolStatus { store, usage, .. } = self.pool.status.lock().clone();
         self.set_timeout(CACHE_TIMEOUT);
         let (store, usage) = match store {
@@ -67,16 +70,16 @@ impl Watcher {
         };
         let dir = self.pool.dir.display();
         let health = if !store.is_writable()? {
-            State::ReadOnly.because(format!("{dir} is read-only"))
+            PoolState::ReadOnly.because(format!("{dir} is read-only"))
         } else if store.space.free_space()?.is_full() {
-            State::Full.because(format!("{dir} is full"))
+            PoolState::Full.because(format!("{dir} is full"))
         } else {
-            State::Ready.because("")
+            PoolState::Ready.because("")
         };
 
         self.set_timeout(DISK_TIMEOUT);
         match store.maintain(health.state.is_up()) {
-            Err(_) if !store.is_there()? => return Ok(PoolStatus::starting(&self.pool.dir)),
+            Err(_) if !store.is_still_valid()? => return Ok(PoolStatus::starting(&self.pool.dir)),
             result => result?,
         }
         if usage.is_none() {
@@ -95,20 +98,20 @@ impl Watcher {
         })
     }
 
-    fn can_keep(&self, store: &Store) -> Result<bool, Status> {
+    fn can_keep(&self, store: &OpenPool) -> Result<bool, Status> {
         self.peers.report(&self.pool.name, store.identity.disk_id(), true);
-        Ok(store.is_there()? && self.setup.records.confirmation(&self.pool.name).is_none())
+        Ok(store.is_still_valid()? && self.setup.records.confirmation(&self.pool.name).is_none())
     }
 
     /// Writes nothing unless the directory has the right disk.
-    fn open(&self) -> Result<Store, Health> {
+    fn open(&self) -> Result<OpenPool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let accepted = self.accept();
         let disk = accepted.as_ref().ok().and_then(|(observed, _)| observed.disk.as_deref());
         self.peers.report(name, disk, false);
         let (mut observed, locked) = accepted?;
         let needs_new_id =
-            decide(&observed) == Verdict::Cloned || !self.reserve_disk_id(&observed)?;
+            decide(&observed) == DiskVerdict::Cloned || !self.reserve_disk_id(&observed)?;
         let resolved = self.setup.host.resolve(dir)?;
         if observed.location.as_ref() != Some(&resolved.location) {
             return Err(PoolStatus::starting(dir).health);
@@ -116,9 +119,9 @@ impl Watcher {
         let (pinned, lock) = locked.map_or_else(|| self.lock(resolved.create_dir(dir)?), Ok)?;
         read_from_disk(&pinned)?;
         if needs_new_id {
-            let id = new_disk(name);
+            let id = new_disk_id(name);
             if observed.generation.take().is_some() {
-                fs::remove_file(pinned.join(GENERATION)).at(dir)?;
+                fs::remove_file(pinned.join(GENERATION_FILE)).at(dir)?;
             }
             write_disk_id(&pinned, &id).at(dir)?;
             tracing::warn!(
@@ -129,7 +132,7 @@ impl Watcher {
             );
             observed.disk = Some(id);
         }
-        let store = Store::open(&self.setup, pinned, &resolved, &observed, lock)?;
+        let store = OpenPool::open(&self.setup, pinned, &resolved, &observed, lock)?;
         self.peers.report(name, store.identity.disk_id(), true);
         if observed.is_confirmed {
             tracing::warn!(pool = name, "accepting the disk because of confirm-disk");
@@ -139,15 +142,15 @@ impl Watcher {
     }
 
     /// Locks the directory, if it exists, and fails unless the pool may use it.
-    fn accept(&self) -> Result<(Observation, Option<(Pinned, File)>), Health> {
+    fn accept(&self) -> Result<(DiskObservation, Option<(PinnedPath, File)>), PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
-        let Setup { host, records, .. } = &*self.setup;
+        let PoolContext { host, records, .. } = &*self.setup;
         let locked = host.find_dir(dir)?.map(|dir| self.lock(dir)).transpose()?;
         self.set_timeout(DISK_TIMEOUT);
         let had_confirmation = records.confirmation(name).is_some();
         let setting = PoolSetting { name: name.clone(), dir: dir.clone() };
         let observed =
-            Observation::read(host, records, &setting, locked.as_ref().map(|(dir, _)| dir))?;
+            DiskObservation::read(host, records, &setting, locked.as_ref().map(|(dir, _)| dir))?;
         if had_confirmation && !observed.is_confirmed {
             tracing::warn!(
                 pool = name,
@@ -155,16 +158,16 @@ impl Watcher {
             );
             records.remove_confirmation(name);
         }
-        Health::of(&observed).map_or(Ok((observed, locked)), Err)
+        PoolHealth::of(&observed).map_or(Ok((observed, locked)), Err)
     }
 
     /// Returns false if another pool has the same disk ID, and the operator wants both disks.
-    fn reserve_disk_id(&self, observed: &Observation) -> Result<bool, Health> {
+    fn reserve_disk_id(&self, observed: &DiskObservation) -> Result<bool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let Some(disk) = &observed.disk else { return Ok(true) };
         let is_recorded = observed.own_record().is_some_and(|record| record.dir == *dir);
         match self.peers.reserve_disk_id(name, disk, is_recorded) {
-            Err(other) if !observed.is_confirmed => Err(State::Failed.because(format!(
+            Err(other) if !observed.is_confirmed => Err(PoolState::Failed.because(format!(
                 "pool {other} has the same disk-id; unmount the copy, or run \
                  `csi-driver-loop confirm-disk {name}` if these are different disks"
             ))),
@@ -172,13 +175,13 @@ impl Watcher {
         }
     }
 
-    fn lock(&self, dir: Pinned) -> Result<(Pinned, File), Health> {
-        let lock = File::open(&dir).at(dir.shown())?;
+    fn lock(&self, dir: PinnedPath) -> Result<(PinnedPath, File), PoolHealth> {
+        let lock = File::open(&dir).at(dir.display_path())?;
         match lock.try_lock() {
             Ok(()) => Ok((dir, lock)),
-            Err(TryLockError::Error(error)) => Err(error).at(dir.shown())?,
+            Err(TryLockError::Error(error)) => Err(error).at(dir.display_path())?,
             Err(TryLockError::WouldBlock) => {
-                Err(State::Busy.because(format!("another driver uses {dir}")))
+                Err(PoolState::Busy.because(format!("another driver uses {dir}")))
             }
         }
     }

@@ -4,12 +4,12 @@
 //! checked every disk that could have the image.
 
 use crate::disk_check::records::DiskRecord;
-use crate::image_id::Id;
+use crate::image_id::ImageId;
 use crate::images::ImageState;
 
 /// What is known about one image.
 #[derive(Default)]
-pub(super) struct Search<'a> {
+pub(super) struct SearchResults<'a> {
     /// The pools that have the image, and its size and modification time there unless it is damaged.
     pub(super) holders: Vec<(&'a str, Option<(u64, i64)>)>,
     /// The open pools from which somebody has removed the image, and its last state there.
@@ -33,7 +33,7 @@ pub(super) enum ExpectedPool {
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Outcome {
+pub(super) enum LookupOutcome {
     /// In the only pool that has it.
     Found,
     Gone,
@@ -41,7 +41,7 @@ pub(super) enum Outcome {
 }
 
 /// `key` is the name of the image in records.
-pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
+pub(super) fn decide(id: ImageId, key: &str, search: &SearchResults) -> LookupOutcome {
     let mut relevant = search.absent.iter().filter(|(disk, record, _)| match id.disk {
         Some(wanted) => *disk == wanted || record.state(key).is_some(),
         // Earlier versions have recorded no names.
@@ -64,16 +64,16 @@ pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
                 (_, Some((source, _))) => format!(
                     "stop its pods, and run `csi-driver-loop confirm-disk {source}` to use it"
                 ),
-                _ => return Outcome::Found,
+                _ => return LookupOutcome::Found,
             };
-            return Outcome::Unknown(format!(
+            return LookupOutcome::Unknown(format!(
                 "the driver cannot tell whether the copy of {key} in pool {pool} is up to date; {step}"
             ));
         }
         [(first, _), (second, _), ..] => {
             let reason =
                 format!("pools {first} and {second} both have {key}; remove the older image");
-            return Outcome::Unknown(reason);
+            return LookupOutcome::Unknown(reason);
         }
     }
     let expected_pool = if let ExpectedPool::Unavailable(reason) = &search.expected_pool {
@@ -83,8 +83,8 @@ pub(super) fn decide(id: Id, key: &str, search: &Search) -> Outcome {
     };
     match relevant.next().map(|(.., reason)| reason).or(expected_pool).or(search.uncertain.first())
     {
-        Some(reason) => Outcome::Unknown(reason.clone()),
-        None => Outcome::Gone,
+        Some(reason) => LookupOutcome::Unknown(reason.clone()),
+        None => LookupOutcome::Gone,
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
     const KEY: &str = "volumes/one";
 
     #[test]
-    fn an_image_is_gone_only_if_no_disk_can_have_it() {
+    fn lookup_reports_an_image_as_gone_only_if_no_disk_can_have_the_image() {
         let with = |states: Option<&[(&str, ImageState)]>| {
             let images = states.map(|all| all.iter().map(|it| (it.0.to_owned(), it.1)).collect());
             DiskRecord { has_images: true, has_plain_ids: true, images, ..DiskRecord::default() }
@@ -105,20 +105,24 @@ mod tests {
         let creating = with(Some(&[(KEY, ImageState::Incomplete)]));
         let (has_others, earlier) =
             (with(Some(&[("volumes/two", ImageState::Attached)])), with(None));
-        let absent = |record| Search {
+        let absent = |record| SearchResults {
             absent: vec![("fast-1", record, "absent".into())],
-            ..Search::default()
+            ..SearchResults::default()
         };
-        let held = |time, search| Search { holders: vec![("slow", Some((4096, time)))], ..search };
-        let removed = |state| Search { removed: vec![("fast", state)], ..Search::default() };
-        let expected_pool = |expected_pool| Search { expected_pool, ..Search::default() };
-        let twice = Search { holders: vec![("a", None), ("b", None)], ..Search::default() };
-        let silent = Search { uncertain: vec!["silent".into()], ..Search::default() };
+        let held =
+            |time, search| SearchResults { holders: vec![("slow", Some((4096, time)))], ..search };
+        let removed =
+            |state| SearchResults { removed: vec![("fast", state)], ..SearchResults::default() };
+        let expected_pool =
+            |expected_pool| SearchResults { expected_pool, ..SearchResults::default() };
+        let twice =
+            SearchResults { holders: vec![("a", None), ("b", None)], ..SearchResults::default() };
+        let silent = SearchResults { uncertain: vec!["silent".into()], ..SearchResults::default() };
         // For an ID without a disk, and for an ID with the disk fast-1
         for (name, search, expected) in [
-            ("in one pool", held(100, Search::default()), ["found", "found"]),
+            ("in one pool", held(100, SearchResults::default()), ["found", "found"]),
             ("in two pools", twice, ["unknown", "unknown"]),
-            ("nowhere", Search::default(), ["gone", "gone"]),
+            ("nowhere", SearchResults::default(), ["gone", "gone"]),
             ("on a forgotten disk", expected_pool(ExpectedPool::Forgotten), ["gone", "gone"]),
             (
                 "its pool is down",
@@ -134,7 +138,7 @@ mod tests {
             ("saved before its last write", held(99, absent(&has_it)), ["unknown", "unknown"]),
             (
                 "half copied",
-                Search { holders: vec![("slow", Some((0, 200)))], ..absent(&has_it) },
+                SearchResults { holders: vec![("slow", Some((0, 200)))], ..absent(&has_it) },
                 ["unknown", "unknown"],
             ),
             ("moved", held(100, removed(ImageState::Idle(4096, 100))), ["found", "found"]),
@@ -145,10 +149,10 @@ mod tests {
             ),
             ("saved while in use", held(200, absent(&in_use)), ["unknown", "unknown"]),
         ] {
-            let outcome = |disk| match decide(Id { disk, name: "one" }, KEY, &search) {
-                Outcome::Found => "found",
-                Outcome::Gone => "gone",
-                Outcome::Unknown(_) => "unknown",
+            let outcome = |disk| match decide(ImageId { disk, name: "one" }, KEY, &search) {
+                LookupOutcome::Found => "found",
+                LookupOutcome::Gone => "gone",
+                LookupOutcome::Unknown(_) => "unknown",
             };
             assert_eq!([None, Some("fast-1")].map(outcome), expected, "{name}");
         }

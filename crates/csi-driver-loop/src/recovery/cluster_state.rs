@@ -6,7 +6,7 @@ use anyhow::ensure;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::object::{Key, Kind, Object, image_name};
+use super::object::{ApiObject, ObjectKey, ObjectKind, image_name};
 
 /// Labels a ConfigMap that holds a PV while the PV is deleted and created again.
 pub(super) const MOVE_LABEL: &str = "csi-identity/moving-volume";
@@ -14,20 +14,20 @@ pub(super) const MOVE_LABEL: &str = "csi-identity/moving-volume";
 pub(super) const MOVE_DATA: &str = "volume.json";
 
 #[derive(Clone, Default)]
-pub(super) struct Facts {
+pub(super) struct ClusterState {
     /// Name of the driver whose objects may be changed.
     pub(super) driver: String,
-    pub(super) objects: BTreeMap<Key, Object>,
+    pub(super) objects: BTreeMap<ObjectKey, ApiObject>,
     pub(super) has_snapshot_api: bool,
     /// The drivers of all installations that have responded. A disk can move between installations.
-    pub(super) drivers: Vec<Driver>,
+    pub(super) drivers: Vec<NodeDriver>,
     /// Nodes that may have images and did not respond, with the reason.
     pub(super) unreachable: BTreeMap<String, String>,
 }
 
 /// The driver of one installation on one node.
 #[derive(Clone)]
-pub(super) struct Driver {
+pub(super) struct NodeDriver {
     pub(super) pod: DriverPod,
     pub(super) listing: Listing,
 }
@@ -47,13 +47,13 @@ pub(super) struct DriverPod {
 #[derive(Clone, Default, Deserialize)]
 pub(super) struct Listing {
     pub(super) node: String,
-    pub(super) images: Vec<Image>,
+    pub(super) images: Vec<ListedImage>,
     pub(super) missing_disks: Vec<MissingDisk>,
     pub(super) unreadable_pools: Vec<String>,
 }
 
 #[derive(Clone, Default, Deserialize)]
-pub(super) struct Image {
+pub(super) struct ListedImage {
     pub(super) id: String,
     pub(super) pool: String,
     /// `volume` or `snapshot`
@@ -82,48 +82,48 @@ pub(super) struct MissingDisk {
 
 /// An image, and the driver that has it.
 #[derive(Clone, Copy)]
-pub(super) struct Located<'a> {
+pub(super) struct LocatedImage<'a> {
     pub(super) pod: &'a DriverPod,
-    pub(super) image: &'a Image,
+    pub(super) image: &'a ListedImage,
 }
 
-impl Facts {
-    pub(super) fn get(&self, key: &Key) -> Option<&Object> {
+impl ClusterState {
+    pub(super) fn get(&self, key: &ObjectKey) -> Option<&ApiObject> {
         self.objects.get(key)
     }
 
-    pub(super) fn all(&self, kind: Kind) -> impl Iterator<Item = &Object> {
+    pub(super) fn all(&self, kind: ObjectKind) -> impl Iterator<Item = &ApiObject> {
         let rest = self.objects.range(kind.key("", "")..).map(|(_, object)| object);
         rest.take_while(move |object| object.kind == kind)
     }
 
     /// The PVs, VolumeSnapshotContents or classes of this installation.
-    pub(super) fn own(&self, kind: Kind) -> impl Iterator<Item = &Object> {
+    pub(super) fn of_this_driver(&self, kind: ObjectKind) -> impl Iterator<Item = &ApiObject> {
         self.all(kind).filter(|object| object.driver() == self.driver)
     }
 
     pub(super) fn has_node(&self, name: &str) -> bool {
-        self.objects.contains_key(&Kind::Node.key("", name))
+        self.objects.contains_key(&ObjectKind::Node.key("", name))
     }
 
     /// This installation's driver on a node.
-    pub(super) fn driver_on(&self, node: &str) -> Option<&Driver> {
+    pub(super) fn driver_on(&self, node: &str) -> Option<&NodeDriver> {
         self.drivers.iter().find(|it| it.pod.node == node && it.pod.driver == self.driver)
     }
 
     /// All images by their names. A name has several images if somebody has copied the files.
-    pub(super) fn images(&self) -> BTreeMap<&str, Vec<Located<'_>>> {
+    pub(super) fn images(&self) -> BTreeMap<&str, Vec<LocatedImage<'_>>> {
         let mut images = BTreeMap::<_, Vec<_>>::new();
-        for Driver { pod, listing } in &self.drivers {
+        for NodeDriver { pod, listing } in &self.drivers {
             for image in &listing.images {
-                images.entry(image_name(&image.id)).or_default().push(Located { pod, image });
+                images.entry(image_name(&image.id)).or_default().push(LocatedImage { pod, image });
             }
         }
         images
     }
 
     /// The PVC or VolumeSnapshot of a PV or VolumeSnapshotContent, but not a newer one of that name.
-    pub(super) fn user_of(&self, object: &Object) -> Option<&Object> {
+    pub(super) fn bound_object(&self, object: &ApiObject) -> Option<&ApiObject> {
         let (key, uid) = object.user();
         self.get(&key).filter(|user| match uid {
             "" => ["/spec/volumeName", "/spec/source/volumeSnapshotContentName"]
@@ -137,11 +137,14 @@ impl Facts {
     }
 
     /// The pods that use a PVC and are assigned to a node.
-    pub(super) fn pods_of<'a>(&'a self, pvc: &'a Object) -> impl Iterator<Item = &'a Object> {
+    pub(super) fn pods_using<'a>(
+        &'a self,
+        pvc: &'a ApiObject,
+    ) -> impl Iterator<Item = &'a ApiObject> {
         let namespace = pvc.text("/metadata/namespace");
-        let rest = self.objects.range(Kind::Pod.key(namespace, "")..);
-        let pods =
-            rest.take_while(move |(key, _)| key.kind == Kind::Pod && key.namespace == namespace);
+        let rest = self.objects.range(ObjectKind::Pod.key(namespace, "")..);
+        let pods = rest
+            .take_while(move |(key, _)| key.kind == ObjectKind::Pod && key.namespace == namespace);
         pods.map(|(_, pod)| pod).filter(|pod| {
             let is_pvc = |volume: &Value| match volume["name"].as_str() {
                 Some(name) if volume["ephemeral"].is_object() => {
@@ -154,17 +157,17 @@ impl Facts {
     }
 
     /// The ConfigMaps of interrupted moves, each with the PV as it was before the move.
-    pub(super) fn moves(&self) -> impl Iterator<Item = (&Object, Object)> {
-        self.all(Kind::ConfigMap).filter_map(|record| {
+    pub(super) fn interrupted_moves(&self) -> impl Iterator<Item = (&ApiObject, ApiObject)> {
+        self.all(ObjectKind::ConfigMap).filter_map(|record| {
             let json = serde_json::from_str(record.json["data"][MOVE_DATA].as_str()?).ok()?;
-            let pv = Object { kind: Kind::Pv, json };
+            let pv = ApiObject { kind: ObjectKind::Pv, json };
             (pv.driver() == self.driver).then_some((record, pv))
         })
     }
 
     /// The PVs and VolumeSnapshotContents of all drivers, by the names of their images.
-    pub(super) fn owners(&self) -> HashMap<String, &Object> {
-        let objects = self.all(Kind::Pv).chain(self.all(Kind::SnapshotContent));
+    pub(super) fn owners(&self) -> HashMap<String, &ApiObject> {
+        let objects = self.all(ObjectKind::Pv).chain(self.all(ObjectKind::SnapshotContent));
         objects.map(|object| (object.image_name(), object)).collect()
     }
 
@@ -184,7 +187,8 @@ impl Facts {
     pub(super) fn check_readable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         self.check_reachable(&is_chosen)?;
         let mut lines = String::new();
-        for Driver { pod, listing } in self.drivers.iter().filter(|it| is_chosen(&it.pod.node)) {
+        for NodeDriver { pod, listing } in self.drivers.iter().filter(|it| is_chosen(&it.pod.node))
+        {
             let pools = listing.unreadable_pools.iter();
             lines.extend(pools.map(|pool| format!("\n  {}: pool {pool}", pod.node)));
         }
@@ -197,7 +201,7 @@ impl Facts {
     }
 
     /// The node affinity of a PV on a node.
-    pub(super) fn affinity(&self, node: &str) -> Value {
+    pub(super) fn node_affinity(&self, node: &str) -> Value {
         // As in the driver: the prefix of a topology key has at most 63 characters.
         let prefix = if self.driver.len() <= 54 { "topology." } else { "" };
         let key = format!("{prefix}{}/node", self.driver.to_lowercase());
@@ -212,7 +216,7 @@ impl MissingDisk {
     }
 }
 
-impl Located<'_> {
+impl LocatedImage<'_> {
     pub(super) fn place(&self) -> String {
         format!("pool {} of {}", self.image.pool, self.pod.node)
     }

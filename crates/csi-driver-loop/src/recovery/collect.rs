@@ -8,25 +8,29 @@ use std::thread;
 use anyhow::{Context, anyhow, ensure};
 use serde_json::Value;
 
-use super::cluster_state::{Driver, DriverPod, Facts, Listing, MOVE_LABEL};
+use super::cluster_state::{ClusterState, DriverPod, Listing, MOVE_LABEL, NodeDriver};
 use super::kubectl::Kubectl;
-use super::object::{Kind, Object, SNAPSHOT_API};
+use super::object::{ApiObject, ObjectKind, SNAPSHOT_API};
 
 /// How many kubectl processes run at once.
 const PARALLEL: usize = 8;
 
-pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<Facts> {
-    let mut facts = Facts { driver: driver.to_owned(), ..Facts::default() };
-    facts.has_snapshot_api = kubectl.api_versions()?.lines().any(|line| line == SNAPSHOT_API);
-    let mut kinds = vec![Kind::Pv, Kind::Pvc, Kind::StorageClass];
-    kinds.extend([Kind::Namespace, Kind::Node, Kind::CsiNode, Kind::Pod]);
-    if facts.has_snapshot_api {
-        kinds.extend([Kind::SnapshotContent, Kind::Snapshot, Kind::SnapshotClass]);
+pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<ClusterState> {
+    let mut cluster = ClusterState { driver: driver.to_owned(), ..ClusterState::default() };
+    cluster.has_snapshot_api = kubectl.api_versions()?.lines().any(|line| line == SNAPSHOT_API);
+    let mut kinds = vec![ObjectKind::Pv, ObjectKind::Pvc, ObjectKind::StorageClass];
+    kinds.extend([ObjectKind::Namespace, ObjectKind::Node, ObjectKind::CsiNode, ObjectKind::Pod]);
+    if cluster.has_snapshot_api {
+        kinds.extend([
+            ObjectKind::SnapshotContent,
+            ObjectKind::Snapshot,
+            ObjectKind::SnapshotClass,
+        ]);
     }
     let objects = kubectl.list(&kinds, &["--all-namespaces"])?;
-    facts.objects.extend(objects.into_iter().map(|object| (object.key(), object)));
+    cluster.objects.extend(objects.into_iter().map(|object| (object.key(), object)));
 
-    let pods = driver_pods(&facts);
+    let pods = driver_pods(&cluster);
     let own = pods.iter().find(|pod| pod.driver == driver).with_context(|| {
         let others = BTreeSet::from_iter(pods.iter().map(|pod| &pod.driver));
         match others.is_empty() {
@@ -36,42 +40,44 @@ pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<Facts> 
     })?;
     // Only from the driver's namespace, because these ConfigMaps become PVs.
     let scope = ["--namespace", &own.namespace, "--selector", MOVE_LABEL];
-    let records = kubectl.list(&[Kind::ConfigMap], &scope)?;
-    facts.objects.extend(records.into_iter().map(|object| (object.key(), object)));
+    let records = kubectl.list(&[ObjectKind::ConfigMap], &scope)?;
+    cluster.objects.extend(records.into_iter().map(|object| (object.key(), object)));
 
-    for node in nodes_without_pod(&facts, &pods) {
-        facts.unreachable.insert(node, "it has no pod of the driver".to_owned());
+    for node in nodes_without_pod(&cluster, &pods) {
+        cluster.unreachable.insert(node, "it has no pod of the driver".to_owned());
     }
     for pods in pods.chunks(PARALLEL) {
         let listings = thread::scope(|scope| {
-            let facts = &facts;
-            let start = |pod| scope.spawn(move || list_images(kubectl, facts, pod));
+            let cluster = &cluster;
+            let start = |pod| scope.spawn(move || list_images(kubectl, cluster, pod));
             let threads = Vec::from_iter(pods.iter().map(start));
             Vec::from_iter(threads.into_iter().map(|thread| thread.join()))
         });
         for (pod, listing) in pods.iter().zip(listings) {
             match listing.map_err(|_| anyhow!("a thread panicked"))? {
-                Ok(listing) => facts.drivers.push(Driver { pod: pod.clone(), listing }),
-                Err(error) => _ = facts.unreachable.insert(pod.node.clone(), format!("{error:#}")),
+                Ok(listing) => cluster.drivers.push(NodeDriver { pod: pod.clone(), listing }),
+                Err(error) => {
+                    _ = cluster.unreachable.insert(pod.node.clone(), format!("{error:#}"));
+                }
             }
         }
     }
-    Ok(facts)
+    Ok(cluster)
 }
 
 /// One pod for each installation and node. The pods of a deleted Node remain for a minute.
-fn driver_pods(facts: &Facts) -> Vec<DriverPod> {
-    let mut pods = Vec::from_iter(facts.all(Kind::Pod));
+fn driver_pods(cluster: &ClusterState) -> Vec<DriverPod> {
+    let mut pods = Vec::from_iter(cluster.all(ObjectKind::Pod));
     pods.sort_by_key(|pod| (pod.text("/status/phase") != "Running", pod.is_terminating()));
     let mut pods = Vec::from_iter(pods.into_iter().filter_map(as_driver));
-    pods.retain(|pod| facts.has_node(&pod.node));
+    pods.retain(|pod| cluster.has_node(&pod.node));
     pods.sort_by(|a, b| (&a.node, &a.driver).cmp(&(&b.node, &b.driver)));
     pods.dedup_by(|a, b| (&a.node, &a.driver) == (&b.node, &b.driver));
     pods
 }
 
 /// Only a privileged container counts, so that an ordinary user's pod cannot pose as the driver.
-fn as_driver(pod: &Object) -> Option<DriverPod> {
+fn as_driver(pod: &ApiObject) -> Option<DriverPod> {
     pod.items("/spec/containers").iter().find_map(|container| {
         let args = container["args"].as_array()?;
         let value = |flag| args.iter().find_map(|arg| arg.as_str()?.strip_prefix(flag));
@@ -90,23 +96,27 @@ fn as_driver(pod: &Object) -> Option<DriverPod> {
 }
 
 /// Nodes that have volumes or snapshots of an installation, or its registration, but not its pod.
-fn nodes_without_pod(facts: &Facts, pods: &[DriverPod]) -> BTreeSet<String> {
-    let objects = facts.all(Kind::Pv).chain(facts.all(Kind::SnapshotContent));
+fn nodes_without_pod(cluster: &ClusterState, pods: &[DriverPod]) -> BTreeSet<String> {
+    let objects = cluster.all(ObjectKind::Pv).chain(cluster.all(ObjectKind::SnapshotContent));
     let mut expected = BTreeSet::from_iter(objects.map(|it| (it.driver(), it.node())));
-    for node in facts.all(Kind::CsiNode) {
+    for node in cluster.all(ObjectKind::CsiNode) {
         let drivers = node.items("/spec/drivers").iter().filter_map(|it| it["name"].as_str());
         expected.extend(drivers.map(|driver| (driver, node.name())));
     }
     expected.retain(|(driver, node)| {
         let mut own = pods.iter().filter(|pod| pod.driver == *driver).peekable();
-        own.peek().is_some() && facts.has_node(node) && own.all(|pod| pod.node != *node)
+        own.peek().is_some() && cluster.has_node(node) && own.all(|pod| pod.node != *node)
     });
     expected.into_iter().map(|(_, node)| node.to_owned()).collect()
 }
 
-fn list_images(kubectl: &Kubectl, facts: &Facts, pod: &DriverPod) -> anyhow::Result<Listing> {
+fn list_images(
+    kubectl: &Kubectl,
+    cluster: &ClusterState,
+    pod: &DriverPod,
+) -> anyhow::Result<Listing> {
     // Otherwise kubectl waits for a kubelet that does not respond.
-    let node = facts.get(&Kind::Node.key("", &pod.node));
+    let node = cluster.get(&ObjectKind::Node.key("", &pod.node));
     let is_silent =
         |condition: &Value| condition["type"] == "Ready" && condition["status"] == "Unknown";
     ensure!(
@@ -141,7 +151,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::recovery::test_cluster::{DRIVER, cluster};
+    use crate::recovery::test_cluster::{DRIVER, cluster_with_nodes};
 
     fn pod(name: &str, driver: &str, node: &str, phase: &str, is_privileged: bool) -> Value {
         let name_flag = format!("--name={driver}");
@@ -156,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn each_node_that_may_have_images_is_asked_or_reported() {
-        let mut facts = cluster(&["node-1", "node-2", "node-3", "node-4"]);
+    fn discovery_finds_the_driver_pods_and_reports_nodes_that_lack_a_driver_pod() {
+        let mut cluster = cluster_with_nodes(&["node-1", "node-2", "node-3", "node-4"]);
         for pod in [
             pod("a-evicted", DRIVER, "node-1", "Failed", true),
             pod("running", DRIVER, "node-1", "Running", true),
@@ -165,17 +175,17 @@ mod tests {
             pod("unprivileged", DRIVER, "node-2", "Running", false),
             pod("on-deleted-node", DRIVER, "node-9", "Running", true),
         ] {
-            facts.add(Kind::Pod, pod);
+            cluster.add(ObjectKind::Pod, pod);
         }
-        facts.add_bound("node-2/pvc-1", "data");
-        facts.add_bound("node-9/pvc-2", "gone");
+        cluster.add_bound_pvc("node-2/pvc-1", "data");
+        cluster.add_bound_pvc("node-9/pvc-2", "gone");
         for (node, driver) in [("node-3", "second.example"), ("node-4", "disk.acme.io")] {
             let spec = json!({"drivers": [{"name": driver}]});
-            facts.add(Kind::CsiNode, json!({"metadata": {"name": node}, "spec": spec}));
+            cluster.add(ObjectKind::CsiNode, json!({"metadata": {"name": node}, "spec": spec}));
         }
-        let pods = driver_pods(&facts);
+        let pods = driver_pods(&cluster);
         assert_eq!(Vec::from_iter(pods.iter().map(|pod| &pod.name)), ["running", "second"]);
         assert_eq!(pods[0].pools, ["--data-dir=/d"]);
-        assert_eq!(Vec::from_iter(nodes_without_pod(&facts, &pods)), ["node-2", "node-3"]);
+        assert_eq!(Vec::from_iter(nodes_without_pod(&cluster, &pods)), ["node-2", "node-3"]);
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::cluster_state::DriverPod;
-use super::object::{Key, Kind, Object};
+use super::object::{ApiObject, ObjectKey, ObjectKind};
 use super::plan::Step;
 
 const CANNOT_RUN: &str = "cannot run kubectl";
@@ -45,7 +45,11 @@ impl Kubectl {
         stdout(output)
     }
 
-    pub(super) fn list(&self, kinds: &[Kind], scope: &[&str]) -> anyhow::Result<Vec<Object>> {
+    pub(super) fn list(
+        &self,
+        kinds: &[ObjectKind],
+        scope: &[&str],
+    ) -> anyhow::Result<Vec<ApiObject>> {
         let resources = Vec::from_iter(kinds.iter().copied().map(resource)).join(",");
         let args = [&["get", &resources, "--output=json"], scope].concat();
         let mut list: Value = serde_json::from_str(&stdout(self.run(&args, None)?)?)?;
@@ -54,7 +58,7 @@ impl Kubectl {
             let kind = kinds.iter().find(|kind| json["kind"] == kind.api().1);
             let kind =
                 *kind.with_context(|| format!("expected {resources}, got {}", json["kind"]))?;
-            Ok(Object { kind, json })
+            Ok(ApiObject { kind, json })
         };
         items.into_iter().map(as_object).collect()
     }
@@ -90,7 +94,7 @@ impl Kubectl {
             Step::ForgetDisk { pod, disk } => self.exec(pod, &["forget-disk", "--yes", disk])?,
         };
         match stdout(output) {
-            Err(error) if step.only_removes() && error.to_string().contains("(NotFound)") => Ok(()),
+            Err(error) if step.is_removal() && error.to_string().contains("(NotFound)") => Ok(()),
             result => result.map(drop),
         }
     }
@@ -126,12 +130,12 @@ fn stdout(output: Output) -> anyhow::Result<String> {
 }
 
 /// With the API group, because other projects have resources named `volumesnapshots` too.
-fn resource(kind: Kind) -> String {
+fn resource(kind: ObjectKind) -> String {
     let (version, _, resource) = kind.api();
     version.split_once('/').map_or(resource.to_owned(), |(group, _)| format!("{resource}.{group}"))
 }
 
-fn url(Key { kind, namespace, name }: &Key) -> String {
+fn url(ObjectKey { kind, namespace, name }: &ObjectKey) -> String {
     let (version, _, resource) = kind.api();
     let root = if version.contains('/') { "apis" } else { "api" };
     match namespace.is_empty() {

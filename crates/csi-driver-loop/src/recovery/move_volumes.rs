@@ -5,8 +5,8 @@
 
 use serde_json::{Value, json};
 
-use super::cluster_state::{Facts, Image, Located, MOVE_DATA, MOVE_LABEL};
-use super::object::{Kind, MANAGED_BY, Object, SELECTED_NODE, image_name};
+use super::cluster_state::{ClusterState, ListedImage, LocatedImage, MOVE_DATA, MOVE_LABEL};
+use super::object::{ApiObject, MANAGED_BY, ObjectKind, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
 
 /// On a PV that is about to be replaced: its reclaim policy before that was set to Retain.
@@ -14,18 +14,18 @@ const OLD_POLICY: &str = "csi-identity/reclaim-policy";
 /// By these labels, a node finds its PVs. The new node sets them again if they are absent.
 const NODE_LABELS: [&str; 2] = ["csi.storage.k8s.io/drivername", "csi.storage.k8s.io/managed-by"];
 
-pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
+pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     // The old node may still use the images, and the new node may have only a backup.
-    facts.check_readable(|node| node == from)?;
-    let images = facts.images();
+    cluster.check_readable(|node| node == from)?;
+    let images = cluster.images();
     let mut plan = Plan::default();
-    for (node, reason) in &facts.unreachable {
+    for (node, reason) in &cluster.unreachable {
         plan.skip(format!("node {node}"), reason);
     }
 
     let mut deleted = Vec::new();
-    for (record, pv) in facts.moves().filter(|(_, pv)| pv.node() == from) {
-        match facts.get(&pv.key()) {
+    for (record, pv) in cluster.interrupted_moves().filter(|(_, pv)| pv.node() == from) {
+        match cluster.get(&pv.key()) {
             None => deleted.push(pv),
             Some(current) if current.node() == from => {}
             Some(_) => {
@@ -35,10 +35,13 @@ pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
             }
         }
     }
-    let objects = facts.own(Kind::Pv).chain(&deleted).chain(facts.own(Kind::SnapshotContent));
+    let objects = cluster
+        .of_this_driver(ObjectKind::Pv)
+        .chain(&deleted)
+        .chain(cluster.of_this_driver(ObjectKind::SnapshotContent));
     let mut is_disk_needed = false;
     for object in objects.filter(|object| object.node() == from) {
-        let subject = facts.user_of(object).unwrap_or(object).key();
+        let subject = cluster.bound_object(object).unwrap_or(object).key();
         let Some(copies) = images.get(&*object.image_name()) else {
             let text = format!("no node has the image of {subject}");
             if deleted.contains(object) {
@@ -53,8 +56,8 @@ pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
         if copies.iter().all(|copy| copy.pod.node == from) && !deleted.contains(object) {
             continue;
         }
-        let change = Located::only(copies, &facts.driver).and_then(|to| match object.kind {
-            Kind::Pv => move_volume(facts, object, to),
+        let change = LocatedImage::only(copies, &cluster.driver).and_then(|to| match object.kind {
+            ObjectKind::Pv => move_volume(cluster, object, to),
             _ => Ok(move_snapshot(object, to)),
         });
         match change {
@@ -70,7 +73,7 @@ pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
         }
     }
 
-    if let Some(old) = facts.driver_on(from).filter(|_| !is_disk_needed) {
+    if let Some(old) = cluster.driver_on(from).filter(|_| !is_disk_needed) {
         for disk in &old.listing.missing_disks {
             let has_moved = |id: &String| {
                 images
@@ -92,33 +95,41 @@ pub(super) fn plan(facts: &Facts, from: &str) -> anyhow::Result<Plan> {
 }
 
 /// The summary of the result has only what is unusual.
-fn move_volume(facts: &Facts, old: &Object, to: Located<'_>) -> Result<Change, String> {
+fn move_volume(
+    cluster: &ClusterState,
+    old: &ApiObject,
+    to: LocatedImage<'_>,
+) -> Result<Change, String> {
     let mut change = Change::new(String::new());
-    let pvc = facts.user_of(old);
-    let exists = facts.get(&old.key()).is_some();
+    let pvc = cluster.bound_object(old);
+    let exists = cluster.get(&old.key()).is_some();
     // Such a pod may still write to the old disk, and Kubernetes never moves it.
-    let is_on_old_node = |pod: &&Object| {
+    let is_on_old_node = |pod: &&ApiObject| {
         pod.text("/spec/nodeName") == old.node()
-            && facts.has_node(old.node())
+            && cluster.has_node(old.node())
             && !["Succeeded", "Failed"].contains(&pod.text("/status/phase"))
     };
     if let Some(pod) =
-        pvc.filter(|_| exists).and_then(|pvc| facts.pods_of(pvc).find(is_on_old_node))
+        pvc.filter(|_| exists).and_then(|pvc| cluster.pods_using(pvc).find(is_on_old_node))
     {
         return Err(format!("{} uses it on {}; stop that pod first", pod.key(), old.node()));
     }
 
     let current_policy = old.text("/spec/persistentVolumeReclaimPolicy");
     let old_policy = old.annotation(OLD_POLICY).unwrap_or(current_policy);
-    let is_released = !old.user().1.is_empty() && pvc.is_none_or(Object::is_terminating);
+    let is_released = !old.user().1.is_empty() && pvc.is_none_or(ApiObject::is_terminating);
     let policy = if is_released { "Retain" } else { old_policy };
     if policy != old_policy {
         change.summary = ", with the reclaim policy Retain because its PVC was deleted".to_owned();
     }
 
-    let record = facts.moves().find(|(_, pv)| pv.name() == old.name()).map(|(record, _)| record);
+    let record = cluster
+        .interrupted_moves()
+        .find(|(_, pv)| pv.name() == old.name())
+        .map(|(record, _)| record);
     let name = format!("csi-driver-loop-move-{}", old.name());
-    let record_key = record.map_or(Kind::ConfigMap.key(&to.pod.namespace, &name), Object::key);
+    let record_key =
+        record.map_or(ObjectKind::ConfigMap.key(&to.pod.namespace, &name), ApiObject::key);
     if exists {
         let data = json!({MOVE_DATA: old.json.to_string()});
         if let Some(record) = record {
@@ -126,8 +137,10 @@ fn move_volume(facts: &Facts, old: &Object, to: Located<'_>) -> Result<Change, S
         } else {
             let labels = json!({MOVE_LABEL: "true"});
             let metadata = json!({"namespace": to.pod.namespace, "name": name, "labels": labels});
-            change
-                .create(Object::new(Kind::ConfigMap, json!({"metadata": metadata, "data": data})));
+            change.create(ApiObject::new(
+                ObjectKind::ConfigMap,
+                json!({"metadata": metadata, "data": data}),
+            ));
         }
         let retain = json!({
             "metadata": {"annotations": {OLD_POLICY: old_policy}},
@@ -142,14 +155,19 @@ fn move_volume(facts: &Facts, old: &Object, to: Located<'_>) -> Result<Change, S
         change.patch(pvc, json!({"metadata": {"annotations": {SELECTED_NODE: to.pod.node}}}));
     }
     if exists {
-        change.delete_at_once(old);
+        change.force_delete(old);
     }
-    change.create(replacement(facts, old, to, policy));
+    change.create(replacement(cluster, old, to, policy));
     change.steps.push(Step::Delete { key: record_key, preconditions: Value::Null });
     Ok(change)
 }
 
-fn replacement(facts: &Facts, old: &Object, to: Located<'_>, policy: &str) -> Object {
+fn replacement(
+    cluster: &ClusterState,
+    old: &ApiObject,
+    to: LocatedImage<'_>,
+    policy: &str,
+) -> ApiObject {
     let mut metadata = old.json["metadata"].clone();
     if let Some(fields) = metadata.as_object_mut() {
         let kept = ["name", "labels", "annotations", "finalizers", "ownerReferences"];
@@ -162,17 +180,17 @@ fn replacement(facts: &Facts, old: &Object, to: Located<'_>, policy: &str) -> Ob
     }
     let mut spec = old.json["spec"].clone();
     spec["csi"]["volumeHandle"] = json!(to.image.id);
-    spec["nodeAffinity"] = facts.affinity(&to.pod.node);
+    spec["nodeAffinity"] = cluster.node_affinity(&to.pod.node);
     spec["persistentVolumeReclaimPolicy"] = json!(policy);
-    Object::new(Kind::Pv, json!({"metadata": metadata, "spec": spec}))
+    ApiObject::new(ObjectKind::Pv, json!({"metadata": metadata, "spec": spec}))
 }
 
 /// The ID changes last, because the next run finds the VolumeSnapshotContent by its old ID.
-fn move_snapshot(content: &Object, to: Located<'_>) -> Change {
+fn move_snapshot(content: &ApiObject, to: LocatedImage<'_>) -> Change {
     let mut change = Change::new(String::new());
     change.patch(content, json!({"metadata": {"labels": {MANAGED_BY: to.pod.node}}}));
     // The image is complete. For a snapshot that is not ready, the snapshotter would ask the old node.
-    let Image { id, size, .. } = to.image;
+    let ListedImage { id, size, .. } = to.image;
     let status =
         json!({"snapshotHandle": id, "readyToUse": true, "restoreSize": size, "error": null});
     change.patch_status(content, status);
@@ -182,75 +200,80 @@ fn move_snapshot(content: &Object, to: Located<'_>) -> Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::test_cluster::{Edit, check_interruptions, cluster, lines};
+    use crate::recovery::test_cluster::{
+        StateEdit, check_interruptions, cluster_with_nodes, plan_lines,
+    };
 
     const MOVE: &str = "move PVC default/data to pool default of node-2";
     const FORGET: &str = "make node-1 forget the disk fast-1, which has moved";
 
     /// The disk fast-1 has moved from node-1 to node-2.
-    fn example() -> Facts {
-        let mut facts = cluster(&["node-1", "node-2", "node-3"]);
-        facts.add_bound("node-1/fast-1/pvc-1", "data");
-        facts.miss_disk("node-1", "fast-1", Some(&["node-1/fast-1/pvc-1"]));
-        facts.add_image("node-2/fast-1/pvc-1", "default/data");
-        facts.edit(Kind::Pv, "pvc-1")["metadata"]["annotations"] = json!({"note": "b"});
-        facts
+    fn example() -> ClusterState {
+        let mut cluster = cluster_with_nodes(&["node-1", "node-2", "node-3"]);
+        cluster.add_bound_pvc("node-1/fast-1/pvc-1", "data");
+        cluster.add_missing_disk("node-1", "fast-1", Some(&["node-1/fast-1/pvc-1"]));
+        cluster.add_image("node-2/fast-1/pvc-1", "default/data");
+        cluster.edit(ObjectKind::Pv, "pvc-1")["metadata"]["annotations"] = json!({"note": "b"});
+        cluster
     }
 
-    fn from_first(facts: &Facts) -> anyhow::Result<Plan> {
-        plan(facts, "node-1")
+    fn from_first(cluster: &ClusterState) -> anyhow::Result<Plan> {
+        plan(cluster, "node-1")
     }
 
     #[test]
-    fn an_interrupted_run_completes_and_keeps_the_fields_of_the_pv() {
-        let mut facts = example();
-        facts.add_snapshot("node-1/fast-1/snapshot-1", "monday");
-        facts.add_image("node-2/fast-1/snapshot-1", "");
-        let pv = facts.edit(Kind::Pv, "pvc-1");
+    fn rerunning_an_interrupted_move_finishes_the_move_and_keeps_the_pv_fields() {
+        let mut cluster = example();
+        cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
+        cluster.add_image("node-2/fast-1/snapshot-1", "");
+        let pv = cluster.edit(ObjectKind::Pv, "pvc-1");
         pv["metadata"]["labels"] = json!({"team": "a", NODE_LABELS[1]: "node-1"});
         pv["spec"]["mountOptions"] = json!(["noatime"]);
         let mut spec = pv["spec"].clone();
 
-        let mut end = check_interruptions(&facts, from_first);
+        let mut end = check_interruptions(&cluster, from_first);
         spec["csi"]["volumeHandle"] = "node-2/fast-1/pvc-1".into();
-        spec["nodeAffinity"] = facts.affinity("node-2");
-        let pv = end.edit(Kind::Pv, "pvc-1");
+        spec["nodeAffinity"] = cluster.node_affinity("node-2");
+        let pv = end.edit(ObjectKind::Pv, "pvc-1");
         assert_eq!(pv["spec"], spec);
         assert_eq!(pv["metadata"]["labels"], json!({"team": "a"}));
         assert_eq!(pv["metadata"]["annotations"], json!({"note": "b"}));
-        assert_eq!(end.edit(Kind::Pvc, "data")["metadata"]["annotations"][SELECTED_NODE], "node-2");
-        let content = end.edit(Kind::SnapshotContent, "snapcontent-1");
+        assert_eq!(
+            end.edit(ObjectKind::Pvc, "data")["metadata"]["annotations"][SELECTED_NODE],
+            "node-2"
+        );
+        let content = end.edit(ObjectKind::SnapshotContent, "snapcontent-1");
         assert_eq!(content["status"]["snapshotHandle"], "node-2/fast-1/snapshot-1");
         assert_eq!(content["status"]["readyToUse"], true);
         assert_eq!(content["metadata"]["labels"][MANAGED_BY], "node-2");
-        assert_eq!(end.all(Kind::ConfigMap).count(), 0);
+        assert_eq!(end.all(ObjectKind::ConfigMap).count(), 0);
         assert!(end.drivers[0].listing.missing_disks.is_empty());
     }
 
     #[test]
-    fn a_pv_whose_pvc_is_deleted_during_the_move_keeps_its_image() {
+    fn a_pv_whose_pvc_is_deleted_during_the_move_gets_the_retain_policy() {
         let steps = from_first(&example()).unwrap().changes.remove(0).steps;
         let creation = steps.iter().rposition(|step| matches!(step, Step::Create(_))).unwrap();
         for count in 0..=creation {
-            let mut facts = example();
-            steps[..count].iter().for_each(|step| facts.apply(step));
-            facts.edit(Kind::Pvc, "data")["metadata"]["uid"] = "newer".into();
-            let newer = facts.edit(Kind::Pvc, "data")["metadata"]["annotations"].clone();
-            let mut end = check_interruptions(&facts, from_first);
+            let mut cluster = example();
+            steps[..count].iter().for_each(|step| cluster.apply(step));
+            cluster.edit(ObjectKind::Pvc, "data")["metadata"]["uid"] = "newer".into();
+            let newer = cluster.edit(ObjectKind::Pvc, "data")["metadata"]["annotations"].clone();
+            let mut end = check_interruptions(&cluster, from_first);
             assert_eq!(
-                end.edit(Kind::Pv, "pvc-1")["spec"]["persistentVolumeReclaimPolicy"],
+                end.edit(ObjectKind::Pv, "pvc-1")["spec"]["persistentVolumeReclaimPolicy"],
                 "Retain"
             );
-            assert_eq!(end.edit(Kind::Pvc, "data")["metadata"]["annotations"], newer);
+            assert_eq!(end.edit(ObjectKind::Pvc, "data")["metadata"]["annotations"], newer);
         }
     }
 
     #[test]
-    fn only_an_unambiguous_image_is_used() {
+    fn a_pv_is_moved_only_if_its_image_is_unique_undamaged_and_unused() {
         let skip = |reason: &str| {
             vec!["nothing to change".into(), format!("skip PVC default/data: {reason}")]
         };
-        let cases: [(Edit, Vec<String>); 8] = [
+        let cases: [(StateEdit, Vec<String>); 8] = [
             (|_| {}, vec![MOVE.into(), FORGET.into()]),
             (|it| it.remove_node("node-1"), vec![MOVE.into()]),
             (
@@ -273,9 +296,9 @@ mod tests {
             ),
         ];
         for (change, expected) in cases {
-            let mut facts = example();
-            change(&mut facts);
-            let lines = lines(from_first(&facts));
+            let mut cluster = example();
+            change(&mut cluster);
+            let lines = plan_lines(from_first(&cluster));
             assert_eq!(lines.len(), expected.len(), "{lines:?}");
             assert!(lines.iter().zip(&expected).all(|(a, b)| a.starts_with(b)), "{lines:?}");
         }

@@ -11,7 +11,7 @@ pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 pub(super) const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum ObjectKind {
     ConfigMap,
     CsiNode,
     Namespace,
@@ -27,19 +27,19 @@ pub(super) enum Kind {
 
 /// Identifies an object. The namespace is empty for kinds that have none.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
-    pub(super) kind: Kind,
+pub(super) struct ObjectKey {
+    pub(super) kind: ObjectKind,
     pub(super) namespace: String,
     pub(super) name: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Object {
-    pub(super) kind: Kind,
+pub(super) struct ApiObject {
+    pub(super) kind: ObjectKind,
     pub(super) json: Value,
 }
 
-impl Kind {
+impl ObjectKind {
     /// The API version, the kind, and the resource in URLs.
     pub(super) fn api(self) -> (&'static str, &'static str, &'static str) {
         match self {
@@ -59,16 +59,16 @@ impl Kind {
         }
     }
 
-    pub(super) fn key(self, namespace: &str, name: &str) -> Key {
-        Key { kind: self, namespace: namespace.to_owned(), name: name.to_owned() }
+    pub(super) fn key(self, namespace: &str, name: &str) -> ObjectKey {
+        ObjectKey { kind: self, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ObjectKey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
-            Kind::Pv => "PV",
-            Kind::Pvc => "PVC",
+            ObjectKind::Pv => "PV",
+            ObjectKind::Pvc => "PVC",
             kind => kind.api().1,
         };
         let slash = if self.namespace.is_empty() { "" } else { "/" };
@@ -76,9 +76,9 @@ impl fmt::Display for Key {
     }
 }
 
-impl Object {
+impl ApiObject {
     /// Adds `apiVersion` and `kind`.
-    pub(super) fn new(kind: Kind, mut json: Value) -> Self {
+    pub(super) fn new(kind: ObjectKind, mut json: Value) -> Self {
         let (version, name, _) = kind.api();
         json["apiVersion"] = version.into();
         json["kind"] = name.into();
@@ -107,7 +107,7 @@ impl Object {
         self.text("/metadata/uid")
     }
 
-    pub(super) fn key(&self) -> Key {
+    pub(super) fn key(&self) -> ObjectKey {
         self.kind.key(self.text("/metadata/namespace"), self.name())
     }
 
@@ -118,9 +118,9 @@ impl Object {
     /// The CSI driver of a PV, a VolumeSnapshotContent or a class.
     pub(super) fn driver(&self) -> &str {
         self.text(match self.kind {
-            Kind::Pv => "/spec/csi/driver",
-            Kind::StorageClass => "/provisioner",
-            Kind::SnapshotClass => "/driver",
+            ObjectKind::Pv => "/spec/csi/driver",
+            ObjectKind::StorageClass => "/provisioner",
+            ObjectKind::SnapshotClass => "/driver",
             _ => "/spec/driver",
         })
     }
@@ -150,10 +150,10 @@ impl Object {
     }
 
     /// The PVC of a PV, or the VolumeSnapshot of a VolumeSnapshotContent, and its UID once it is bound.
-    pub(super) fn user(&self) -> (Key, &str) {
+    pub(super) fn user(&self) -> (ObjectKey, &str) {
         let (kind, reference) = match self.kind {
-            Kind::Pv => (Kind::Pvc, "claimRef"),
-            _ => (Kind::Snapshot, "volumeSnapshotRef"),
+            ObjectKind::Pv => (ObjectKind::Pvc, "claimRef"),
+            _ => (ObjectKind::Snapshot, "volumeSnapshotRef"),
         };
         let field = |name| self.text(&format!("/spec/{reference}/{name}"));
         (kind.key(field("namespace"), field("name")), field("uid"))

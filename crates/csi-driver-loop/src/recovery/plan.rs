@@ -7,7 +7,7 @@ use std::fmt;
 use serde_json::{Value, json};
 
 use super::cluster_state::DriverPod;
-use super::object::{Key, Object};
+use super::object::{ApiObject, ObjectKey};
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -23,24 +23,24 @@ pub(super) struct Plan {
 pub(super) struct Change {
     pub(super) summary: String,
     /// The objects that the steps change or delete.
-    pub(super) backup: Vec<Object>,
+    pub(super) backup: Vec<ApiObject>,
     pub(super) steps: Vec<Step>,
 }
 
 #[derive(Debug)]
 pub(super) enum Step {
-    Create(Object),
+    Create(ApiObject),
     /// A JSON merge patch. The UID and resourceVersion in it are preconditions.
     Patch {
-        key: Key,
+        key: ObjectKey,
         patch: Value,
     },
     PatchStatus {
-        key: Key,
+        key: ObjectKey,
         patch: Value,
     },
     Delete {
-        key: Key,
+        key: ObjectKey,
         preconditions: Value,
     },
     ForgetDisk {
@@ -83,40 +83,40 @@ impl Change {
         self.steps.iter().any(|step| matches!(step, Step::ForgetDisk { .. }))
     }
 
-    pub(super) fn create(&mut self, object: Object) {
+    pub(super) fn create(&mut self, object: ApiObject) {
         self.steps.push(Step::Create(object));
     }
 
-    pub(super) fn patch(&mut self, object: &Object, patch: Value) {
+    pub(super) fn patch(&mut self, object: &ApiObject, patch: Value) {
         let patch = self.guard(object, patch);
         self.steps.push(Step::Patch { key: object.key(), patch });
     }
 
-    pub(super) fn patch_status(&mut self, object: &Object, status: Value) {
+    pub(super) fn patch_status(&mut self, object: &ApiObject, status: Value) {
         let patch = self.guard(object, json!({"status": status}));
         self.steps.push(Step::PatchStatus { key: object.key(), patch });
     }
 
-    pub(super) fn delete(&mut self, object: &Object) {
+    pub(super) fn delete(&mut self, object: &ApiObject) {
         let preconditions = self.guard(object, json!({}))["metadata"].take();
         self.steps.push(Step::Delete { key: object.key(), preconditions });
     }
 
     /// Deletes an object whose status changes all the time, so that only its UID can be a precondition.
-    pub(super) fn delete_any_version(&mut self, object: &Object) {
+    pub(super) fn delete_by_uid(&mut self, object: &ApiObject) {
         self.backup.push(object.clone());
         self.delete(object);
     }
 
     /// Deletes an object without waiting for the controllers that protect it.
-    pub(super) fn delete_at_once(&mut self, object: &Object) {
+    pub(super) fn force_delete(&mut self, object: &ApiObject) {
         self.delete(object);
         self.patch(object, json!({"metadata": {"finalizers": null}}));
     }
 
     /// The first write requires the version that is saved. Controllers react to that write, so later
     /// writes require only the UID.
-    fn guard(&mut self, object: &Object, mut patch: Value) -> Value {
+    fn guard(&mut self, object: &ApiObject, mut patch: Value) -> Value {
         patch["metadata"]["uid"] = object.uid().into();
         if !self.backup.iter().any(|saved| saved.key() == object.key()) {
             patch["metadata"]["resourceVersion"] = object.text("/metadata/resourceVersion").into();
@@ -128,7 +128,7 @@ impl Change {
 
 impl Step {
     /// Whether the step has reached its goal if its object does not exist.
-    pub(super) fn only_removes(&self) -> bool {
+    pub(super) fn is_removal(&self) -> bool {
         match self {
             Self::Delete { .. } => true,
             Self::Patch { patch, .. } => {

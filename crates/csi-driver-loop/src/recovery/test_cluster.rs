@@ -2,21 +2,24 @@
 
 use serde_json::{Value, json};
 
-use super::cluster_state::{Driver, DriverPod, Facts, Image, Listing, MissingDisk};
-use super::object::{Key, Kind, Object, image_name};
+use super::cluster_state::{
+    ClusterState, DriverPod, ListedImage, Listing, MissingDisk, NodeDriver,
+};
+use super::object::{ApiObject, ObjectKey, ObjectKind, image_name};
 use super::plan::{Plan, Step};
 
 pub(super) const DRIVER: &str = "loop.csi.internal";
 
 /// How a case of a table differs from the example.
-pub(super) type Edit = fn(&mut Facts);
+pub(super) type StateEdit = fn(&mut ClusterState);
 
 /// Nodes with a driver and without images.
-pub(super) fn cluster(nodes: &[&str]) -> Facts {
-    let mut facts = Facts { driver: DRIVER.into(), has_snapshot_api: true, ..Facts::default() };
-    facts.add(Kind::Namespace, json!({"metadata": {"name": "default"}}));
+pub(super) fn cluster_with_nodes(nodes: &[&str]) -> ClusterState {
+    let mut cluster =
+        ClusterState { driver: DRIVER.into(), has_snapshot_api: true, ..ClusterState::default() };
+    cluster.add(ObjectKind::Namespace, json!({"metadata": {"name": "default"}}));
     for &node in nodes {
-        facts.add(Kind::Node, json!({"metadata": {"name": node}}));
+        cluster.add(ObjectKind::Node, json!({"metadata": {"name": node}}));
         let pod = DriverPod {
             driver: DRIVER.into(),
             node: node.into(),
@@ -25,13 +28,13 @@ pub(super) fn cluster(nodes: &[&str]) -> Facts {
             container: "driver".into(),
             pools: Vec::new(),
         };
-        facts.drivers.push(Driver { pod, listing: Listing::default() });
+        cluster.drivers.push(NodeDriver { pod, listing: Listing::default() });
     }
-    facts
+    cluster
 }
 
 /// What the operator reads.
-pub(super) fn lines(plan: anyhow::Result<Plan>) -> Vec<String> {
+pub(super) fn plan_lines(plan: anyhow::Result<Plan>) -> Vec<String> {
     let text = plan.map_or_else(|error| error.to_string(), |plan| plan.to_string());
     text.lines().map(|line| line.trim().to_owned()).collect()
 }
@@ -39,53 +42,53 @@ pub(super) fn lines(plan: anyhow::Result<Plan>) -> Vec<String> {
 /// Stops the plan after each of its steps, and checks that a second run gives the same objects as an
 /// uninterrupted run. Returns that result.
 pub(super) fn check_interruptions(
-    facts: &Facts,
-    plan: fn(&Facts) -> anyhow::Result<Plan>,
-) -> Facts {
-    let steps = |facts: &Facts| {
-        let plan = plan(facts).unwrap();
+    cluster: &ClusterState,
+    plan: fn(&ClusterState) -> anyhow::Result<Plan>,
+) -> ClusterState {
+    let steps = |cluster: &ClusterState| {
+        let plan = plan(cluster).unwrap();
         assert_eq!(plan.skipped, [""; 0]);
         Vec::from_iter(plan.changes.into_iter().flat_map(|change| change.steps))
     };
     let interrupt_after = |count| {
-        let mut facts = facts.clone();
-        steps(&facts).iter().take(count).for_each(|step| facts.apply(step));
-        steps(&facts).iter().for_each(|step| facts.apply(step));
-        assert!(steps(&facts).is_empty(), "a third run has steps after {count}");
-        for object in facts.objects.values_mut() {
+        let mut cluster = cluster.clone();
+        steps(&cluster).iter().take(count).for_each(|step| cluster.apply(step));
+        steps(&cluster).iter().for_each(|step| cluster.apply(step));
+        assert!(steps(&cluster).is_empty(), "a third run has steps after {count}");
+        for object in cluster.objects.values_mut() {
             object.json["metadata"]["resourceVersion"].take();
             // Kubernetes adds the UID when it binds the PV.
-            if object.kind == Kind::Pv && object.user().1.is_empty() {
+            if object.kind == ObjectKind::Pv && object.user().1.is_empty() {
                 object.json["spec"]["claimRef"]["uid"] = uid(&object.user().0).into();
             }
         }
-        facts
+        cluster
     };
     let end = interrupt_after(0);
-    for count in 1..=steps(facts).len() {
+    for count in 1..=steps(cluster).len() {
         assert_eq!(interrupt_after(count).objects, end.objects, "after {count} steps");
     }
     end
 }
 
-impl Facts {
-    pub(super) fn add(&mut self, kind: Kind, json: Value) {
-        let mut object = Object::new(kind, json);
+impl ClusterState {
+    pub(super) fn add(&mut self, kind: ObjectKind, json: Value) {
+        let mut object = ApiObject::new(kind, json);
         object.json["metadata"]["uid"] = uid(&object.key()).into();
         object.json["metadata"]["resourceVersion"] = "1".into();
         assert_eq!(self.objects.insert(object.key(), object), None);
     }
 
-    pub(super) fn edit(&mut self, kind: Kind, name: &str) -> &mut Value {
+    pub(super) fn edit(&mut self, kind: ObjectKind, name: &str) -> &mut Value {
         let mut objects = self.objects.values_mut();
         &mut objects.find(|object| object.kind == kind && object.name() == name).unwrap().json
     }
 
     /// Adds a PV and its PVC, but no image.
-    pub(super) fn add_bound(&mut self, id: &str, pvc: &str) {
-        let user = reference(Kind::Pvc, pvc);
+    pub(super) fn add_bound_pvc(&mut self, id: &str, pvc: &str) {
+        let user = reference(ObjectKind::Pvc, pvc);
         let spec = json!({"volumeName": image_name(id), "volumeMode": "Filesystem"});
-        self.add(Kind::Pvc, json!({"metadata": user, "spec": spec}));
+        self.add(ObjectKind::Pvc, json!({"metadata": user, "spec": spec}));
         let metadata =
             json!({"name": image_name(id), "finalizers": ["kubernetes.io/pv-protection"]});
         let spec = json!({
@@ -93,32 +96,35 @@ impl Facts {
             "csi": {"driver": DRIVER, "volumeHandle": id},
             "persistentVolumeReclaimPolicy": "Delete",
         });
-        self.add(Kind::Pv, json!({"metadata": metadata, "spec": spec}));
+        self.add(ObjectKind::Pv, json!({"metadata": metadata, "spec": spec}));
     }
 
     /// Adds a VolumeSnapshotContent and its VolumeSnapshot, but no image.
     pub(super) fn add_snapshot(&mut self, id: &str, name: &str) {
-        let user = reference(Kind::Snapshot, name);
-        self.add(Kind::Snapshot, json!({"metadata": user}));
+        let user = reference(ObjectKind::Snapshot, name);
+        self.add(ObjectKind::Snapshot, json!({"metadata": user}));
         let name = image_name(id).replace("snapshot", "snapcontent");
         let content = json!({
             "metadata": {"name": name, "finalizers": ["example.org/protection"]},
             "spec": {"driver": DRIVER, "deletionPolicy": "Delete", "volumeSnapshotRef": user},
             "status": {"snapshotHandle": id},
         });
-        self.add(Kind::SnapshotContent, content);
+        self.add(ObjectKind::SnapshotContent, content);
     }
 
     pub(super) fn add_pod(&mut self, name: &str, node: &str, pvc: &str) {
         let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": pvc}});
         let spec = json!({"nodeName": node, "volumes": [volume]});
-        self.add(Kind::Pod, json!({"metadata": reference(Kind::Pod, name), "spec": spec}));
+        self.add(
+            ObjectKind::Pod,
+            json!({"metadata": reference(ObjectKind::Pod, name), "spec": spec}),
+        );
     }
 
     /// Adds an image to the node that its ID names.
-    pub(super) fn add_image(&mut self, id: &str, user: &str) -> &mut Image {
+    pub(super) fn add_image(&mut self, id: &str, user: &str) -> &mut ListedImage {
         let images = &mut self.listing(id.split('/').next().unwrap()).images;
-        images.push(Image {
+        images.push(ListedImage {
             id: id.into(),
             pool: "default".into(),
             kind: if id.contains("snapshot") { "snapshot" } else { "volume" }.into(),
@@ -134,14 +140,14 @@ impl Facts {
         images.last_mut().unwrap()
     }
 
-    pub(super) fn miss_disk(&mut self, node: &str, id: &str, images: Option<&[&str]>) {
+    pub(super) fn add_missing_disk(&mut self, node: &str, id: &str, images: Option<&[&str]>) {
         let images = images.map(|ids| ids.iter().map(ToString::to_string).collect());
         let pool = id.split('-').next().unwrap().into();
         self.listing(node).missing_disks.push(MissingDisk { id: id.into(), pool, images });
     }
 
     pub(super) fn remove_node(&mut self, node: &str) {
-        self.objects.remove(&Kind::Node.key("", node));
+        self.objects.remove(&ObjectKind::Node.key("", node));
         self.drivers.retain(|driver| driver.pod.node != node);
     }
 
@@ -154,7 +160,8 @@ impl Facts {
             }
             Step::Patch { key, patch } | Step::PatchStatus { key, patch } => (key, patch.clone()),
             Step::Delete { key, preconditions } => {
-                let mut objects = self.all(Kind::Pv).chain(self.all(Kind::SnapshotContent));
+                let mut objects =
+                    self.all(ObjectKind::Pv).chain(self.all(ObjectKind::SnapshotContent));
                 if let Some(object) = objects.find(|it| it.key() == *key || it.user().0 == *key) {
                     assert!(!object.json["spec"].to_string().contains("Delete"), "{step:?}");
                 }
@@ -163,18 +170,19 @@ impl Facts {
                 (key, patch)
             }
         };
-        let Some(object) = self.objects.get_mut(key) else { return assert!(step.only_removes()) };
+        let Some(object) = self.objects.get_mut(key) else { return assert!(step.is_removal()) };
         for field in ["/metadata/uid", "/metadata/resourceVersion"] {
             assert!(patch.pointer(field).is_none_or(|it| it == object.text(field)), "{step:?}");
         }
         merge(&mut object.json, &patch);
         let version = format!("{}1", object.text("/metadata/resourceVersion"));
         object.json["metadata"]["resourceVersion"] = version.into();
-        let is_gone = |object: &&Object| {
-            let is_in_use = object.kind == Kind::Pvc && self.pods_of(object).next().is_some();
+        let is_gone = |object: &&ApiObject| {
+            let is_in_use =
+                object.kind == ObjectKind::Pvc && self.pods_using(object).next().is_some();
             object.is_terminating() && object.items("/metadata/finalizers").is_empty() && !is_in_use
         };
-        for key in Vec::from_iter(self.objects.values().filter(is_gone).map(Object::key)) {
+        for key in Vec::from_iter(self.objects.values().filter(is_gone).map(ApiObject::key)) {
             self.objects.remove(&key);
         }
     }
@@ -184,11 +192,11 @@ impl Facts {
     }
 }
 
-fn uid(key: &Key) -> String {
+fn uid(key: &ObjectKey) -> String {
     format!("uid of {key}")
 }
 
-fn reference(kind: Kind, name: &str) -> Value {
+fn reference(kind: ObjectKind, name: &str) -> Value {
     json!({"namespace": "default", "name": name, "uid": uid(&kind.key("default", name))})
 }
 
