@@ -1,4 +1,5 @@
-//! What the Controller service has to know about images: how to find, create, copy and delete them.
+//! Implements the traits of csi-volumes, which provides the CSI Controller service: finds, creates,
+//! copies and deletes volumes and snapshots.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -22,7 +23,7 @@ use crate::open_pool::FoundImage;
 use crate::open_pool::creation::NewImage;
 use crate::space::MAX_FILE_SIZE;
 
-/// The parameters of a StorageClass.
+/// The parameters of a StorageClass, and the PVC's name, which the provisioner adds to them.
 #[derive(Deserialize)]
 pub(crate) struct StorageClassParameters {
     #[serde(default)]
@@ -103,7 +104,8 @@ impl Clones for Driver {
 
 #[tonic::async_trait]
 impl Snapshots for Driver {
-    /// There are none, but classes that earlier versions have accepted must keep working.
+    /// The parameters of a VolumeSnapshotClass. The driver defines no parameters, but accepts any,
+    /// so that classes from earlier versions keep working.
     type SnapshotParameters = HashMap<String, String>;
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {

@@ -1,18 +1,31 @@
-//! Whether the directory of a pool has the right disk, and whether that disk works.
+//! Decides whether the directory of a pool has the right disk, and whether that disk works.
 //!
-//! Each pool has the files `disk-id` and `generation`. The driver advances the generation whenever it
-//! creates, deletes, expands, attaches or detaches an image, and once a minute while pods write. The
-//! node keeps a record of each disk, with the generation and the state of each image.
+//! The driver must never mistake an unmounted disk for an empty disk, or an old copy for the
+//! current disk. Otherwise it would report existing volumes as deleted, or give old data to pods.
+//! So it compares two sources before it opens a pool:
+//!
+//! - **On the disk**, the file `disk-id` identifies the disk, and the file `generation` has a
+//!   counter. The driver increments the counter whenever it creates, deletes, expands, attaches or
+//!   detaches an image, and once a minute while pods write.
+//! - **On the node**, next to the driver's socket, a *disk record* has the last generation of each
+//!   disk and the state of each image.
+//!
+//! The driver always writes the generation to the disk first, and to the record second. After a
+//! crash, the right disk may be ahead of its record, but is never behind it. A directory with a
+//! lower generation is therefore an old copy.
+//!
+//! If the driver cannot tell whether a directory is right, it refuses the directory and writes
+//! nothing there. The operator can then decide with `confirm-disk` or `forget-disk`.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `generation.rs` | the files that identify a disk |
-//! | `records.rs` | the node's record of each disk |
-//! | `observation.rs` | reads both, and the node's mounts |
+//! | `generation.rs` | reads and writes the two files on the disk |
+//! | `records.rs` | stores the node's disk records |
+//! | `observation.rs` | reads both sources, and the node's mounts |
 //! | `verdict.rs` | decides, without I/O, whether a pool may use its directory |
-//! | `inspector.rs` | the same for commands that run next to the driver |
-//! | `commands.rs` | `confirm-disk` and `forget-disk`, by which the operator decides instead |
-//! | `probe.rs` | notices a dead disk, and lets an idle disk spin down |
+//! | `inspector.rs` | makes the same observation for commands that run next to the driver |
+//! | `commands.rs` | implements `confirm-disk` and `forget-disk` |
+//! | `probe.rs` | detects a failed disk, but lets an idle disk spin down |
 
 pub(crate) mod commands;
 pub(crate) mod generation;

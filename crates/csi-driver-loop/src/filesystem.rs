@@ -1,4 +1,4 @@
-//! The file systems that new images get.
+//! Creates the ext4 or XFS filesystem of a new image.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -22,7 +22,7 @@ const XFS_ROOT: &str = "unused\n0 0\nd--777 0 0\n$\n";
 const EXT4_ROOT: &str =
     "set_inode_field / mode 040777\nrmdir lost+found\nset_bg 0 flags 4\nset_bg 0 checksum calc\n";
 
-/// A type of file system that volumes can have.
+/// A type of filesystem that volumes can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum FsType {
@@ -52,6 +52,7 @@ impl FsType {
         }
     }
 
+    /// Returns the size in bytes of the smallest volume that can have this filesystem.
     pub(crate) fn min_size(self) -> u64 {
         csi_volumes::smallest_size(self.name()).unwrap_or_default()
     }
@@ -114,7 +115,7 @@ impl FsType {
     }
 }
 
-/// Returns a file with this text, which a child process can open by its path.
+/// Creates an in-memory file with the given text, and returns a path that child processes can open.
 fn file_in_memory(text: &str) -> Result<PinnedPath, Status> {
     let name = "protofile";
     let mut file = File::from(memfd_create(name, MemfdFlags::CLOEXEC).at(name)?);

@@ -1,4 +1,4 @@
-//! Brings the state of the pools to the log, Probe, the health of the storage, and the metrics.
+//! Reports the state of the pools in the log, in Probe, in NodeGetStorageHealth and in the metrics.
 //!
 //! The driver stays ready as long as it can read at least one pool.
 
@@ -16,6 +16,7 @@ use crate::pool_set::PoolSet;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// Copies the health of the pools to the plugin's readiness, and logs each change.
 struct HealthReporter {
     pools: PoolSet,
     readiness: ReadinessHandle,
@@ -23,7 +24,7 @@ struct HealthReporter {
     last: Mutex<BTreeMap<String, PoolHealth>>,
 }
 
-/// Reports now. The future keeps it up to date.
+/// Reports the health of the pools once, and returns a future that updates the report every second.
 pub(crate) fn start(pools: PoolSet, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
     let last = Mutex::default();
     let report = Arc::new(HealthReporter { pools, readiness: plugin.readiness(), last });
@@ -53,6 +54,7 @@ impl HealthReporter {
         self.last.lock().iter().map(status).collect()
     }
 
+    /// Reports each pool whose health has changed, and updates the readiness of the driver.
     fn update(&self) {
         self.pools.record_faulty_pools();
         let lost = self.pools.lost_disks().into_iter();

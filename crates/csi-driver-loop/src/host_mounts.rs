@@ -1,8 +1,8 @@
-//! The directories and mounts of the node, as they are now.
+//! Opens directories in the node's mount namespace, so that the driver sees the current mounts.
 //!
 //! A bind mount in a container keeps the disk that was there when the container started, and mount
-//! propagation does not remove it. So the driver opens its pools in the mount namespace of the
-//! container runtime, which it finds through the node's `/proc`.
+//! propagation does not remove that disk. So the driver opens its pools in the mount namespace of
+//! the container runtime, which it finds through the node's `/proc`.
 
 mod fstab;
 mod pinned_path;
@@ -37,29 +37,36 @@ pub(crate) struct HostArgs {
     host_proc: Option<PathBuf>,
 }
 
+/// A handle to the node's mount namespace, through which the driver opens the directories of pools.
 pub(crate) struct HostMounts {
+    /// The root directory of the mount namespace.
     root: PinnedPath,
-    /// False if the driver uses its own mounts.
+    /// Whether the namespace is the node's. If this is false, the driver uses its own mounts.
     pub(crate) sees_node_mounts: bool,
+    /// The open `mountinfo` file of the mount namespace.
     mount_table: Mutex<File>,
 }
 
-/// Where a directory is, or where it would be created.
+/// The filesystem that contains a directory, and the directory's path in that filesystem.
+///
+/// For a directory that does not exist, this is where the directory would be created.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct DirLocation {
-    /// `/` for a whole disk.
+    /// The path of the directory relative to the root of its filesystem: `/` for a whole disk.
     pub(crate) path_on_disk: PathBuf,
     /// As `statvfs` identifies it.
     pub(crate) file_system: u64,
-    /// The directory and its parents below their mount point. None without the node's mounts.
+    /// The directory and its parents, up to but excluding their mount point. Nothing is mounted on
+    /// these directories. The value is `None` if the driver cannot see the node's mounts.
     pub(crate) dirs_below_mount_point: Option<Vec<PathBuf>>,
 }
 
-/// A directory that need not exist yet, with its mount.
+/// The location and the mount of a directory that may not exist yet.
 pub(crate) struct ResolvedDir {
     pub(crate) location: DirLocation,
     pub(crate) mount: Mount,
-    /// Whether the directory, or its nearest existing parent, is empty and has nothing mounted.
+    /// Whether the directory looks like the mount point of a disk that is not mounted yet. This is
+    /// true if the directory, or its nearest existing parent, is empty and has nothing mounted.
     pub(crate) may_be_mount_point: bool,
     /// The directory or its nearest existing parent, and the rest of the path.
     existing: (PinnedPath, PathBuf),
@@ -93,12 +100,12 @@ impl HostArgs {
 }
 
 impl HostMounts {
-    /// Opens a directory. The result keeps its disk in use.
+    /// Opens a directory on the node. The returned path keeps the directory's disk in use.
     pub(crate) fn open_dir(&self, dir: &Path) -> io::Result<PinnedPath> {
         Ok(PinnedPath::new(self.open(dir, OFlags::DIRECTORY)?, dir))
     }
 
-    /// Opens a directory if it exists.
+    /// Opens a directory on the node, or returns `None` if the directory does not exist.
     pub(crate) fn find_dir(&self, dir: &Path) -> Result<Option<PinnedPath>, Status> {
         match self.open_dir(dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -106,7 +113,10 @@ impl HostMounts {
         }
     }
 
-    /// Fails if [`find_dir`](Self::find_dir) has another result than before.
+    /// Fails with UNAVAILABLE if the path `dir` no longer leads to the directory that was opened
+    /// before, for example because a disk was mounted there.
+    ///
+    /// `before` is an earlier result of [`find_dir`](Self::find_dir).
     pub(crate) fn check_same_dir(
         &self,
         dir: &Path,
@@ -131,12 +141,13 @@ impl HostMounts {
         }
     }
 
-    /// The path of a directory without symbolic links.
+    /// Returns the path of an open directory on the node, with all symlinks resolved.
     pub(crate) fn real_path(&self, dir: &PinnedPath) -> io::Result<PathBuf> {
         let (root, path) = (fs::read_link(&self.root)?, fs::read_link(dir)?);
         Ok(Path::new("/").join(path.strip_prefix(root).unwrap_or(&path)))
     }
 
+    /// Finds the mount and the filesystem that contain a directory. The directory need not exist.
     pub(crate) fn resolve(&self, dir: &Path) -> Result<ResolvedDir, Status> {
         let absolute = path::absolute(dir).at(dir)?;
         let (existing, rest) = self.nearest(&absolute).at(dir)?;
@@ -162,8 +173,9 @@ impl HostMounts {
         })
     }
 
-    /// A mount point that `/etc/fstab` lists for a directory, and that has no disk now. Lines above
-    /// the mount that holds the directory do not count.
+    /// Returns a mount point at or above `dir` that `/etc/fstab` lists, but that has no disk now.
+    ///
+    /// Entries above the mount that currently contains the directory do not count.
     pub(crate) fn unmounted_fstab_entry(&self, dir: &Path) -> Option<PathBuf> {
         let text = io::read_to_string(self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?);
         let points = Vec::from_iter(fstab::mount_points(&text.ok()?));
@@ -188,6 +200,7 @@ impl HostMounts {
         Ok(Mounts::parse(&text))
     }
 
+    /// Opens a file or directory, and resolves its path and symlinks in the node's root directory.
     fn open(&self, path: &Path, flags: OFlags) -> io::Result<File> {
         let flags = flags | OFlags::CLOEXEC;
         if !self.sees_node_mounts {

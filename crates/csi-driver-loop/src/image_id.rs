@@ -1,25 +1,36 @@
-//! The IDs of volumes and snapshots: `node-1/pvc-1`, or `node-1/fast-3f9a1c2e/pvc-1` in a named pool.
+//! Formats and parses the CSI IDs of volumes and snapshots.
 //!
-//! The middle part names a disk and not a pool, so it stays right when pools are renamed or exchanged.
-//! Versions without pools take such an ID for one of another node, and refuse to delete it.
+//! An ID is `node-1/pvc-1` in the default pool, and `node-1/fast-3f9a1c2e/pvc-1` in a named pool.
+//! The code calls the first form a *plain ID*.
+//!
+//! The middle part is the ID of a disk and not the name of a pool, so it stays right when pools are
+//! renamed or exchanged. Driver versions without pools read an ID with a middle part as the ID of
+//! another node, and refuse to delete the image.
 
 use tonic::Status;
 
-/// The pool in `--data-dir`.
+/// The name of the pool in `--data-dir`.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
-/// With a node of 63 bytes and the names that Kubernetes chooses, an ID has the 128 that CSI allows.
+/// The maximum length of a disk ID, in bytes.
+///
+/// With a node name of 63 bytes and a volume name that Kubernetes chooses, a volume ID then fits in
+/// the 128 bytes that CSI allows.
 const MAX_DISK_ID_LENGTH: usize = 18;
 
+/// The CSI ID of a volume or snapshot, without the node name at its start.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct ImageId<'a> {
-    /// None for what was created in the default pool.
+    /// The ID of the disk on which the image was created, or `None` for the default pool.
     pub(crate) disk: Option<&'a str>,
     pub(crate) name: &'a str,
 }
 
 impl<'a> ImageId<'a> {
-    /// None if no image can have this ID. Fails for the ID of another node.
+    /// Parses the ID of a volume or snapshot on `node`.
+    ///
+    /// Returns `None` if the ID is malformed, so that no image can have it. Fails with
+    /// RESOURCE_EXHAUSTED if the ID belongs to another node.
     pub(crate) fn parse(text: &'a str, node: &str) -> Result<Option<Self>, Status> {
         let Some(rest) = text.strip_prefix(node).and_then(|rest| rest.strip_prefix('/')) else {
             let Some((other, _)) = text.split_once('/') else { return Ok(None) };
@@ -31,7 +42,9 @@ impl<'a> ImageId<'a> {
             .then_some(Self { disk, name }))
     }
 
-    /// A volume has to be unstaged also if its node was renamed.
+    /// Parses an ID like [`parse`](Self::parse), but also accepts the name of another node.
+    ///
+    /// The driver must be able to unstage a volume after its node was renamed.
     pub(crate) fn parse_for_any_node(text: &'a str, node: &str) -> Option<Self> {
         let other = |_| Self::parse(text, text.split('/').next().unwrap_or_default());
         Self::parse(text, node).or_else(other).ok()?
@@ -45,19 +58,23 @@ impl<'a> ImageId<'a> {
     }
 }
 
-/// The ID of a new disk. It begins with the name of its first pool, for people.
+/// Generates a random ID for a new disk. The ID starts with the pool's name, so that operators can
+/// recognize the disk.
 pub(crate) fn new_disk_id(pool: &str) -> String {
     format!("{pool:.9}-{:08x}", fastrand::u32(..))
 }
 
+/// Returns whether a text is a valid disk ID, such as `fast-3f9a1c2e`.
 pub(crate) fn is_disk_id(text: &str) -> bool {
     text.len() <= MAX_DISK_ID_LENGTH && is_label(text)
 }
 
+/// Returns whether a volume or snapshot name is safe to use as the name of a visible file.
 pub(crate) fn is_valid_image_name(name: &str) -> bool {
     !name.starts_with('.') && !name.contains(['/', '\0']) && name.len() <= 200
 }
 
+/// Returns whether a text consists of 1 to 63 lower-case letters, digits and dashes.
 pub(crate) fn is_label(text: &str) -> bool {
     let is_allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-';
     (1..=63).contains(&text.len()) && text.chars().all(is_allowed)

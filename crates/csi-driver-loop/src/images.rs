@@ -1,4 +1,25 @@
-//! Image files, and what is known about them.
+//! Reads and writes the image files and metadata files in one directory of a pool.
+//!
+//! Each volume and each snapshot consists of two files. This module knows nothing about disk
+//! records, free space or loop devices. `open_pool` adds those.
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `pvc-1.img` and `pvc-1.json` | an image and its metadata file |
+//! | `.pvc-1.img.new` and `.pvc-1.json.new` | temporary files that are still being written |
+//! | `.pvc-1.img.deleted` | a temporary name for an image that is being deleted |
+//!
+//! # Crash safety
+//!
+//! - **Creation** writes and syncs both temporary files. It then renames the image file, and
+//!   renames the metadata file last. A file named `pvc-1.img` is therefore never half created.
+//! - **Deletion** renames the image file, removes the metadata file, syncs the directory, and then
+//!   removes the image file.
+//! - After a crash, [`ImageDir::recover`] finishes each operation whose image file was already
+//!   renamed, and removes all other temporary files.
+//!
+//! Apart from finishing a deletion, the driver removes only temporary files without a request. Any
+//! other file may be a user's data, even if one of the two files of an image is missing.
 
 pub(crate) mod btrfs;
 pub(crate) mod metadata;
@@ -26,9 +47,11 @@ use crate::host_mounts::{HostMounts, PinnedPath};
 use crate::image_id::{ImageId, is_valid_image_name};
 use crate::os_util::{is_absent, is_present};
 
-/// Sizes are multiples of this, because a loop device leaves out the rest of a sector.
+/// The number of bytes that each image size is a multiple of. A loop device would ignore an
+/// incomplete last sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;
 
+/// The size of the smallest volume, in bytes.
 pub(crate) const MIN_SIZE: u64 = 1 << 20;
 
 /// A longer metadata file is damaged.
@@ -40,69 +63,68 @@ const PIECE: u64 = 8 << 20;
 pub(crate) const VOLUMES_DIR: &str = "volumes";
 pub(crate) const SNAPSHOTS_DIR: &str = "snapshots";
 
+/// Whether an image is a volume or a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ImageKind {
     Volume,
     Snapshot,
 }
 
-/// A directory of images: the volumes or the snapshots of a pool.
-///
-/// | file | what it is |
-/// |---|---|
-/// | `pvc-1.img` and `pvc-1.json` | an image and its metadata file |
-/// | `.pvc-1.img.new` and `.pvc-1.json.new` | the same, not finished yet |
-/// | `.pvc-1.img.deleted` | an image that was deleted |
-///
-/// Only the hidden ones are ever removed without a request. All else may be somebody's data, even if
-/// one of the two files is missing.
+/// An open directory of images: either `volumes` or `snapshots` in a pool.
 pub(crate) struct ImageDir {
     pub(crate) dir: PinnedPath,
     kind: ImageKind,
     host: Arc<HostMounts>,
+    /// The name of the node, which is the first part of each image's CSI ID.
     node: String,
     has_failed_sync: AtomicBool,
 }
 
-/// A volume or a snapshot.
+/// A volume or snapshot whose image file and metadata file are both readable.
 pub(crate) struct Image {
-    /// Unique in the cluster: see [`ImageId`].
+    /// The CSI ID of the image, which is unique in the cluster. [`ImageId`] describes the format.
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) path: PinnedPath,
+    /// The size of the image in bytes, rounded up to a multiple of [`SIZE_UNIT`].
     pub(crate) size: u64,
     /// Bytes that take no space on the disk.
     pub(crate) holes: u64,
-    /// Seconds since 1970.
+    /// The modification time of the image file, in seconds since 1970.
     pub(crate) modified: i64,
     pub(crate) metadata: ImageMetadata,
 }
 
-/// An image as far as it can be read.
+/// The size, inode and metadata of an image file. Unlike [`Image`], an entry can also describe a
+/// damaged image.
 #[derive(Default, PartialEq)]
 pub(crate) struct ImageEntry {
     pub(crate) name: String,
     pub(crate) inode: u64,
     pub(crate) size: u64,
-    /// Bytes that it takes on the disk, with those that it shares.
+    /// The number of bytes that the image uses on the disk, including blocks that it shares with
+    /// other images.
     pub(crate) allocated: u64,
-    /// Bytes that its metadata file takes on the disk.
+    /// The number of bytes that the image's metadata file uses on the disk.
     pub(crate) metadata_bytes: u64,
     /// Seconds and nanoseconds since 1970.
     pub(crate) modified: (i64, i64),
-    /// None if it is damaged.
+    /// The content of the image's metadata file, or `None` if that file is missing or damaged.
     pub(crate) metadata: Option<ImageMetadata>,
 }
 
-/// What a complete copy of an image looks like.
+/// The state of an image in a disk record. The driver compares a copy of the image with this state
+/// to decide whether the copy is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ImageState {
-    /// The size in bytes, and the modification time in whole seconds, as `tar` keeps it.
+    /// The image is not attached. The values are its size in bytes, and its modification time in
+    /// whole seconds, which is the precision that `tar` keeps.
     Idle(u64, i64),
-    /// A pod may write to the volume at any time.
+    /// The volume is attached, so a pod may write to it at any time.
     Attached,
-    /// The image file was moved or replaced while the volume was attached, so it may lack writes.
+    /// The image file was moved or replaced while the volume was attached, so the file may lack the
+    /// pod's last writes.
     #[serde(rename = "elsewhere")]
     Unconfirmed,
     /// The image is being created, or is damaged.
@@ -110,7 +132,7 @@ pub(crate) enum ImageState {
 }
 
 impl ImageState {
-    /// Whether no copy of the image is known to have its last writes.
+    /// Returns whether a copy of an image in this state may lack the last writes of a pod.
     pub(crate) fn may_lack_writes(self) -> bool {
         matches!(self, Self::Attached | Self::Unconfirmed)
     }
@@ -131,6 +153,7 @@ impl ImageKind {
         format!("{}/{name}", self.dir())
     }
 
+    /// Splits a key such as `volumes/pvc-1` into the kind and the name of the image.
     pub(crate) fn parse_record_key(key: &str) -> Option<(Self, &str)> {
         let (dir, name) = key.split_once('/')?;
         Some((Self::ALL.into_iter().find(|kind| kind.dir() == dir)?, name))
@@ -138,7 +161,8 @@ impl ImageKind {
 }
 
 impl ImageDir {
-    /// Opens the directory in a pool, if it exists.
+    /// Opens the `volumes` or `snapshots` directory of a pool. Returns `None` if that directory
+    /// does not exist.
     pub(crate) fn open(
         host: &Arc<HostMounts>,
         pool: &PinnedPath,
@@ -176,17 +200,18 @@ impl ImageDir {
         now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.display_path()))
     }
 
-    /// Whether the kernel's cache may show a creation or deletion that has not reached the disk.
+    /// Returns whether an `fsync` of this directory has failed. After a failed sync, the kernel's
+    /// cache may show a creation or deletion that has not reached the disk.
     pub(crate) fn has_failed_sync(&self) -> bool {
         self.has_failed_sync.load(Ordering::SeqCst)
     }
 
-    /// Whether it has no file, not even an unfinished image.
+    /// Returns whether the directory contains no file, not even an unfinished image.
     pub(crate) fn is_empty(&self) -> Result<bool, Status> {
         Ok(self.dir.read_dir().at(self.dir.display_path())?.next().is_none())
     }
 
-    /// When a file was last added or removed.
+    /// Returns the time at which a file was last added to the directory or removed from it.
     pub(crate) fn modified(&self) -> Result<SystemTime, Status> {
         self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.display_path())
     }
@@ -202,12 +227,16 @@ impl ImageDir {
         }))
     }
 
-    /// Finishes or removes what a crash has interrupted, and reports everything that is odd. Also makes
-    /// the images private, which earlier versions have left readable for all users of the node.
+    /// Finishes or undoes the operations that a crash has interrupted, and logs each unexpected
+    /// file.
+    ///
+    /// This function also makes the images private, because earlier versions left them readable for
+    /// all users of the node.
     pub(crate) fn recover(&self) -> Result<(), Status> {
         make_private(&self.dir);
         let mut files = self.files()?;
-        // An unfinished image goes before its metadata file, as `was_copying` expects.
+        // In this order, an unfinished image is removed before its metadata file. After another
+        // crash, `has_unfinished_legacy_copy` would otherwise take the image for a legacy copy.
         files.sort();
         for file in files {
             let Some((name, extension)) = hidden(&file) else { continue };
@@ -242,7 +271,7 @@ impl ImageDir {
         let (image, json) = (self.file(name, "img"), self.file(name, "json"));
         let path = self.hidden(name, extension);
         match extension {
-            // It was complete when the image got its name.
+            // The metadata file was already complete when the image file got its final name.
             "json.new" if exists(&image)? && !exists(&json)? => {
                 fs::rename(&path, json).at(path.display_path())
             }
@@ -251,7 +280,10 @@ impl ImageDir {
         }
     }
 
-    /// The image with this name, if there is one.
+    /// Reads the image with the given name, or returns `None` if neither of its files exists.
+    ///
+    /// Fails with FAILED_PRECONDITION if one of the two files is missing, or if the metadata file
+    /// is damaged.
     pub(crate) fn get(&self, name: &str) -> Result<Option<Image>, Status> {
         if !is_valid_image_name(name) {
             return Ok(None);
@@ -298,7 +330,8 @@ impl ImageDir {
         ))
     }
 
-    /// The image with this name, also if its metadata file is damaged or missing.
+    /// Reads the size, inode and metadata of an image, even if its metadata file is damaged or
+    /// missing. Returns `None` if the image file does not exist.
     pub(crate) fn entry(&self, name: &str) -> Result<Option<ImageEntry>, Status> {
         let path = self.path(name);
         let file = match fs::metadata(&path) {
@@ -324,7 +357,7 @@ impl ImageDir {
             .unwrap_or_else(|_| Some(ImageEntry { name: name.to_owned(), ..ImageEntry::default() }))
     }
 
-    /// All images that are whole, sorted by name.
+    /// Returns all undamaged images in the directory, sorted by name.
     pub(crate) fn list(&self) -> Result<Vec<Image>, Status> {
         let mut images = Vec::new();
         for file in self.files()? {
@@ -340,7 +373,9 @@ impl ImageDir {
         Ok(images)
     }
 
-    /// Creates an image. `fill` gives an empty file its content and size.
+    /// Creates an image and its metadata file, so that a crash leaves no half-written image.
+    ///
+    /// `fill` receives the empty temporary file, and must give that file its content and size.
     pub(crate) fn create(
         &self,
         name: &str,
@@ -389,8 +424,11 @@ impl ImageDir {
         self.sync()
     }
 
-    /// Stores the size of a complete image that has grown, or that an earlier version has created.
-    /// Pods have to start on a full or read-only disk too, so the next attach retries a failure.
+    /// Stores the size of a complete image in its metadata file, if the image has grown or an
+    /// earlier version has stored no size.
+    ///
+    /// A failure is only logged, because pods must also start on a full or read-only disk. The
+    /// driver retries when it next attaches the volume.
     pub(crate) fn record_size(&self, name: &str) {
         if let Ok(Some(mut image)) = self.get(name)
             && image.metadata.min_size < Some(image.size)
@@ -402,7 +440,7 @@ impl ImageDir {
         }
     }
 
-    /// Deletes an image with this name, also one that is damaged.
+    /// Deletes both files of an image, even if the image is damaged.
     pub(crate) fn delete(&self, name: &str) -> Result<(), Status> {
         let (path, deleted) = (self.file(name, "img"), self.hidden(name, "img.deleted"));
         match fs::rename(&path, &deleted) {
@@ -495,7 +533,7 @@ impl ImageDir {
         names.collect::<io::Result<_>>().at(self.dir.display_path())
     }
 
-    /// Makes sure that a crash of the machine does not undo renamed and removed files.
+    /// Syncs the directory, so that a crash of the machine cannot undo renames and removals.
     fn sync(&self) -> Result<(), Status> {
         let synced = self.dir.dir().sync_all().at(self.dir.display_path());
         self.has_failed_sync.fetch_or(synced.is_err(), Ordering::SeqCst);
@@ -515,7 +553,7 @@ impl ImageEntry {
 }
 
 impl Image {
-    /// Makes the image larger. A loop device does not see it yet.
+    /// Enlarges the image file. An attached loop device keeps its old size until it is updated.
     pub(crate) fn grow(&mut self, size: u64) -> Result<(), Status> {
         let file = File::options().write(true).open(&self.path).at(self.path.display_path())?;
         if let Err(error) = extend(&file, size, self.metadata.thin) {
@@ -528,14 +566,17 @@ impl Image {
         Ok(())
     }
 
-    /// Gives an image that ends in the middle of a sector the size that is reported for it.
+    /// Extends an image file that ends in the middle of a sector to the size that the driver
+    /// reports.
     pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
         let file = File::options().write(true).open(&self.path);
         file.and_then(|file| extend(&file, self.size, true)).at(self.path.display_path())
     }
 
-    /// Takes the space again that a hole has freed or a restored backup has left out, and fills the
-    /// last sector. If that is more than `available`, the space stays free for the rest of the node.
+    /// Allocates disk space for the holes of a thick image, and fills the last sector of any image.
+    ///
+    /// Holes come from discards and from restored backups. If the holes need more than `available`
+    /// bytes, the function allocates nothing and fails, so that the space stays free for the node.
     pub(crate) fn reallocate_holes(&self, available: u64) -> Result<(), Status> {
         let is_needed = !self.metadata.thin && self.holes > 0;
         let fits = self.holes <= available;
@@ -555,7 +596,8 @@ pub(crate) fn holes(file: &Metadata) -> u64 {
     file.len().saturating_sub(file.blocks() * 512)
 }
 
-/// Allocates the blocks of a file up to this offset, and keeps the file's size.
+/// Allocates disk blocks for the first `size` bytes of a file. The length of the file stays the
+/// same if the filesystem allows that.
 pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
     let flags = FallocateFlags::KEEP_SIZE;
     match fallocate(file, flags, 0, size) {
@@ -563,7 +605,7 @@ pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
         Err(Errno::NOSPC) => (0..size)
             .step_by(PIECE as usize)
             .try_for_each(|start| Ok(fallocate(file, flags, start, PIECE.min(size - start))?)),
-        // NFS can allocate only without that flag.
+        // NFS can allocate only without `KEEP_SIZE`.
         Err(Errno::OPNOTSUPP) => Ok(fallocate(file, FallocateFlags::empty(), 0, size)?),
         result => Ok(result?),
     }
@@ -577,6 +619,7 @@ fn hidden(file: &str) -> Option<(&str, &str)> {
     Some((file.strip_suffix(extension)?.strip_suffix('.')?, extension))
 }
 
+/// Fails with INVALID_ARGUMENT if a volume or snapshot name is not safe to use as a file name.
 pub(crate) fn check_name(name: &str) -> Result<(), Status> {
     if is_valid_image_name(name) {
         return Ok(());
@@ -595,7 +638,8 @@ fn create_private(path: &PinnedPath) -> Result<File, Status> {
         .at(path.display_path())
 }
 
-/// A read-only disk keeps its modes.
+/// Removes the permissions of the group and of other users from a file or directory. Does nothing
+/// on a read-only disk.
 fn make_private(path: &PinnedPath) {
     let mode = fs::metadata(path).map_or(0, |file| file.mode());
     if mode & 0o077 != 0
@@ -620,7 +664,7 @@ fn exists(path: &PinnedPath) -> Result<bool, Status> {
 /// Renames a file, unless the new name is taken.
 fn rename_new(from: &PinnedPath, to: &PinnedPath) -> Result<(), Status> {
     match renameat_with(CWD, &**from, CWD, &**to, RenameFlags::NOREPLACE) {
-        // Not every file system can do that, such as ZFS before 2.2.
+        // Some filesystems, such as ZFS before 2.2, do not support `RENAME_NOREPLACE`.
         Err(Errno::INVAL) if !exists(to)? => fs::rename(from, to).at(to.display_path()),
         result => result.at(to.display_path()),
     }

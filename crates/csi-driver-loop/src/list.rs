@@ -1,4 +1,7 @@
-//! `csi-driver-loop list`: the images of a node, next to what the cluster knows. It changes nothing.
+//! Implements `csi-driver-loop list`, which shows the images of a node together with their PVs and
+//! VolumeSnapshotContents. The command changes nothing.
+//!
+//! The recovery commands parse the JSON output, so its fields must not change.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -62,61 +65,67 @@ enum OutputFormat {
     Json,
 }
 
+/// One volume or snapshot in the output of `list`.
 #[derive(Serialize)]
 struct ImageRow {
     id: String,
     pool: String,
-    /// `volume` or `snapshot`
+    /// The kind of the image: `volume` or `snapshot`.
     kind: &'static str,
     file: String,
     size: u64,
     allocated: u64,
-    /// None if the loop devices cannot be read.
+    /// Whether the image is attached to a loop device, or `None` if the devices cannot be read.
     in_use: Option<bool>,
+    /// Whether the image's metadata file is missing or unreadable.
     damaged: bool,
-    /// None for a raw block volume, and if the image is damaged.
+    /// The filesystem in the image, or `None` for a raw block volume or a damaged image.
     fs: Option<FsType>,
     thin: bool,
     /// Whether the volume was created for ReadWriteOncePod.
     single_pod: bool,
-    /// The mount options of its StorageClass. None if the image does not record them.
+    /// The mount options of the volume's StorageClass, or `None` if the image does not record them.
     mount_options: Option<Vec<String>>,
-    /// Seconds since 1970. None if the image is damaged.
+    /// The creation time of the image in seconds since 1970, or `None` if the image is damaged.
     created: Option<u64>,
-    /// The ID of the volume or snapshot that it was copied from.
+    /// The ID of the volume or snapshot that the image was copied from.
     source: Option<String>,
-    /// Whether the cluster has an object with this ID. None if it cannot be read.
+    /// Whether the cluster has a PV or VolumeSnapshotContent with the image's ID, or `None` if the
+    /// cluster cannot be read.
     known: Option<bool>,
-    /// The PersistentVolume or VolumeSnapshotContent.
+    /// The name of the image's PV or VolumeSnapshotContent.
     object: Option<String>,
     /// The PVC or VolumeSnapshot of that object. Without an object, the PVC that the image was created for.
     claim: Option<String>,
-    /// The ID in that object, if it is another one, as after a move from another node.
+    /// The ID in the image's PV or VolumeSnapshotContent, if it differs from the image's current
+    /// ID. The IDs differ after the disk has moved from another node.
     known_as: Option<String>,
 }
 
-/// A disk with images that the node remembers, and that no pool can use.
+/// A disk that has images according to the node's records, but that no pool can use.
 #[derive(Serialize)]
 struct MissingDisk {
     id: String,
     pool: String,
     dir: PathBuf,
     reason: String,
-    /// None if an earlier version has written the record.
+    /// The IDs of the images on the disk, or `None` if an earlier driver version has recorded the
+    /// disk without its images.
     images: Option<Vec<String>>,
 }
 
+/// The complete output of `list`: the images of a node, its missing disks, and all errors.
 #[derive(Default, Serialize)]
 struct Listing {
     images: Vec<ImageRow>,
     problems: Vec<String>,
     node: String,
     missing_disks: Vec<MissingDisk>,
-    /// The pools that may have images which are not listed.
+    /// The names of the pools that could not be read, and that may have more images than listed.
     unreadable_pools: Vec<String>,
 }
 
-/// What a pool's directory has.
+/// The result of reading the directory of one pool for `list`.
 enum PoolContents {
     /// With the ID of the disk.
     Images(Option<String>, Vec<ImageRow>),
@@ -163,7 +172,9 @@ impl ListCommand {
 }
 
 impl Listing {
-    /// `is_complete` says whether these are all pools of the node.
+    /// Reads the images in the given pools.
+    ///
+    /// If `lists_all_pools` is true, the result also has the recorded disks that no pool can use.
     fn read(
         survey: &DiskInspector,
         node: String,
@@ -230,6 +241,7 @@ impl MissingDisk {
 }
 
 impl PoolContents {
+    /// Reads the images in a pool's directory, unless the driver would refuse the directory.
     fn read(
         host: &Arc<HostMounts>,
         observed: DiskObservation,

@@ -1,4 +1,17 @@
-//! Loop devices, which show image files as disks.
+//! Attaches image files to loop devices, finds the device of an image, and detaches devices.
+//!
+//! A loop device is either free or attached to one file. A filesystem volume gets an *autoclear*
+//! device, which the kernel detaches after the last unmount, even if no driver is running. A raw
+//! block volume keeps its device until the driver detaches it.
+//!
+//! # Safety rules
+//!
+//! - An image has at most one device, because two devices would have two page caches.
+//! - The kernel gives the number of a detached device to the next image at once, and other programs
+//!   use loop devices too. So the driver remembers an [`Attachment`] instead of only a number, and
+//!   it does not detach a device that the kernel detaches itself.
+//! - The driver finds devices through sysfs, and queries only devices whose file has the right
+//!   name. A device on a disk that hangs then blocks no other volume.
 
 pub(crate) mod discard;
 mod ioctls;
@@ -25,7 +38,7 @@ pub(crate) use self::ioctls::LoopSettings;
 use crate::host_mounts::PinnedPath;
 use crate::os_util::{mounts, read_direct};
 
-/// Device number of loop devices in the kernel.
+/// The major device number of loop devices in Linux.
 const LOOP_MAJOR: u32 = 7;
 
 /// Where each image was last seen, so that a call does not have to look at all devices.
@@ -34,7 +47,9 @@ static SEEN: Mutex<BTreeMap<FileId, Attachment>> = Mutex::new(BTreeMap::new());
 /// Device and inode number. In a new container, an image has another path than when it was attached.
 type FileId = (u64, u64);
 
-/// One use of a device. The kernel makes a new directory in sysfs for each, with a new inode number.
+/// One use of a loop device, from attaching a file until detaching that file.
+///
+/// Unlike a device number, an attachment never refers to the next file that gets the same device.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Attachment {
     pub(crate) device: LoopDevice,
@@ -49,13 +64,16 @@ pub(crate) struct LoopDevice(pub(crate) u32);
 pub(crate) struct AttachedDevices(Vec<(Attachment, Vec<u8>)>);
 
 impl AttachedDevices {
-    /// `losetup --list` would ask each file, and hang with one on a server that does not respond.
+    /// Reads the list of attached loop devices from sysfs.
+    ///
+    /// `losetup --list` would access each backing file, and would hang if one file is on a server
+    /// that does not respond.
     pub(crate) fn read() -> Self {
         let read = |device: LoopDevice| {
             let attachment = device.attachment()?;
             let path = fs::read(device.sysfs("loop/backing_file")).ok()?;
             let path = path.strip_suffix(b"\n")?;
-            // A backup may have been unpacked over the image.
+            // The file is deleted if somebody has unpacked a backup over the image.
             let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
             Some((attachment, path.rsplit(|byte| *byte == b'/').next()?.to_vec()))
         };
@@ -97,16 +115,17 @@ impl Attachment {
         }
     }
 
+    /// Returns whether the loop device is still attached, and has not been reused since.
     pub(crate) fn is_current(self) -> bool {
         self.device.attachment() == Some(self)
     }
 
-    /// False if its image is on a disk that returns errors, or if it has been detached.
+    /// Returns whether the loop device is still attached, and its image can be read without errors.
     pub(crate) fn is_readable(self) -> bool {
         read_direct(&self.device.path()).is_ok_and(|length| length > 0) && self.is_current()
     }
 
-    /// Detaches a device whose image cannot be reached.
+    /// Detaches the loop device without accessing its image file, which may be unreachable.
     pub(crate) fn release(self) -> Result<(), Status> {
         if self.is_current() && !self.device.is_autoclear() {
             self.device.detach()?;
@@ -115,7 +134,8 @@ impl Attachment {
         Ok(())
     }
 
-    /// Whether it is read-only, and this process has not seen it. It may show a backup of an image.
+    /// Returns whether the loop device is read-only and unknown to this process. An operator may
+    /// have attached such a device to inspect a backup of an image.
     pub(crate) fn is_unrelated_read_only(self) -> bool {
         self.device.read("ro").as_deref() == Some("1")
             && SEEN.lock().values().all(|seen| *seen != self)
@@ -123,7 +143,7 @@ impl Attachment {
 }
 
 impl LoopDevice {
-    /// All devices, also free ones.
+    /// Returns all loop devices of the node, including free devices.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let disks = fs::read_dir("/sys/block").into_iter().flatten().flatten();
         disks.filter_map(|disk| Self::parse(disk.file_name().to_str()?))
@@ -134,8 +154,10 @@ impl LoopDevice {
         Ok(Attachment::of(image)?.map(|attachment| attachment.device))
     }
 
-    /// Attaches an image, unless it is attached: two devices for one image would have two caches.
-    /// The file keeps a temporary device from being detached.
+    /// Attaches an image to a loop device, and returns the device and an open file for the device.
+    ///
+    /// If the image is already attached, the function reuses its device, because two devices would
+    /// have two page caches. The kernel does not detach an autoclear device while the file is open.
     pub(crate) fn attach(
         image: &PinnedPath,
         mut settings: LoopSettings,
@@ -175,20 +197,23 @@ impl LoopDevice {
         Ok((device, opened))
     }
 
-    /// Detaches the device now, or when its last user has closed it.
+    /// Detaches the loop device now, or as soon as its last user has closed it.
     pub(crate) fn detach(self) -> Result<(), Status> {
         run(Command::new("losetup").arg("--detach").arg(self.path())).map(drop)
     }
 
-    /// Detaches an image after its last use. Returns the device that it had, if that is known.
+    /// Detaches an image from its loop device, and waits briefly until the kernel has finished.
+    /// Returns the device that the image last had, if that device is known.
     pub(crate) fn release(image: &PinnedPath) -> Result<Option<Self>, Status> {
         let last = last_seen(image)?.map(|attachment| attachment.device);
         let Some(device) = Self::of(image)? else { return Ok(last) };
-        // The kernel detaches a temporary device itself, and gives its number to the next image at once.
+        // The kernel detaches an autoclear device itself, and gives its number to the next image at
+        // once. Detaching that number again could hit the next image.
         if !device.is_autoclear() {
             device.detach()?;
         }
-        // Other programs open devices for a moment. Until it is detached, the volume cannot be deleted.
+        // Other programs open devices for a moment, which delays the detach. The volume cannot be
+        // deleted until the device is detached.
         for attempt in 1..=10 {
             if Self::of(image)?.is_none() {
                 break;
@@ -198,12 +223,13 @@ impl LoopDevice {
         Ok(Some(device))
     }
 
-    /// Lets the device see that its image has grown.
+    /// Updates the size of the loop device after its image file has grown.
     pub(crate) fn update_size(self) -> Result<(), Status> {
         run(Command::new("losetup").arg("--set-capacity").arg(self.path())).map(drop)
     }
 
-    /// Whether the kernel detaches it after its last use, as for every volume that we mount.
+    /// Returns whether the kernel detaches the loop device after its last use. The driver sets this
+    /// flag for every filesystem volume. The result is also true for a free device.
     pub(crate) fn is_autoclear(self) -> bool {
         self.read("loop/autoclear").is_none_or(|flag| flag == "1")
     }
@@ -229,16 +255,18 @@ impl LoopDevice {
         name.strip_prefix("loop")?.parse().ok().map(Self)
     }
 
+    /// Returns the current attachment of the loop device, or `None` if the device is free.
     fn attachment(self) -> Option<Attachment> {
         Some(Attachment { device: self, inode: fs::metadata(self.sysfs("loop")).ok()?.ino() })
     }
 
-    /// None if the device was detached, or if the disk of its file returns errors.
+    /// Returns the identity of the file that is attached to the loop device. Returns `None` if the
+    /// device was detached, or if the disk of the file returns errors.
     fn backing_file(self) -> io::Result<Option<FileId>> {
         match File::open(self.path()) {
             Ok(device) => Ok(ioctls::backing_file(&device).ok()),
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => Ok(None),
-            // Without root, only the path is known.
+            // A process without root cannot open the device, and can only use the path in sysfs.
             Err(error)
                 if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) =>
             {
@@ -250,14 +278,16 @@ impl LoopDevice {
     }
 }
 
-/// The name by which a loop device knows an image, which may be a symbolic link.
+/// Returns the file name that a loop device shows for an image. If the image is a symlink, this is
+/// the name of the symlink's target.
 pub(crate) fn backing_file_name(image: &PinnedPath) -> Result<OsString, Status> {
     let file = PinnedPath::new(File::open(image).at(image.display_path())?, image.display_path());
     Ok(fs::read_link(&file).at(image.display_path())?.file_name().unwrap_or_default().to_owned())
 }
 
-/// Creates the files of loop devices where the node is a container, as with kind. There /dev does
-/// not get new ones from the kernel.
+/// Creates `/dev/loop0` to `/dev/loop1023`, unless the kernel manages `/dev`.
+///
+/// If the node is itself a container, as with kind, the kernel does not add new devices to `/dev`.
 pub(crate) fn create_device_files() {
     let has_own = |mounts: Mounts| {
         mounts.at(Path::new("/dev")).is_some_and(|mount| mount.fs_type == "devtmpfs")
@@ -267,7 +297,7 @@ pub(crate) fn create_device_files() {
     }
     for number in 0..1024 {
         let (path, device) = (LoopDevice(number).path(), makedev(LOOP_MAJOR, number));
-        // Fails if there is one.
+        // This call fails if the file already exists.
         let _ = mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device);
     }
 }

@@ -1,24 +1,38 @@
 //! A CSI driver for local storage. Each volume is an image file on the node's disk, attached to a
 //! loop device.
 //!
-//! | file | what it does |
+//! # How the modules relate
+//!
+//! A *pool* is a named directory for images, usually on a disk of its own. A CSI call passes
+//! through these layers, from top to bottom:
+//!
+//! | module | main type | job |
+//! |---|---|---|
+//! | `controller`, `node` | `Driver` | implements the traits of csi-volumes and csi-node |
+//! | `pool_set` | `PoolSet` | holds all pools of the node, and finds the pool that has an image |
+//! | `pool` | `Pool` | tracks the state of one configured pool, also while its disk is missing |
+//! | `open_pool` | `OpenPool` | creates, copies, attaches and deletes images in a usable pool |
+//! | `images` | `ImageDir` | reads and writes the files in one directory of images |
+//!
+//! A `Pool` exists for as long as the driver runs. Its thread creates an `OpenPool` when the right
+//! disk is mounted, and closes the `OpenPool` when the disk fails or disappears. These modules
+//! support the layers:
+//!
+//! | module | job |
 //! |---|---|
-//! | `controller.rs` | how `csi-volumes` finds, creates, copies and deletes volumes and snapshots |
-//! | `node.rs` | where `csi-node` finds the volumes that it mounts |
-//! | `pool_set.rs`, `image_id.rs` | which pool has a volume, and when it is surely gone |
-//! | `pool.rs`, `pool_setting.rs` | how a pool is doing |
-//! | `host_mounts.rs` | the directories and mounts of the node, as they are now |
-//! | `disk_check.rs` | whether a pool has the right disk |
-//! | `space.rs` | how much of a file system new volumes may take |
-//! | `open_pool.rs` | an open pool: creates, attaches and deletes its images |
-//! | `images.rs` | the image files and their metadata files |
-//! | `mount_options.rs` | whether the mount options of a PVC work |
-//! | `loop_device.rs`, `filesystem.rs` | images as disks, and their first file system |
-//! | `health_report.rs`, `metrics.rs`, `list.rs` | what operators see |
-//! | `recovery.rs` | commands for a lost disk, a moved disk and a rebuilt cluster |
-//! | `prompt.rs` | how commands ask for consent |
-//! | `startup.rs` | the driver waits for its disks, and for an earlier driver |
-//! | `memory.rs` | free memory goes back to the node |
+//! | `host_mounts` | opens directories in the node's mount namespace instead of the container's |
+//! | `disk_check` | decides whether a pool's directory has the right disk, and not an old copy |
+//! | `space` | accounts for the free space of each filesystem, and reserves space |
+//! | `loop_device` | attaches and detaches loop devices |
+//! | `filesystem`, `mount_options` | formats new images, and tests the mount options of a PVC |
+//! | `image_id`, `pool_setting` | parses volume IDs, snapshot IDs and `--pool` |
+//! | `os_util` | wraps a few system calls, and knows nothing about pools |
+//! | `startup` | waits for the disks, and for an earlier driver process to exit |
+//! | `health_report`, `metrics` | reports the state of the pools |
+//! | `memory` | returns freed memory to the kernel |
+//!
+//! The commands for operators are in `list`, `disk_check/commands.rs` and `recovery`. They use
+//! `prompt` to ask for consent.
 
 mod controller;
 mod disk_check;
@@ -122,12 +136,15 @@ async fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Prints an error without a backtrace, because most errors here are expected refusals.
+/// Converts the result of a command to an exit code, and prints the error if there is one.
+///
+/// The output has no backtrace, because most errors of commands are expected refusals.
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     let result = result.inspect_err(|error| eprintln!("error: {error:#}"));
     result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
+/// Opens the pools, and serves CSI calls until the process receives a signal to stop.
 async fn serve(mut args: Args) -> anyhow::Result<()> {
     #[cfg(target_env = "gnu")]
     tokio::spawn(memory::start_trimming());
@@ -157,14 +174,16 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
         .with(volumes.clones().capacity().volume_list().snapshot_list())
         .with(NodeService::new(driver.clone()))
-        // On the node alone, so that the one resizer of the sidecars can do it for all nodes.
+        // Only the Node service expands volumes, so that a single external-resizer can serve all
+        // nodes.
         .volume_expansion(VolumeExpansion::Online)
-        // The kernel's limit for loop devices. With `preventPodSchedulingIfMissing`, the scheduler
-        // retries a pod at the registration only if that raises a limit, and else after five minutes.
+        // This is the kernel's limit for loop devices. With `preventPodSchedulingIfMissing`, the
+        // scheduler retries a pod when the driver registers, but only if the registration raises a
+        // limit. Otherwise the pod waits for five minutes.
         .max_volumes(1 << 20)
         // Pods need the registration to terminate, whatever the state of the pools.
         .wait_for_readiness(Duration::ZERO)
-        // Not whether the disk is full: pods have to end then too.
+        // No check tests for a full disk, because pods must be able to terminate on a full disk.
         .check("loop devices", Check::path("/dev/loop-control"));
     tokio::spawn(health_report::start(pools.clone(), &plugin));
 
@@ -174,7 +193,7 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
             startup::move_provisioner_state(&pools, &socket_dir);
             socket_dir
         });
-        // For the metrics of each volume.
+        // The metrics of each volume need the name of its PVC.
         args.csi.settings.extra_create_metadata = true;
     }
     let stopped = args.csi.serve(plugin).await;
@@ -183,7 +202,7 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     Ok(stopped?)
 }
 
-/// The driver. Its clones share their state.
+/// The implementation of the Controller and Node services. Clones of this value share their state.
 #[derive(Clone)]
 struct Driver {
     pools: PoolSet,

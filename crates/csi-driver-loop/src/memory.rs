@@ -1,20 +1,24 @@
-//! Gives memory back that a burst of calls has freed. glibc would keep it, in a heap for each thread.
+//! Returns memory to the kernel after a burst of calls. By default, glibc keeps freed memory in a
+//! separate heap for each thread.
 
 use std::convert::Infallible;
 use std::ffi::c_int;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(10);
+/// The `mallopt` parameter that limits the number of heaps, from `<malloc.h>`.
 const M_ARENA_MAX: c_int = -8;
 
-// SAFETY: both are declared as in <malloc.h>, take only numbers, and work on any thread.
+// SAFETY: both functions are declared as in <malloc.h>, take only numbers, and work on any thread.
 #[expect(unsafe_code, reason = "no crate has a safe form of these")]
 unsafe extern "C" {
     safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
     safe fn malloc_trim(keep: usize) -> c_int;
 }
 
-/// Call this before there are other threads. The future gives free pages back now and then.
+/// Limits glibc to one heap, and returns a future that regularly releases free pages to the kernel.
+///
+/// Call this function before the process starts other threads.
 pub(crate) fn start_trimming() -> impl Future<Output = Infallible> {
     mallopt(M_ARENA_MAX, 1);
     async {

@@ -1,6 +1,8 @@
-//! The numbers of pools and volumes for Prometheus. They come from memory, never from a disk.
+//! Writes the Prometheus metrics of pools and volumes. The values come from memory, never from a
+//! disk.
 //!
-//! The text is written directly: a registry would keep a second copy of each volume's labels.
+//! This module writes the text directly, because a registry would keep a second copy of each
+//! volume's labels. Writing to a `String` cannot fail, so the code ignores the results of `write!`.
 //!
 //! A node exports no series for a pool that the node does not have.
 

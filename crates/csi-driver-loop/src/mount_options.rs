@@ -1,4 +1,4 @@
-//! Tries the mount options of a PVC, before a PersistentVolume has copied an invalid option.
+//! Tests the mount options of a new PVC, so that no PV is created with an invalid option.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct MountOptionTester(Arc<Mutex<HashSet<Attempt>>>);
 type Attempt = (FsType, Vec<String>);
 
 impl MountOptionTester {
-    /// Fails if a new volume would not mount for one of its uses.
+    /// Fails if a new volume could not be mounted with the options of one of its capabilities.
     pub(crate) fn check(
         &self,
         volumes: &ImageDir,

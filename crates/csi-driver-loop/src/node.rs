@@ -1,4 +1,5 @@
-//! What the Node service has to know about images: each one is a disk through a loop device.
+//! Implements the `Storage` trait of csi-node, which provides the CSI Node service. Each volume
+//! becomes a disk through a loop device, and csi-node mounts that disk.
 
 use csi_identity::Fault;
 use csi_identity::proto::csi::v1::CapacityRange;
@@ -20,7 +21,7 @@ impl Storage for Driver {
         let unreachable = |attachment: Attachment| Source::from(Disk::at(attachment.device.path()));
         let (store, name) = match self.pools.locate_for_unstage(id) {
             Ok(Some(located)) => located,
-            // Pods have to terminate without the disk too.
+            // Pods must be able to terminate even if the image or its disk is gone.
             Ok(None) => {
                 return last_device(id)
                     .map(|attachment| Some(unreachable(attachment)))
@@ -45,12 +46,13 @@ impl Storage for Driver {
         }
         let serial = serial(&image.path)?;
         let disk = if volume.is_block {
-            // What users write to raw volumes expects sectors of this size.
+            // The data that users write to raw block volumes expects sectors of 512 bytes.
             let is_read_only = volume.is_read_only;
             let settings = LoopSettings { sector_size: 512, is_read_only, is_autoclear: false };
             Disk::at(store.attach(&image, settings)?.0.path())
         } else {
-            // Ours have 4096 bytes, with which direct I/O always works. Others come from backups.
+            // The filesystems that the driver creates have sectors of 4096 bytes, with which direct
+            // I/O always works. A filesystem from a backup may have smaller sectors.
             let sector_size =
                 sector_size(&image.path).map_err(|error| image.path.rewrite_error(&error))?;
             let settings = LoopSettings { sector_size, is_read_only: false, is_autoclear: true };

@@ -1,13 +1,34 @@
-//! The directory of a pool while it has the right disk: locked, recovered, and with an ID.
+//! Creates, copies, attaches and deletes the images of a pool that has the right disk.
+//!
+//! An [`OpenPool`] passes through these states:
+//!
+//! 1. **Opening.** The pool's thread has locked the directory, and `disk_check` has accepted the
+//!    disk. [`OpenPool::open`] cleans up after a crash, reads all images into the index, adopts the
+//!    loop devices that are still attached, and writes the node's disk record.
+//! 2. **Open.** CSI calls use the pool concurrently. The pool's thread calls
+//!    [`OpenPool::maintain`] after each poll.
+//! 3. **Closed.** The disk has failed, changed or been unmounted. Calls that are still running fail
+//!    with UNAVAILABLE when they commit. A closed pool never opens again: the pool's thread creates
+//!    a new `OpenPool` instead.
+//!
+//! # Safety rules
+//!
+//! - The directory stays locked until the last call has dropped its reference to the pool. So no
+//!   second driver, and no crash recovery, works on the directory under a running call.
+//! - A call that creates, expands, attaches or deletes an image succeeds only after
+//!   [`OpenPool::commit`].
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `index.rs`, `usage.rs` | what is known about all images, in memory |
-//! | `commit.rs` | keeps the disk's generation and the node's record up to date |
-//! | `creation.rs`, `copy.rs`, `freeze.rs` | new images, also copies of volumes that are in use |
-//! | `devices.rs`, `thick.rs` | attached volumes |
-//! | `external_restore.rs` | images that a backup tool is writing |
-//! | `spare_space.rs` | space that is set aside for thin volumes |
+//! | `index.rs` | keeps the state of all images in memory |
+//! | `commit.rs` | writes the disk's generation and the node's disk record |
+//! | `creation.rs`, `copy.rs` | creates new volumes, clones, restores and snapshots |
+//! | `freeze.rs` | freezes the filesystem of a volume during a copy |
+//! | `devices.rs` | attaches and detaches volumes |
+//! | `thick.rs` | keeps all blocks of attached thick volumes allocated |
+//! | `external_restore.rs` | detects an image that a backup tool is still writing |
+//! | `spare_space.rs` | sets space aside so that a full pool with thin volumes can be repaired |
+//! | `usage.rs` | sums up the disk usage for the metrics |
 
 mod commit;
 mod copy;
@@ -46,17 +67,20 @@ use crate::loop_device::LoopDevice;
 use crate::space::needs::CopyOnWrite;
 use crate::space::{Ledgers, MAX_FILE_SIZE, PoolSpace, may_have_reflinks};
 
-/// What all pools have in common.
+/// The settings and the state that all pools of the node share.
 pub(crate) struct PoolContext {
     pub(crate) node: String,
     pub(crate) socket_dir: PathBuf,
     pub(crate) host: Arc<HostMounts>,
     pub(crate) records: RecordStore,
     pub(crate) ledgers: Ledgers,
+    /// The percentage of the kubelet's filesystem that volumes must leave free.
     pub(crate) keep_free: u8,
 }
 
-/// Each call keeps it while it works, so the directory is not recovered under a running call.
+/// A pool whose directory has the right disk, is locked, and is ready for CSI calls.
+///
+/// Each call holds an `Arc` of this value while it works, and so keeps the directory locked.
 pub(crate) struct OpenPool {
     pub(crate) pool: String,
     pub(crate) dir: PinnedPath,
@@ -69,9 +93,11 @@ pub(crate) struct OpenPool {
     probe: Mutex<DiskProbe>,
     /// When the file with spare space could not be created. Locked while that file changes.
     spare_failure: Mutex<Option<Instant>>,
+    /// The open directory, which holds the lock that keeps other drivers out of the pool.
     _lock: File,
 }
 
+/// A volume or snapshot, together with the pool that contains it.
 pub(crate) struct FoundImage {
     pub(crate) store: Arc<OpenPool>,
     pub(crate) kind: ImageKind,
@@ -100,6 +126,7 @@ impl FoundImage {
         Ok(self)
     }
 
+    /// Returns whether the image is a raw block volume that is attached to a loop device.
     pub(crate) fn is_raw_and_attached(&self) -> Result<bool, Status> {
         let is_raw_volume = self.kind == ImageKind::Volume && self.image.metadata.fs.is_none();
         Ok(is_raw_volume && self.store.device(&self.image.name)?.is_some())
@@ -107,7 +134,9 @@ impl FoundImage {
 }
 
 impl OpenPool {
-    /// `lock` is the inspected directory, locked.
+    /// Opens a pool whose disk has been accepted, and cleans up after a crash of the driver.
+    ///
+    /// `lock` is the directory `dir`, opened and locked before `observed` was read.
     pub(crate) fn open(
         setup: &Arc<PoolContext>,
         dir: PinnedPath,
@@ -162,11 +191,15 @@ impl OpenPool {
         Ok(store)
     }
 
+    /// Returns the pool's directory of volumes or its directory of snapshots.
     pub(crate) fn images(&self, kind: ImageKind) -> &ImageDir {
         self.index.images(kind)
     }
 
-    /// What the pool's thread does regularly. It touches an idle disk only through the kernel's cache.
+    /// Does the periodic work of the pool's thread: probes the disk, updates the index, fills the
+    /// holes of thick volumes, and commits changes.
+    ///
+    /// An idle disk is accessed only through the kernel's cache, so that it can spin down.
     pub(crate) fn maintain(&self, is_up: bool) -> Result<(), Status> {
         self.probe.lock().check(&self.dir, self.index.has_attached())?;
         let has_writes = self.index.update()?;
@@ -179,8 +212,12 @@ impl OpenPool {
         self.checkpoint(has_writes)
     }
 
-    /// Writes nothing, so that an idle disk can sleep. After an error, newer kernels refuse writes
-    /// without a flag on the mount.
+    /// Returns whether the pool's disk accepts writes. A writable disk without an ID also gets an
+    /// ID.
+    ///
+    /// The check opens a file for writing but writes nothing, so that an idle disk can spin down.
+    /// The mount's flags are not enough: after an error, newer kernels refuse writes without
+    /// marking the mount as read-only.
     pub(crate) fn is_writable(&self) -> Result<bool, Status> {
         let file = self.dir.join(DISK_ID_FILE);
         match File::options().write(true).open(&file) {
@@ -197,7 +234,8 @@ impl OpenPool {
         }
     }
 
-    /// Makes a volume larger. Its loop device does not see that yet.
+    /// Enlarges the image of a volume. An attached loop device keeps its old size until it is
+    /// updated.
     pub(crate) fn grow(&self, image: &mut Image, size: u64) -> Result<(), Status> {
         check_size(size, image.metadata.thin)?;
         let reservation =
@@ -212,7 +250,7 @@ impl OpenPool {
         self.commit().and(grown)
     }
 
-    /// Deletes an image, also a damaged image.
+    /// Deletes a volume or snapshot, even if its files are damaged or missing.
     pub(crate) fn delete(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
         self.images(kind).delete(name)?;
         self.space.settle();

@@ -1,4 +1,5 @@
-//! What the driver asks of the kernel: its version, its mounts, and direct or durable I/O.
+//! Small wrappers around system calls: the kernel version, the mount table, and direct or durable
+//! file I/O.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -10,7 +11,9 @@ use csi_node::At;
 use rustix::fs::{Mode, OFlags, open};
 use tonic::Status;
 
-/// XFS volumes need it: today's `mkfs.xfs` makes file systems that older kernels do not mount.
+/// The major and minor number of the oldest Linux version that the driver supports.
+///
+/// Older kernels cannot mount the filesystems that a current `mkfs.xfs` creates.
 const OLDEST_KERNEL: (u32, u32) = (5, 10);
 
 /// All mounts that this process sees.
@@ -18,7 +21,8 @@ pub(crate) fn mounts() -> Result<Mounts, Status> {
     Mounts::read().at("/proc/self/mountinfo")
 }
 
-/// Reads the first block of a file or device past the kernel's cache.
+/// Reads the first block of a file or device with `O_DIRECT`, which bypasses the page cache.
+/// Returns the number of bytes read.
 pub(crate) fn read_direct(path: &Path) -> rustix::io::Result<usize> {
     const BLOCK: usize = 4096;
     let mut buffer = vec![0; 2 * BLOCK];
@@ -32,17 +36,19 @@ pub(crate) fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// Whether a file surely exists. After an I/O error, a file is neither present nor absent.
+/// Returns whether a file certainly exists. After an I/O error, a file is neither present nor
+/// absent.
 pub(crate) fn is_present(path: &Path) -> bool {
     path.try_exists().is_ok_and(|exists| exists)
 }
 
-/// Whether a file surely does not exist.
+/// Returns whether a file certainly does not exist. Returns false after an I/O error.
 pub(crate) fn is_absent(path: &Path) -> bool {
     path.try_exists().is_ok_and(|exists| !exists)
 }
 
-/// Writes a small file in one step, also across a power cut.
+/// Creates or replaces a small file atomically. After a power cut, the file has either its old or
+/// its new content.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let new = path.with_file_name(format!(".{name}.new"));
@@ -52,7 +58,7 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     File::open(path.with_file_name("."))?.sync_all()
 }
 
-/// Fails on a kernel that is too old for the driver.
+/// Fails if a kernel release, such as `6.1.0-38-amd64`, is too old for the driver.
 pub(crate) fn check_kernel_version(release: &str) -> anyhow::Result<()> {
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));

@@ -1,7 +1,18 @@
-//! A named directory for images, and its health.
+//! Tracks the state of one configured pool, whether or not its disk is usable.
 //!
-//! Each pool has a thread that polls its disk. Everything else reads the result of the last poll, so
-//! Probe, health and metrics agree, and none of them waits for a disk that hangs.
+//! Each pool has a thread that polls its disk (see `watcher.rs`). All other code reads the result
+//! of the last poll. So Probe, storage health and the metrics agree, and none of them waits for a
+//! disk that hangs.
+//!
+//! A pool begins in the state `Starting`. After that, each poll can lead to any [`PoolState`], so a
+//! pool recovers by itself when the cause of a fault is gone.
+//!
+//! | states | has an [`OpenPool`] | accepts new images |
+//! |---|---|---|
+//! | `Ready`, `Full` | yes | yes, if they fit |
+//! | `ReadOnly` | yes | no |
+//! | `Missing`, `Stale`, `Failed`, `Busy`, `Absent`, `Starting` | no | no |
+//! | `Hanging`, while a poll takes too long | calls get no access | no |
 
 pub(crate) mod coordinator;
 mod watcher;
@@ -25,48 +36,56 @@ use crate::open_pool::{OpenPool, PoolContext};
 use crate::pool_setting::PoolSetting;
 use crate::space::FreeSpace;
 
+/// A named directory for images, as configured on the command line, with its current state.
 pub(crate) struct Pool {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     status: Mutex<PoolStatus>,
 }
 
+/// Whether a pool is usable, and if not, which kind of fault it has.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum PoolState {
     Ready,
+    /// The pool's disk has almost no free space.
     Full,
+    /// The pool's disk rejects writes.
     ReadOnly,
-    /// Its disk was here, and is not mounted.
+    /// The node expects a disk for the pool, but that disk is not mounted or its images were moved.
     Missing,
-    /// Its directory has a copy of the disk that is outdated, or may be.
+    /// The pool's directory has a copy of the disk, and that copy is or may be outdated.
     Stale,
-    /// Its disk returns errors.
+    /// The pool's disk returns errors, or has the same disk ID as the disk of another pool.
     Failed,
+    /// The pool's disk has not responded within the timeout.
     Hanging,
-    /// Another driver has it.
+    /// Another driver process has locked the pool's directory.
     Busy,
+    /// The pool's thread is checking the disk and opening the pool.
     Starting,
-    /// This node never had it, which is not a fault.
+    /// This node has never had the pool. That is not a fault.
     Absent,
 }
 
+/// The state of a pool, with an explanation for the operator.
 #[derive(Clone, PartialEq)]
 pub(crate) struct PoolHealth {
     pub(crate) state: PoolState,
-    /// Empty if it is ready.
+    /// The message that explains the pool's state. The message is empty if the pool is ready.
     pub(crate) reason: String,
-    /// The disk ID in a directory that the pool refuses.
+    /// The ID of the disk in the pool's directory, if the pool refuses to use that disk.
     pub(crate) refused_disk: Option<String>,
 }
 
-/// The result of the last poll.
+/// The result of the last poll of a pool's disk.
 #[derive(Clone)]
 pub(crate) struct PoolStatus {
     pub(crate) health: PoolHealth,
     pub(crate) store: Option<Arc<OpenPool>>,
     pub(crate) free_space: Option<FreeSpace>,
     pub(crate) usage: Option<Arc<PoolUsage>>,
-    /// During a poll, the time by which the disk must respond.
+    /// The time by which the disk must respond to the running poll, or `None` between polls. After
+    /// this time, the pool counts as hanging.
     deadline: Option<Instant>,
 }
 
@@ -84,11 +103,13 @@ impl PoolState {
         (Self::Starting, "starting"),
     ];
 
-    /// Whether pods can write to its volumes. On a full disk, thick volumes still have their space.
+    /// Returns whether pods can write to the volumes of a pool in this state. On a full disk, thick
+    /// volumes still have their space.
     pub(crate) fn is_up(self) -> bool {
         matches!(self, Self::Ready | Self::Full)
     }
 
+    /// Combines this state with a message that explains the state to the operator.
     pub(crate) fn because(self, reason: impl Into<String>) -> PoolHealth {
         PoolHealth { state: self, reason: reason.into(), refused_disk: None }
     }
@@ -106,6 +127,7 @@ impl PoolHealth {
         Some(Self { refused_disk: observed.disk.clone(), ..health })
     }
 
+    /// Returns the fault that Probe and the health calls report for the pool, if it has a fault.
     pub(crate) fn fault(&self) -> Option<Fault> {
         match self.state {
             PoolState::Ready | PoolState::Absent => None,
@@ -122,6 +144,7 @@ impl From<Status> for PoolHealth {
 }
 
 impl PoolStatus {
+    /// Returns the status of a pool that is not open, and so has no free space or usage to report.
     pub(crate) fn closed(health: PoolHealth) -> Self {
         Self { health, store: None, free_space: None, usage: None, deadline: None }
     }
@@ -132,6 +155,7 @@ impl PoolStatus {
 }
 
 impl Pool {
+    /// Creates a pool in the state `Starting`, and starts the thread that polls its disk.
     pub(crate) fn start(
         setting: PoolSetting,
         setup: &Arc<PoolContext>,
@@ -145,7 +169,8 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Does no I/O.
+    /// Returns the result of the last poll, or the state `Hanging` if the running poll is overdue.
+    /// The function does no I/O.
     pub(crate) fn status(&self) -> PoolStatus {
         let status = self.status.lock();
         if status.deadline.is_some_and(|deadline| deadline < Instant::now()) {
@@ -171,6 +196,7 @@ impl Pool {
         store.filter(|_| health.state.is_up()).ok_or_else(|| self.describe(&health))
     }
 
+    /// Returns a message with the name of the pool and the reason for its state.
     pub(crate) fn describe(&self, health: &PoolHealth) -> String {
         format!("pool {}: {}", self.name, health.reason)
     }

@@ -1,4 +1,20 @@
-//! All pools of the node: which pool has an image, and which pool gets a new image.
+//! Holds all pools of the node, finds the pool that has an image, and chooses the pool for a new
+//! image.
+//!
+//! The ID of an image says which disk should have the image. But operators rename pools and move
+//! files, so a search also checks the other pools, and the node's records of disks that are absent.
+//! A search has one of three results:
+//!
+//! - **Found:** exactly one pool has the image, and no other disk is known to have newer data.
+//! - **Gone:** no disk that could have the image has it. DeleteVolume then succeeds.
+//! - **Unknown:** the call fails with UNAVAILABLE, and Kubernetes retries.
+//!
+//! # Safety rules
+//!
+//! - An image never counts as gone while a disk that may have it cannot be checked. `lookup.rs`
+//!   makes this decision.
+//! - A call waits without a timeout only for the pool that should have the image. A disk that hangs
+//!   therefore does not stop the other pools.
 
 mod lookup;
 
@@ -21,12 +37,14 @@ use crate::pool::coordinator::PoolCoordinator;
 use crate::pool::{Pool, PoolHealth, PoolState, PoolStatus};
 use crate::pool_setting::PoolSetting;
 
-/// How long a call waits for an unrelated pool, which may have just begun to hang.
+/// How long a call waits for a pool that is not expected to have the requested image. The disk of
+/// that pool may have just begun to hang.
 const OTHER_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The default pool comes first. Clones share them.
+/// All pools of the node. Clones of this value share the same pools.
 #[derive(Clone)]
 pub(crate) struct PoolSet {
+    /// The configured pools. The default pool is the first.
     pools: Arc<[Arc<Pool>]>,
     setup: Arc<PoolContext>,
     peers: Arc<PoolCoordinator>,
@@ -35,10 +53,12 @@ pub(crate) struct PoolSet {
 /// Where an image is, complete or damaged, and its name.
 type ImageLocation<'a> = Option<(Arc<OpenPool>, &'a str)>;
 
-/// The result of looking up a name in one pool.
+/// The result of looking up an image name in one pool.
 enum PoolLookup {
+    /// The pool has the image, and both of its files are readable.
     Complete(Box<Image>),
-    /// With the error for calls that need a complete image.
+    /// The pool has the image, but one of its files is missing or damaged. The value is the error
+    /// for calls that need a complete image.
     Damaged(Status),
     NotFound,
     /// The pool has failed, hangs, or has just lost its disk.
@@ -46,6 +66,7 @@ enum PoolLookup {
 }
 
 impl PoolSet {
+    /// Validates the configured pools, and starts one thread for each pool.
     pub(crate) fn start(
         dir: PathBuf,
         mut all: Vec<PoolSetting>,
@@ -94,7 +115,8 @@ impl PoolSet {
         self.all().filter_map(|pool| pool.store().ok())
     }
 
-    /// The pool for new volumes of a StorageClass as it is now, or why this node cannot have them.
+    /// Returns the pool with the given name if it accepts new volumes now, or a message that
+    /// explains why it does not.
     pub(crate) fn pool_for_new_volume(&self, name: &str) -> Result<Arc<OpenPool>, String> {
         let Some(pool) = self.all().find(|pool| pool.name == name) else {
             let names = Vec::from_iter(self.all().map(|pool| &*pool.name)).join(", ");
@@ -107,7 +129,8 @@ impl PoolSet {
         pool.writable()
     }
 
-    /// Waits until all pools on a newly mounted disk are in its ledger.
+    /// Waits until all pools on a newly mounted disk are open, so that the disk's free space
+    /// accounts for the volumes of all these pools.
     pub(crate) fn wait_for_ledgers(&self) {
         self.peers.wait();
     }
@@ -183,7 +206,8 @@ impl PoolSet {
         self.find(kind, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))?.complete()
     }
 
-    /// Finds the pool of an image, also if the image is damaged or missing.
+    /// Finds the pool that is responsible for an image, even if the image is damaged or missing.
+    /// Returns `None` only if the image certainly does not exist.
     pub(crate) fn locate<'a>(
         &self,
         kind: ImageKind,
@@ -198,7 +222,9 @@ impl PoolSet {
             .map_or(Ok(None), |id| self.search(ImageKind::Volume, id))
     }
 
-    /// All complete images. Fails rather than omit the images of a missing disk.
+    /// Returns the undamaged volumes or snapshots of all pools.
+    ///
+    /// Fails with UNAVAILABLE if a disk is missing or down, because the list would be incomplete.
     pub(crate) fn list(&self, kind: ImageKind) -> Result<Vec<Image>, Status> {
         self.with_retry(|| {
             let present = self.all().filter(|pool| pool.health().state != PoolState::Absent);
@@ -233,8 +259,10 @@ impl PoolSet {
         PoolHealth { reason: pool.describe(&health), ..health }.fault()
     }
 
-    /// The ID and the reason for each disk with images that was replaced, or whose pool was removed.
-    /// A pool that is down reports its disk itself.
+    /// Returns the ID and an explanation for each lost disk. A disk with images is lost if another
+    /// disk has replaced it, or if its pool is no longer configured.
+    ///
+    /// The result omits the disk of a closed pool, because that pool reports the problem itself.
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
         self.setup.records.reload();
         let is_explained = |record: &DiskRecord| {
@@ -248,7 +276,8 @@ impl PoolSet {
         lost.iter().map(|disk| (disk.0.clone(), self.why_absent(disk))).collect()
     }
 
-    /// Lets commands find the pools that have no record.
+    /// Saves the list of pools that have a fault or may need `confirm-disk`. Commands read this
+    /// list, because such a pool may have no disk record.
     pub(crate) fn record_faulty_pools(&self) {
         let is_faulty = |pool: &&Pool| match pool.status() {
             PoolStatus { store: Some(store), .. } => store.identity.is_tentative(),
@@ -259,7 +288,7 @@ impl PoolSet {
         self.setup.records.set_faulty(&FaultyPools { node: self.setup.node.clone(), pools });
     }
 
-    /// Ends the freezes of copies that still run.
+    /// Thaws all volumes that are frozen for a running copy, because the driver is stopping.
     pub(crate) fn end_freezes(&self) {
         thread::scope(|scope| {
             for store in self.stores() {
@@ -269,6 +298,8 @@ impl PoolSet {
         });
     }
 
+    /// Runs an operation. If it fails with UNAVAILABLE, polls all disks and runs it once more.
+    ///
     /// A disk may have been mounted or unmounted since the last poll.
     fn with_retry<T>(&self, attempt: impl Fn() -> Result<T, Status>) -> Result<T, Status> {
         match attempt() {
@@ -280,6 +311,7 @@ impl PoolSet {
         }
     }
 
+    /// Reloads the disk records, makes all pools poll their disks, and waits for the results.
     fn poll_now(&self) {
         self.setup.records.reload();
         self.peers.wake();

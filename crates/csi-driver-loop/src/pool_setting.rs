@@ -1,4 +1,4 @@
-//! The name and directory of a pool, as the command line gives them.
+//! Parses the flag `--pool`.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::image_id::{DEFAULT_POOL, is_label};
 
-/// The value of `--pool`.
+/// The name and directory of a pool, as given with `--pool NAME=DIR`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PoolSetting {
     pub(crate) name: String,

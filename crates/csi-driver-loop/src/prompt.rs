@@ -1,4 +1,4 @@
-//! What the commands share to show a plan and to get the operator's consent.
+//! Asks the operator for consent before a command applies its plan, and makes names safe to print.
 
 use std::io::{self, IsTerminal};
 
@@ -13,7 +13,8 @@ pub(crate) struct Consent {
 }
 
 impl Consent {
-    /// Call it after printing the plan. Fails unless the operator agrees.
+    /// Asks the operator whether to apply the plan that the command has just printed. Fails unless
+    /// the operator types "yes" or has passed `--yes`.
     pub(crate) fn ask(&self) -> anyhow::Result<()> {
         if self.yes {
             return Ok(());
@@ -27,7 +28,9 @@ impl Consent {
     }
 }
 
-/// Users choose names, which must not control the operator's terminal.
+/// Replaces each control character in a text with `?`.
+///
+/// Users choose the names that commands print, and a name must not control the operator's terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, "?")
 }

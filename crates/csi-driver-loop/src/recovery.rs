@@ -1,16 +1,21 @@
-//! Commands that repair the cluster's objects after a disk, a node or the whole cluster was lost.
+//! Implements the commands that repair the cluster's objects after a disk, a node or the whole
+//! cluster was lost.
 //!
-//! They run on the operator's machine, with the operator's credentials. Each collects facts, computes a
-//! plan in a pure function, and applies the plan after confirmation.
+//! The commands run on the operator's machine, with the operator's credentials. Each command reads
+//! the state of the cluster, computes a plan in a pure function, and applies the plan after the
+//! operator has agreed. No command changes or deletes an image.
 //!
-//! The binary from the driver's image needs Linux, glibc 2.36 or later, and the node's CPU architecture.
+//! The binary from the driver's container image needs Linux, glibc 2.36 or later, and the node's
+//! CPU architecture.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `cluster_state.rs`, `collect.rs` | the API objects and the images of all nodes, and how they are read |
-//! | `object.rs`, `kubectl.rs` | API objects, and the requests for them |
-//! | `plan.rs` | what a plan consists of |
-//! | `delete_lost_volumes.rs`, `move_volumes.rs`, `recover_volumes.rs` | the plan of each command |
+//! | `cluster_state.rs` | holds the API objects and the images of all nodes |
+//! | `collect.rs` | reads that state from the cluster |
+//! | `object.rs` | wraps the JSON of an API object |
+//! | `kubectl.rs` | sends requests to the cluster |
+//! | `plan.rs` | defines the steps of a plan |
+//! | `delete_lost_volumes.rs`, `move_volumes.rs`, `recover_volumes.rs` | computes each plan |
 
 mod cluster_state;
 mod collect;
@@ -129,6 +134,7 @@ pub(crate) struct RecoveryOptions {
 }
 
 impl RecoveryCommand {
+    /// Computes and prints the command's plan, and applies the plan if the operator agrees.
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let (Self::RecoverVolumes { options, .. }
         | Self::MoveVolumes { options, .. }

@@ -1,10 +1,25 @@
-//! The ledger of a file system: how much space is left for new volumes, and who has reserved it.
+//! Accounts for the free space of each filesystem, so that a thick volume can always be written.
 //!
-//! All pools on a file system share one ledger. Each operation reserves space before it allocates,
-//! and keeps the reservation until the kernel or the pool's index accounts for that space.
+//! All pools on one filesystem share one [`Ledger`]. The space for new volumes is the free space
+//! that the kernel reports, minus:
+//!
+//! - the share that stays free for the kubelet;
+//! - a margin for filesystem metadata;
+//! - the *needs* of existing thick volumes, for their holes and shared blocks (see `needs.rs`);
+//! - the *reservations* of running operations.
+//!
+//! # Safety rule
+//!
+//! Each byte that the driver has promised is counted at least once at all times. An operation takes
+//! a [`Reservation`] before it allocates. It keeps the reservation until the kernel reports less
+//! free space, or until the pool's index includes the new need. A byte may briefly count twice, so
+//! an operation that does not fit waits for running operations before it fails.
+//!
+//! # Limits
 //!
 //! The ledger is in memory, so separate installations do not see each other's reservations. A pool
-//! that has been down since the driver started reserves nothing, so other pools can use up its space.
+//! that has been down since the driver started reserves nothing, so other pools can use up its
+//! space.
 
 pub(crate) mod needs;
 
@@ -24,74 +39,84 @@ use crate::host_mounts::PinnedPath;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
 use crate::os_util::mounts;
 
-/// Files cannot be larger on ext4. It is also the limit for thin volumes, for which `mkfs` would
-/// otherwise take any amount of time and memory.
+/// The maximum size of a file on ext4, in bytes.
+///
+/// This is also the maximum size of a thin volume, for which `mkfs` could otherwise take any amount
+/// of time and memory.
 pub(crate) const MAX_FILE_SIZE: u64 = (16 << 40) - 4096;
 
-/// How long an operation waits for running operations, which may need less than they have reserved.
+/// How long a new reservation waits for running operations to release their reserved space. Running
+/// operations may need less space than they have reserved.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The ledgers of all file systems that have a pool.
+/// The free-space ledgers of all filesystems that have a pool, one ledger for each filesystem.
 #[derive(Default)]
 pub(crate) struct Ledgers(Mutex<HashMap<SpaceOwner, Weak<Ledger>>>);
 
-/// The images of one pool.
+/// The interface through which a free-space ledger reads the sizes of one pool's images.
 pub(crate) trait LedgerAccount: Send + Sync {
-    /// From memory.
+    /// Returns the size and allocation of each image in the pool. The result must come from memory.
     fn footprints(&self) -> Vec<Footprint>;
 }
 
-/// The space of one pool's file system.
+/// A pool's handle for measuring and reserving the free space of its filesystem.
 pub(crate) struct PoolSpace {
     dir: PinnedPath,
     ledger: Arc<Ledger>,
-    /// Percentage that volumes leave free.
+    /// The percentage of the filesystem that volumes must leave free for the kubelet.
     keep_free: u8,
     fs_type: String,
 }
 
-/// The bytes of a file system.
+/// The size and free space of a filesystem, and the parts of the free space that new volumes must
+/// not use. All values are in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct FreeSpace {
-    /// As `df` shows it.
+    /// The size of the filesystem, as `df` shows it.
     pub(crate) size: u64,
-    /// As `df` shows it.
+    /// The available space of the filesystem, as `df` shows it.
     pub(crate) free: u64,
     /// The share that stays free for the kubelet.
     pub(crate) kept: u64,
-    /// What existing volumes may still need.
+    /// The space that existing thick volumes may still need for their holes and shared blocks.
     pub(crate) needed: u64,
-    /// What running operations have reserved.
+    /// The space that running operations have reserved.
     reserved: u64,
 }
 
-/// Space that no other operation gets until this is dropped.
+/// Disk space that is reserved for one running operation. Dropping the value releases the space.
 pub(crate) struct Reservation<'a> {
     space: &'a PoolSpace,
     bytes: u64,
+    /// The family of images whose blocks the new image will share, if the operation makes a
+    /// reflink.
     family: Option<u64>,
 }
 
-/// What has the free space: a file system, or the zpool of a ZFS dataset.
+/// The storage whose free space several pools share: a filesystem, or the zpool of a ZFS dataset.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum SpaceOwner {
     Device(u64),
     Zpool(String),
 }
 
+/// The accounting of one filesystem's free space, which all pools on that filesystem share.
 #[derive(Default)]
 struct Ledger {
     books: Mutex<LedgerState>,
+    /// The condition variable that wakes waiting operations when reserved space is released.
     released: Condvar,
     /// The last needs of the pools that are down. Their pods may still write.
     absent: Mutex<HashMap<String, u64>>,
 }
 
+/// The open pools and the current space reservations on one filesystem.
 #[derive(Default)]
 struct LedgerState {
     pools: Vec<Weak<dyn LedgerAccount>>,
     /// The family of each reflink copy that is being made.
     new_members: Vec<u64>,
+    /// The total number of bytes that running operations have reserved.
     reserved: u64,
 }
 
@@ -141,7 +166,8 @@ impl PoolSpace {
         self.ledger.absent.lock().insert(pool.to_owned(), needed);
     }
 
-    /// Reads no image.
+    /// Returns the current free space and reservations of the filesystem, without reading any
+    /// image.
     pub(crate) fn free_space(&self) -> Result<FreeSpace, Status> {
         self.free_space_with(&self.ledger.books.lock())
     }
@@ -151,12 +177,15 @@ impl PoolSpace {
         self.measure().map(|free_space| free_space.free.saturating_sub(free_space.kept))
     }
 
-    /// Fails with RESOURCE_EXHAUSTED if there is no space for so many more bytes.
+    /// Reserves disk space for an operation. Fails with RESOURCE_EXHAUSTED if too little is free.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<Reservation<'_>, Status> {
         self.reserve_in_family(bytes, None)
     }
 
-    /// Also reserves what the volumes of a family need once a new image shares their blocks.
+    /// Reserves disk space for a new image that will share blocks with a family of existing images.
+    ///
+    /// In addition to `bytes`, the reservation covers the space that the family's thick volumes
+    /// need as soon as their blocks are shared.
     pub(crate) fn reserve_in_family(
         &self,
         bytes: u64,
@@ -219,6 +248,7 @@ impl PoolSpace {
         Ok(FreeSpace { needed, reserved: books.reserved, ..self.measure()? })
     }
 
+    /// Returns the size and free space that the kernel reports, without any needs or reservations.
     fn measure(&self) -> Result<FreeSpace, Status> {
         let disk = fstatvfs(self.dir.dir()).at(self.dir.display_path())?;
         let kept = disk.f_blocks.saturating_mul(self.keep_free.into()).div_ceil(100);
@@ -254,12 +284,12 @@ impl PoolSpace {
 }
 
 impl FreeSpace {
-    /// The size of the largest new volume.
+    /// Returns the size of the largest new volume that fits, or 0 if not even the smallest fits.
     pub(crate) fn capacity(&self) -> u64 {
         Some(self.available() / SIZE_UNIT * SIZE_UNIT).filter(|size| *size >= MIN_SIZE).unwrap_or(0)
     }
 
-    /// Bytes for new volumes.
+    /// Returns the number of free bytes that new volumes may use.
     fn available(&self) -> u64 {
         self.free.saturating_sub(self.taken())
     }
@@ -285,7 +315,9 @@ impl FreeSpace {
 }
 
 impl Reservation<'_> {
-    /// Raises the reservation to at least so many bytes. It does not wait, since a pod may be frozen.
+    /// Increases the reservation to at least `bytes`, or fails with RESOURCE_EXHAUSTED.
+    ///
+    /// The function does not wait for other operations, because a pod's filesystem may be frozen.
     pub(crate) fn raise_to(&mut self, bytes: u64) -> Result<(), Status> {
         let more = bytes.saturating_sub(self.bytes);
         if more > 0 {
@@ -300,7 +332,7 @@ impl Reservation<'_> {
         Ok(())
     }
 
-    /// Whether the free space still covers this reservation and the needs of all volumes.
+    /// Returns whether the free space still covers all reservations and the needs of all volumes.
     pub(crate) fn is_covered(&self) -> Result<bool, Status> {
         self.space.settle();
         self.space.free_space().map(|free_space| free_space.taken() <= free_space.free)
@@ -313,6 +345,7 @@ impl Reservation<'_> {
         }
     }
 
+    /// Returns reserved bytes to the ledger, and wakes the operations that wait for space.
     fn release(&mut self, bytes: u64) {
         self.bytes -= bytes;
         self.space.ledger.books.lock().reserved -= bytes;
@@ -334,6 +367,8 @@ impl Drop for Reservation<'_> {
 }
 
 impl LedgerState {
+    /// Returns the size and allocation of all images on the filesystem, with an empty placeholder
+    /// for each reflink copy that is in progress.
     fn footprints(&self) -> Vec<Footprint> {
         let existing =
             self.pools.iter().filter_map(Weak::upgrade).flat_map(|pool| pool.footprints());
@@ -360,6 +395,7 @@ impl SpaceOwner {
     }
 }
 
+/// Returns whether a type of filesystem may support reflinks. An unknown type counts as "yes".
 pub(crate) fn may_have_reflinks(fs_type: &str) -> bool {
     !matches!(fs_type, "ext4" | "tmpfs")
 }

@@ -1,4 +1,4 @@
-//! The start: the driver waits for its disks, and for an earlier driver to let go of `--data-dir`.
+//! Waits at startup until the pools are open, and until an earlier driver releases `--data-dir`.
 
 use std::fs;
 use std::io;
@@ -16,7 +16,8 @@ use crate::os_util::replace_file;
 use crate::pool::PoolState;
 use crate::pool_set::PoolSet;
 
-/// After this time, the driver starts without the pools that are not open yet.
+/// How long the driver waits for its pools at startup. After this time, the driver starts without
+/// the pools that are not open yet.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the pools are open, as far as they can be. While another driver has the default pool,
@@ -56,8 +57,10 @@ pub(crate) async fn wait(pools: &PoolSet, name: &str, options: &Options) -> anyh
     Ok(true)
 }
 
-/// The provisioner keeps its files on the kubelet's disk, so that no pool depends on another pool.
-/// Earlier versions have kept them in the default pool, unless there were more pools.
+/// Moves the provisioner's state files from the default pool to the directory of the socket.
+///
+/// The socket is on the kubelet's disk, so no pool then depends on another pool. Earlier versions
+/// kept the files in the default pool if the node had no other pools.
 pub(crate) fn move_provisioner_state(pools: &PoolSet, socket_dir: &Path) {
     let Ok(store) = pools.default_pool().writable() else { return };
     let from = store.dir.join(PROVISIONER_STATE_DIR);
@@ -68,6 +71,7 @@ pub(crate) fn move_provisioner_state(pools: &PoolSet, socket_dir: &Path) {
     }
 }
 
+/// Moves all files from one directory to another directory, which may be on another filesystem.
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     let identity = |dir: &Path| fs::metadata(dir).ok().map(|dir| (dir.dev(), dir.ino()));
     if identity(from) == identity(to) {
@@ -103,7 +107,7 @@ async fn answer_health_checks(
     plugin.readiness().set("volumes", Readiness::waiting("another driver uses the data directory"));
     let mut waiting = pin!(waiting);
     match plugin.run_until(options.clone(), &mut waiting).await {
-        // The other driver has the socket too, and responds there.
+        // The other driver also has the socket, so the agent can call Probe on that driver.
         Err(Error::Bind(_)) => {
             Agent::bind(options.endpoint, options.agent).await?.run_until(waiting).await
         }

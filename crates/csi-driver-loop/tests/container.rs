@@ -1,10 +1,13 @@
-//! The driver as the chart starts it: with its own mounts and a read-only root. The test is the kubelet.
+//! Tests the driver as the chart starts it, with its own mount namespace and a read-only root
+//! filesystem. The test process acts as the kubelet.
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use super::*;
 
+/// The `unshare` flags for a container that shares the host's PID namespace.
 const WITH_HOST_PID: &str = "--mount";
+/// The `unshare` flags for a container that has its own PID namespace.
 const WITHOUT_HOST_PID: &str = "--mount --pid --fork --mount-proc";
 
 /// A node whose directory `kubelet` is shared with the container. The script runs before the driver.
@@ -34,20 +37,20 @@ fn flags(path: &str) -> StatVfsMountFlags {
 async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
     for namespaces in [WITH_HOST_PID, WITHOUT_HOST_PID] {
         let mut node = start(namespaces, "true").await;
-        // `mount` wants to note the last two in /run.
+        // `mount` tries to record the last two options in /run, which is read-only.
         let capability = || mount_capability_with_options("", "nosuid,_netdev,x-backup=daily");
         let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
         let [writer, reader] = ["kubelet/writer", "kubelet/reader"].map(|pod| node.path(pod));
         node.stage(&volume, capability()).await.unwrap();
         node.publish(&volume, capability(), &reader, true).await.unwrap();
-        // The PersistentVolume was edited while it is staged.
+        // The second pod has other options, as if the PV was edited while the volume is staged.
         node.publish(&volume, mount_capability_with_options("", "noexec"), &writer, false)
             .await
             .unwrap();
         assert_eq!(flags(&reader), StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID);
         assert_eq!(flags(&writer), StatVfsMountFlags::NOEXEC | StatVfsMountFlags::NOSUID);
 
-        // What an earlier version has left on the host
+        // An earlier driver version has left the read-only mount writable on the host.
         run("mount", &["-o", "remount,bind,rw", &reader]);
         node.kill();
         node.restart();
@@ -73,12 +76,12 @@ async fn publish_fails_if_the_mount_does_not_propagate_to_the_host() {
         let error = node.publish(&volume, mount_capability(""), &target, false).await.unwrap_err();
         assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
         assert!(error.message().contains("mountPropagation: Bidirectional"), "{error}");
-        // Fails if the target is still mounted.
+        // Unstaging would fail if the target were still mounted.
         node.unstage(&volume).await.unwrap();
     }
 }
 
-/// `strace` removes the system calls that csi-node uses and Linux 4.19 does not have.
+/// Simulates Linux 4.19 with `strace`, which fails the newer system calls that csi-node uses.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn on_an_old_kernel_each_unsupported_check_is_logged_once() {
@@ -99,7 +102,8 @@ async fn on_an_old_kernel_each_unsupported_check_is_logged_once() {
     }
 }
 
-/// A hostPath above the kubelet's directory brings them when the driver restarts.
+/// Tests a restarted driver whose container has extra copies of the volume mounts. A hostPath
+/// volume above the kubelet's directory creates such copies.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn duplicate_mounts_in_the_container_do_not_block_unstaging_or_deletion() {
@@ -124,7 +128,7 @@ async fn duplicate_mounts_in_the_container_do_not_block_unstaging_or_deletion() 
             node.unstage(&volume).await.unwrap();
             assert!(!Path::new(&target).exists());
         }
-        // Fails while any copy has the device.
+        // The deletion would fail while any copy of a mount still used the loop device.
         node.delete(&volume).await.unwrap();
     }
 }

@@ -1,4 +1,5 @@
-//! Volumes and snapshots as files. These tests need no root.
+//! Tests the Controller service, which creates volumes and snapshots as files. These tests do not
+//! need root.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -21,6 +22,8 @@ async fn creating_a_filesystem_volume_is_idempotent_and_preallocates_its_space()
     assert_created_once_and_preallocated(mount_capability("")).await;
 }
 
+/// Asserts that CreateVolume and DeleteVolume are idempotent, and that only a thick volume
+/// allocates its disk space at creation.
 async fn assert_created_once_and_preallocated(capability: VolumeCapability) {
     let mut node = TestNode::start().await;
     let wanted = || create_request("pvc-1", 32 * MIB, capability.clone());
@@ -162,7 +165,7 @@ async fn maximum_volume_size_exceeds_the_free_space_only_for_thin_volumes() {
         let wanted = GetCapacityRequest { parameters, ..Default::default() };
         let capacity = node.controller.get_capacity(wanted).await.unwrap().into_inner();
         let largest = capacity.maximum_volume_size.unwrap();
-        // The scheduler compares claims with it.
+        // The scheduler compares the size of a PVC with the maximum volume size.
         assert_eq!(largest > capacity.available_capacity, thin, "{capacity:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The driver is killed at any moment, and nothing is lost or left behind.
+//! Tests that killing the driver at a random moment loses no data and leaves nothing behind.
 
 use std::io::Write;
 
@@ -34,14 +34,15 @@ macro_rules! repeat {
     }};
 }
 
-/// `CRASHES=1000` runs more rounds than the usual 50.
+/// Runs the whole life of a volume 50 times, and kills the driver at a random time in each round.
+/// The environment variable `CRASHES` sets another number of rounds.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_file() {
     let rounds = env::var("CRASHES").map_or(50, |rounds| rounds.parse().unwrap());
     let mut node = TestNode::start().await;
     let target = node.path("target");
-    // Adapts to the machine, so that every step is hit.
+    // The duration of a round adapts to the machine, so that the kills hit every step.
     let mut duration = Duration::from_millis(300);
     for round in 0..rounds {
         let start = Instant::now();
@@ -56,7 +57,7 @@ async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_fil
         file.sync_all().unwrap();
         drop(file);
         let snapshot = repeat!(node, killed_at, node.snapshot(&volume, "snapshot"));
-        // Hangs if the file system is still frozen.
+        // This write hangs if the filesystem is still frozen.
         fs::write(format!("{target}/other"), "text").unwrap();
         repeat!(node, killed_at, node.delete_snapshot(&snapshot));
         repeat!(node, killed_at, node.unpublish(&volume, &target));

@@ -1,11 +1,13 @@
-//! What the driver makes of the files that it finds.
+//! Tests how the driver starts on a data directory that has old or damaged files, or that another
+//! driver is using.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use super::*;
 
-/// Fills the directory with volumes and snapshots that the first version (c74a3ae) has stored.
+/// Starts a driver on a data directory with the volumes and snapshots that the first driver version
+/// (commit c74a3ae) has stored.
 async fn start_with_format_1() -> TestNode {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = folder.path().join("data");
@@ -83,7 +85,7 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
     fs::remove_file(file("no-json.json")).unwrap();
     fs::remove_file(file("no-img.img")).unwrap();
     fs::write(file("empty-json.json"), "").unwrap();
-    // As calls leave it that end in the middle.
+    // Interrupted calls leave these temporary files.
     fs::rename(file("finished.json"), file(".finished.json.new")).unwrap();
     fs::write(file(".unfinished.img.new"), "part").unwrap();
     fs::write(file(".unfinished.json.new"), "{}").unwrap();
@@ -117,7 +119,7 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
         assert!(log.contains(name), "{name}: {log}");
     }
 
-    // Its data would be lost.
+    // Creating the volume again would overwrite the data in its image file.
     let error = node.create(create_request("no-json", MIB, block_capability())).await.unwrap_err();
     assert!(error.message().contains("no-json.json is missing"), "{error}");
     for name in ["no-json", "no-img", "empty-json"] {
@@ -125,7 +127,7 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
         node.delete(&volume).await.unwrap();
     }
     assert_eq!(node.files().len(), expected.len() - 4);
-    // This is enough to repair a volume by hand.
+    // This minimal metadata file is enough to repair a volume by hand.
     fs::write(node.data_dir.join("volumes/whole.json"), "{\"fs\": null}\n").unwrap();
     assert_eq!(ids(&mut node).await, ["node-1/finished", "node-1/whole"]);
 }
@@ -169,7 +171,8 @@ async fn a_second_driver_takes_over_the_socket_and_keeps_its_http_port_when_the_
     TcpStream::connect(&port).unwrap();
 }
 
-/// One call of `losetup` for each would take more than ten seconds.
+/// Checks that startup stays fast. One `losetup` process for each volume would take more than ten
+/// seconds.
 #[tokio::test]
 async fn starting_with_1000_volumes_never_runs_losetup() {
     let mut node = TestNode::start().await;

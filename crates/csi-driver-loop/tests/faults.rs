@@ -1,10 +1,11 @@
-//! What breaks on real nodes. Pods can always end, and start again with their data.
+//! Tests failures that occur on real nodes. After each failure, pods can terminate, and can start
+//! again with their data.
 
 use std::io::{Seek, SeekFrom};
 
 use super::*;
 
-/// Writes a file into a new volume, and unmounts it.
+/// Creates a volume, writes the text "text" to a file in the volume, and unstages the volume.
 async fn create_with_file(node: &mut TestNode, name: &str, fs_type: &str) -> Volume {
     let volume =
         node.create(create_request(name, 300 * MIB, mount_capability(fs_type))).await.unwrap();
@@ -53,7 +54,7 @@ async fn a_volume_can_still_be_staged_after_its_filesystem_fails_to_grow() {
     node.stage(&volume, mount_capability("")).await.unwrap();
     node.replace_tool("resize2fs", "echo Permission denied to resize filesystem >&2; exit 1");
     let staged = node.staging_path(&volume);
-    // The kubelet mounts on after this code alone.
+    // The kubelet continues to mount a volume only if its expansion fails with this code.
     for size in [400 * MIB, 1 << 60] {
         assert_eq!(code(node.expand(&volume, &staged, size).await), Code::FailedPrecondition);
     }
@@ -77,7 +78,7 @@ async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
     let refuse = "test $1 = -f || { echo Permission denied to resize filesystem >&2; exit 1; }";
     let resize = format!("{} \"$@\"", real.trim());
 
-    // It writes blocks with pwrite64, and the superblock in several parts with write.
+    // resize2fs writes blocks with pwrite64, and the superblock in several parts with write.
     for (call, step) in [("pwrite64", 3), ("write", 1)] {
         for number in (1..).step_by(step) {
             let wanted = CreateVolumeRequest {
@@ -97,7 +98,7 @@ async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
                 node.restart();
                 node.wait_until_ready().await;
                 if number == 1 {
-                    // With -y, it would overwrite that block.
+                    // This e2fsck reports a read error. With -y, it would overwrite that block.
                     node.replace_tool(
                         "e2fsck",
                         "test $2 = -n && echo Error reading block 7; exit 4",
@@ -150,14 +151,14 @@ async fn staging_repairs_minor_filesystem_damage_and_returns_data_loss_for_sever
 #[ignore = "needs root"]
 async fn a_filesystem_that_a_user_made_on_a_raw_volume_can_be_restored_and_mounted() {
     let mut node = TestNode::start().await;
-    // 512-byte sectors, and blocks of 1024 bytes
+    // These filesystems have sectors of 512 bytes or blocks of 1024 bytes.
     for (name, fs_type) in [("xfs", "xfs"), ("ext4", "ext4"), ("other", "xfs")] {
         let volume =
             node.create(create_request(name, 300 * MIB, block_capability())).await.unwrap();
         let image = node.data_dir.join(format!("volumes/{name}.img"));
         run(&format!("mkfs.{fs_type}"), &["-q", path(&image)]);
         let snapshot = node.snapshot(&volume, name).await.unwrap();
-        // The class may name another type than the one that is there.
+        // The StorageClass may name another filesystem than the volume contains.
         let capability = || mount_capability(if name == "other" { "ext4" } else { fs_type });
         let wanted = CreateVolumeRequest {
             volume_content_source: from_snapshot(&snapshot),
@@ -211,7 +212,7 @@ async fn a_thick_volume_on_a_full_btrfs_disk_can_be_overwritten() {
     write(1);
     let other = node.data_dir.join("other");
     let mut other = File::create(other).unwrap();
-    // That is faster than writing all of it.
+    // Allocating fills the disk faster than writing.
     for size in (0..64).map(|step| step << 24) {
         let _ = rustix::fs::fallocate(&other, rustix::fs::FallocateFlags::empty(), size, 1 << 24);
     }
@@ -247,7 +248,7 @@ async fn a_pod_gets_its_own_volume_even_if_another_filesystem_is_mounted_at_its_
     assert_eq!(fs::read_to_string(format!("{target}/file")).unwrap(), "text");
 }
 
-/// As the block mover of Velero does.
+/// Fills a raw block volume and then mounts it as a filesystem, as Velero's block mover does.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_raw_block_volume_can_be_staged_as_a_filesystem_after_its_user_formats_it() {
@@ -269,7 +270,7 @@ async fn a_raw_block_volume_can_be_staged_as_a_filesystem_after_its_user_formats
     node.stage(&copy, mount_capability("")).await.unwrap();
     assert_eq!(read(&node, &copy), "text");
 
-    // Only what was a raw volume can become one.
+    // Only a volume that was created as a raw block volume can be staged as a raw block volume.
     for (volume, expected) in [(volume, Code::Ok), (copy, Code::FailedPrecondition)] {
         node.unstage(&volume).await.unwrap();
         assert_eq!(code(node.stage(&volume, block_capability()).await), expected);

@@ -1,4 +1,4 @@
-//! The driver thaws what it has frozen, and nothing else.
+//! Tests that the driver thaws each filesystem that it has frozen, and no other filesystem.
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -19,11 +19,12 @@ async fn staged(node: &mut TestNode, fs_type: &str) -> (Volume, String) {
     (volume, path)
 }
 
-/// Returns whether it was frozen.
+/// Thaws the filesystem at a path, and returns whether that filesystem was frozen.
 fn thaw(path: &str) -> bool {
     Command::new("fsfreeze").args(["--unfreeze", path]).output().unwrap().status.success()
 }
 
+/// Waits until a restarted driver has cleaned up all interrupted freezes in the default pool.
 fn wait_for_recovery(node: &TestNode) {
     let notes = node.data_dir.join("freezes");
     wait_for("the driver recovers", || notes.read_dir().unwrap().next().is_none());
@@ -67,7 +68,7 @@ async fn after_a_crash_during_a_snapshot_the_driver_thaws_only_its_own_freeze() 
     ];
     for fs_type in ["ext4", "xfs"] {
         let (volume, path) = staged(&mut node, fs_type).await;
-        // From now on it is idle, and an XFS writes nothing when it is frozen.
+        // After one freeze, the filesystem is idle. An idle XFS writes nothing when it is frozen.
         run("fsfreeze", &["--freeze", &path]);
         assert!(thaw(&path));
         for (script, has_hooks) in &steps {
@@ -120,7 +121,7 @@ async fn a_snapshot_is_aborted_if_its_volume_is_written_during_the_copy() {
     node.stage(&volume, mount_capability("")).await.unwrap();
     let file = File::create(format!("{}/file", node.staging_path(&volume))).unwrap();
     file.write_all_at(&vec![1; 64 << 20], 0).and_then(|()| file.sync_all()).unwrap();
-    // As if a hook thawed it at once
+    // The freeze has no effect, as if a backup hook thawed the filesystem at once.
     node.replace_tool("fsfreeze", "true");
     let is_done = Arc::new(AtomicBool::new(false));
     let writer = thread::spawn({
@@ -135,7 +136,7 @@ async fn a_snapshot_is_aborted_if_its_volume_is_written_during_the_copy() {
     let error = loop {
         assert!(start.elapsed() < TIMEOUT, "no copy fails");
         match node.snapshot(&volume, "snapshot").await {
-            // The writer may not have run.
+            // The writer thread may not have run during the copy.
             Ok(snapshot) => node.delete_snapshot(&snapshot).await.unwrap(),
             Err(error) => break error,
         }
@@ -159,7 +160,8 @@ async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
     assert!(!thaw(&staging_path));
 }
 
-/// A frozen ext4 goes on with its discards.
+/// Checks that discards do not count as writes during a copy. An ext4 continues to send discards
+/// while it is frozen.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_were_deleted() {

@@ -1,4 +1,5 @@
-//! Growing a mounted ext4, which root may not do everywhere. `interop/kernels` runs these.
+//! Tests the online expansion of ext4, which even root may not do on every machine.
+//! `interop/kernels` runs these tests in a virtual machine.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -30,6 +31,8 @@ async fn grow(node: &mut TestNode, volume: &Volume, size: i64) {
     assert_size_and_data(node, volume, size);
 }
 
+/// Asserts that the filesystem of a staged volume has about `size` bytes, and still has its test
+/// file.
 fn assert_size_and_data(node: &TestNode, volume: &Volume, size: i64) {
     let staged = node.staging_path(volume);
     let usage = rustix::fs::statvfs(&staged).unwrap();
@@ -54,7 +57,7 @@ async fn a_mounted_ext4_grows_to_many_times_its_size() {
 async fn a_thick_volume_has_no_holes_after_an_online_expansion() {
     let (mut node, volume) = start(false).await;
     grow(&mut node, &volume, GIB).await;
-    // This thread of the kernel zeroes the new inode tables, for which a loop device can make holes.
+    // This kernel thread zeroes the new inode tables. A loop device can punch holes to do that.
     let is_zeroing = || {
         let processes = fs::read_dir("/proc").unwrap().flatten();
         let mut names = processes.flat_map(|process| fs::read(process.path().join("comm")));
@@ -83,7 +86,8 @@ async fn restoring_an_ext4_into_a_larger_volume_grows_the_filesystem() {
     assert_size_and_data(&node, &restored, 300 * MIB);
 }
 
-/// The kernel does not grow an ext4 that has errors.
+/// Checks that staging repairs an ext4 with errors, because the kernel refuses to grow such a
+/// filesystem.
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn an_ext4_with_an_error_is_repaired_and_can_then_grow() {

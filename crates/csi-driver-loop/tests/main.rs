@@ -1,4 +1,5 @@
-//! The driver as a process, called as Kubernetes calls it.
+//! Starts the driver as a process, and calls it as Kubernetes does. This file has the shared
+//! helpers.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 #![allow(clippy::disallowed_methods, reason = "the tests look for files only on working disks")]
@@ -39,10 +40,13 @@ use rustix::process::{
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
+/// How long a test waits for the driver before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MIB: i64 = 1 << 20;
 
-/// A node with the driver. At the end, nothing of it is left on the machine.
+/// A running driver in a temporary directory, with clients for its CSI services.
+///
+/// Dropping the value kills the driver, and removes its mounts, loop devices and files.
 struct TestNode {
     folder: TempDir,
     data_dir: PathBuf,
@@ -52,20 +56,22 @@ struct TestNode {
 }
 
 impl TestNode {
+    /// Starts a driver whose default pool is a new directory, and waits until the driver is ready.
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path().join("data");
         Self::start_in(folder, data_dir).await
     }
 
-    /// A node whose disk is a new file system of this type and size.
+    /// Starts a driver whose default pool is a new filesystem with the given type and size.
     async fn with_disk(fs_type: &str, size: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (image, disk) = (folder.path().join("disk.img"), folder.path().join("disk"));
         fs::create_dir(&disk).unwrap();
         run("truncate", &["--size", size, path(&image)]);
         run(&format!("mkfs.{fs_type}"), &["-q", path(&image)]);
-        // The driver of another test may just be replacing the free loop device.
+        // The mount is retried, because another test's driver may be replacing the free loop
+        // device.
         let mut mount = Command::new("mount");
         mount.args(["-o", "loop"]).args([&image, &disk]);
         wait_for("the disk is mounted", || mount.status().unwrap().success());
@@ -100,7 +106,8 @@ impl TestNode {
         }
     }
 
-    /// Ends the driver as a container ends: killed with every tool that it runs, and waited for.
+    /// Kills the driver and all its child processes, as when its container stops, and waits until
+    /// they have exited.
     fn kill(&mut self) {
         let group = Pid::from_child(&self.driver);
         let _ = kill_process_group(group, Signal::KILL);
@@ -108,6 +115,7 @@ impl TestNode {
         while waitpgid(group, WaitOptions::empty()).is_ok() {}
     }
 
+    /// Starts a new driver process on the same directories. The old process must have exited.
     fn restart(&mut self) {
         self.restart_with(&[]);
     }
@@ -116,7 +124,7 @@ impl TestNode {
         self.driver = spawn(&self.endpoint(), &self.data_dir, options);
     }
 
-    /// Lets the driver find this shell script in place of a tool.
+    /// Makes the driver run a shell script instead of the program `name`, such as `mount`.
     fn replace_tool(&self, name: &str, script: &str) {
         let folder = self.folder.path().join("bin");
         fs::create_dir_all(&folder).unwrap();
@@ -125,26 +133,31 @@ impl TestNode {
         fs::set_permissions(&tool, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
+    /// Makes the driver run the real program `name` again instead of a replacement script.
     fn restore_tool(&self, name: &str) {
         fs::remove_file(self.folder.path().join("bin").join(name)).unwrap();
     }
 
+    /// Returns everything that the driver has logged, across all restarts.
     fn log(&self) -> String {
         fs::read_to_string(self.path("csi.log")).unwrap()
     }
 
+    /// Returns the absolute path of a file in the test's temporary directory.
     fn path(&self, name: &str) -> String {
         path(&self.folder.path().join(name)).to_owned()
     }
 
-    /// Names of the files of all volumes and snapshots.
+    /// Returns the names of all files in the default pool's `volumes` and `snapshots` directories.
     fn files(&self) -> Vec<String> {
         let folders = ["volumes", "snapshots"].map(|name| self.data_dir.join(name));
         let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap());
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
     }
 
-    /// Loop devices that show our images. It runs no tool, so that any user can clean up.
+    /// Returns the loop devices that are attached to files in the test's temporary directory.
+    ///
+    /// The function reads sysfs instead of running `losetup`, so that cleanup works for any user.
     fn devices(&self) -> Vec<String> {
         let is_ours = |device: &fs::DirEntry| {
             fs::read_to_string(device.path().join("loop/backing_file"))
@@ -154,16 +167,19 @@ impl TestNode {
         devices.map(|device| format!("/dev/{}", device.file_name().display())).collect()
     }
 
+    /// Returns the path of the image file of a volume in the default pool.
     fn image(&self, volume: &Volume) -> PathBuf {
         self.data_dir.join(format!("volumes/{}.img", volume.volume_id.replace("node-1/", "")))
     }
 
+    /// Returns the path of the loop device that a volume is attached to.
     fn device(&self, volume: &Volume) -> String {
         run("losetup", &["--noheadings", "-O", "NAME", "-j", path(&self.image(volume))])
             .trim()
             .into()
     }
 
+    /// Returns all mount points in the test's temporary directory.
     fn mounts(&self) -> Vec<String> {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let points = mounts.lines().map(|mount| mount.split(' ').nth(4).unwrap());
@@ -208,7 +224,7 @@ impl TestNode {
         self.node.node_stage_volume(request).await.map(drop)
     }
 
-    /// Publishes a staged volume at a path.
+    /// Calls NodePublishVolume to mount a staged volume at the path `target`.
     async fn publish(
         &mut self,
         volume: &Volume,
@@ -266,7 +282,8 @@ impl Drop for TestNode {
             );
         }
         self.kill();
-        // After a lazy unmount, a device no longer shows the folder in the path of its image.
+        // The devices are detached before the unmounts. After a lazy unmount, a device no longer
+        // shows the temporary directory in the path of its image.
         for device in self.devices() {
             // The kernel detaches temporary ones itself, and gives their number to another test at once.
             let is_temporary = device.replace("/dev", "/sys/block") + "/loop/autoclear";
@@ -275,7 +292,7 @@ impl Drop for TestNode {
             }
         }
         for point in self.mounts().iter().rev() {
-            // A frozen file system would keep its device.
+            // A frozen filesystem would keep its loop device attached.
             let _ = Command::new("fsfreeze").args(["--unfreeze", point]).output();
             let _ = unmount(&**point, UnmountFlags::DETACH);
         }
@@ -285,7 +302,7 @@ impl Drop for TestNode {
 /// Starts the driver. It adds its log to a file next to the socket, and runs in the script `container`
 /// there, if that exists.
 fn spawn(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child {
-    // What the driver leaves behind when it is killed becomes our child.
+    // The child processes of a killed driver become children of the test, which can wait for them.
     set_child_subreaper(Some(getpid())).unwrap();
     let folder = endpoint.path().parent().unwrap();
     let log = File::options().create(true).append(true).open(endpoint.path().with_extension("log"));
@@ -306,6 +323,7 @@ fn spawn(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child {
         .unwrap()
 }
 
+/// Runs a program, asserts that it succeeds, and returns its standard output.
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {output:?}");
@@ -324,6 +342,7 @@ fn path(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
+/// Returns a ReadWriteOnce volume capability with the given access type.
 fn capability_with(access_type: AccessType) -> VolumeCapability {
     let access_mode = Some(AccessMode { mode: Mode::SingleNodeWriter.into() });
     VolumeCapability { access_type: Some(access_type), access_mode }
@@ -354,12 +373,14 @@ fn create_request(name: &str, size: i64, capability: VolumeCapability) -> Create
     }
 }
 
+/// Returns the content source for a CreateVolume request that restores a snapshot.
 fn from_snapshot(snapshot: &Snapshot) -> Option<VolumeContentSource> {
     let snapshot_id = snapshot.snapshot_id.clone();
     let source = volume_content_source::SnapshotSource { snapshot_id };
     Some(VolumeContentSource { r#type: Some(volume_content_source::Type::Snapshot(source)) })
 }
 
+/// Returns the content source for a CreateVolume request that clones a volume.
 fn from_volume(volume_id: &str) -> Option<VolumeContentSource> {
     let source = volume_content_source::VolumeSource { volume_id: volume_id.into() };
     Some(VolumeContentSource { r#type: Some(volume_content_source::Type::Volume(source)) })

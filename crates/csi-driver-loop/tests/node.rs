@@ -1,4 +1,4 @@
-//! Volumes that are mounted.
+//! Tests the Node service, which stages, publishes and expands volumes.
 
 use std::os::unix::fs::FileTypeExt;
 
@@ -6,6 +6,7 @@ use super::*;
 
 const GIB: i64 = 1 << 30;
 
+/// Returns the byte usage that NodeGetVolumeStats reports for a volume.
 async fn usage(node: &mut TestNode, volume: &Volume, path: &str) -> VolumeUsage {
     let request = NodeGetVolumeStatsRequest {
         volume_id: volume.volume_id.clone(),
@@ -104,7 +105,8 @@ async fn a_raw_block_volume_is_published_as_a_block_device_and_can_be_expanded()
     assert!(node.devices().is_empty());
 }
 
-/// With XFS, because resizing a mounted ext4 takes CAP_SYS_RESOURCE, which root may lack.
+/// Expands, snapshots and restores an XFS volume while it is mounted. The volume is not ext4,
+/// because resizing a mounted ext4 needs CAP_SYS_RESOURCE, which root may lack.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_mounted_volume_can_be_expanded_and_snapshotted() {
@@ -119,7 +121,8 @@ async fn a_mounted_volume_can_be_expanded_and_snapshotted() {
         assert!(usage(&mut node, &volume, &target).await.total > 400 * MIB);
 
         let before = capacity(&mut node).await;
-        // Not synced: the driver has to take care of that.
+        // The test does not sync these writes, because the driver has to flush them for the
+        // snapshot.
         fs::write(format!("{target}/large"), vec![1; 32 << 20]).unwrap();
         fs::write(format!("{target}/file"), "text").unwrap();
         let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
@@ -154,7 +157,7 @@ async fn creating_a_volume_that_does_not_fit_fails_and_leaves_no_files() {
     assert_eq!(node.files().len(), 2);
 }
 
-/// Without reflinks, each copy freezes the file system for a moment.
+/// Clones a mounted volume eight times at once. Each clone freezes the filesystem for a moment.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn concurrent_clones_of_a_mounted_volume_succeed_and_leave_it_thawed() {
@@ -179,7 +182,7 @@ async fn concurrent_clones_of_a_mounted_volume_succeed_and_leave_it_thawed() {
         let file = format!("{}/file", node.staging_path(&copy));
         assert_eq!(fs::read_to_string(file).unwrap(), "text");
     }
-    // Hangs if the file system is still frozen.
+    // This write hangs if the filesystem is still frozen.
     fs::write(&file, "changed").unwrap();
 }
 
@@ -231,7 +234,8 @@ async fn concurrent_unpublish_calls_for_one_volume_all_succeed() {
     assert_eq!(calls.join_all().await, [Code::Ok; 30]);
 }
 
-/// The mount table and the list of loop devices grow with each volume of the node.
+/// Checks that the calls for one pod do not get slower with the number of volumes on the node. The
+/// mount table and the list of loop devices grow with each volume.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn publish_stats_and_unpublish_read_neither_the_mount_table_nor_the_device_list() {

@@ -1,18 +1,20 @@
-//! Several pools, and what operators see of them.
+//! Tests nodes with several pools: missing and copied disks, the operator's commands, and the
+//! metrics.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use super::*;
 
-/// A node whose pools are directories in its folder, and that serves metrics.
+/// A running driver that serves metrics, and whose pools are in the test's temporary directory.
 struct MultiPoolNode {
     node: TestNode,
     address: String,
 }
 
 impl MultiPoolNode {
-    /// Runs a script in the folder, and starts with these pools as `NAME=DIR`.
+    /// Runs a shell script in the temporary directory, and then starts a driver with the given
+    /// pools. Each pool has the form `NAME=DIR`, with a path relative to the temporary directory.
     async fn start(script: &str, pools: &[&str]) -> Self {
         let mut pools_node = Self { node: TestNode::start().await, address: String::new() };
         pools_node.sh(script);
@@ -20,6 +22,7 @@ impl MultiPoolNode {
         pools_node
     }
 
+    /// Kills the driver, and starts a new driver with the given pools, each as `NAME=DIR`.
     async fn restart(&mut self, pools: &[&str]) {
         self.node.kill();
         self.address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
@@ -30,6 +33,7 @@ impl MultiPoolNode {
         self.node.wait_until_ready().await;
     }
 
+    /// Runs a shell script in the test's temporary directory, and returns its output.
     fn sh(&self, script: &str) -> String {
         run("sh", &["-ec", &format!("cd {}; {script}", path(self.node.folder.path()))])
     }
@@ -40,10 +44,12 @@ impl MultiPoolNode {
         run(env!("CARGO_BIN_EXE_csi-driver-loop"), &arguments)
     }
 
+    /// Creates a raw block volume of 1 MiB in a pool.
     async fn create(&mut self, name: &str, pool: &str) -> Result<Volume, Status> {
         self.node.create(in_pool(pool, create_request(name, MIB, block_capability()))).await
     }
 
+    /// Returns the driver's HTTP response for `/metrics`.
     fn metrics(&self) -> String {
         let mut stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -68,7 +74,8 @@ impl MultiPoolNode {
         bytes("promised") - bytes("allocated")
     }
 
-    /// Waits until metrics, Probe and health agree on the state of `fast`. Returns the reason.
+    /// Waits until the metrics, Probe and NodeGetStorageHealth all report the given state for the
+    /// pool `fast`. Returns the reported fault message.
     async fn wait_for_fast_state(&mut self, state: &str) -> String {
         let line = format!("csi_loop_pool_state{{pool=\"fast\",state=\"{state}\"}} 1");
         let (client, start) = (Client::new(self.node.endpoint(), TIMEOUT), Instant::now());
@@ -94,7 +101,7 @@ impl MultiPoolNode {
         self.node.controller.get_capacity(request).await.unwrap().into_inner().available_capacity
     }
 
-    /// The default pool works whatever has happened to the other.
+    /// Asserts that the pool `fast` accepts no new volumes, while the default pool still works.
     async fn assert_only_fast_has_stopped(&mut self) {
         assert_eq!(self.capacity("fast").await, 0);
         assert_eq!(code(self.create("refused", "fast").await), Code::ResourceExhausted);
@@ -105,6 +112,8 @@ impl MultiPoolNode {
         }
     }
 
+    /// Asserts that deleting a volume fails with UNAVAILABLE and a message that contains `reason`,
+    /// and that ListVolumes fails too.
     async fn assert_not_deleted(&mut self, volume: &Volume, reason: &str) {
         let error = self.node.delete(volume).await.unwrap_err();
         assert!(error.code() == Code::Unavailable && error.message().contains(reason), "{error}");
@@ -113,13 +122,15 @@ impl MultiPoolNode {
     }
 }
 
+/// Adds the StorageClass parameter `pool` to a CreateVolume request.
 fn in_pool(pool: &str, mut request: CreateVolumeRequest) -> CreateVolumeRequest {
     request.parameters.insert("pool".into(), pool.into());
     request
 }
 
 const TWO_POOLS: [&str; 2] = ["fast=a", "slow=b"];
-/// The driver of another test may just be replacing the free loop device.
+/// A shell script that mounts a new XFS filesystem at the directory `a`. The script retries,
+/// because another test's driver may be replacing the free loop device.
 const MOUNT_XFS_AT_A: &str = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
                         for try in 1 2 3; do mount -o loop disk a && break; done";
 const CREATE_POOL_DIRS: &str = "mkdir -p a/volumes b/volumes";
@@ -129,7 +140,7 @@ async fn volumes_clones_and_restores_are_created_in_the_pool_of_their_storage_cl
     let mut pools = MultiPoolNode::start("mkdir -p a/volumes b", &TWO_POOLS).await;
     let fast = pools.create("one", "fast").await.unwrap();
     assert_eq!(fast.volume_id, format!("node-1/{}/one", pools.sh("cat a/disk-id").trim()));
-    // The class was replaced while the first answer was on its way.
+    // The retry names another pool, as if the StorageClass was replaced before the first response.
     assert_eq!(pools.create("one", "").await.unwrap(), fast);
     pools.sh("printf text | dd of=a/volumes/one.img conv=notrunc");
     let snapshot = pools.node.snapshot(&fast, "monday").await.unwrap();
@@ -169,14 +180,14 @@ async fn volumes_do_not_count_as_deleted_after_their_pool_is_removed_or_renamed(
     pools.assert_not_deleted(&named, "the disk that pool fast had in").await;
     let disk = pools.sh("cat a/disk-id");
     assert!(pools.metrics().contains(&format!("csi_loop_pool_up{{pool=\"{}\"}} 0", disk.trim())));
-    // For a rollback
+    // An earlier driver version needs this file after a rollback.
     assert!(pools.sh("cat place-of-volumes").starts_with(&pools.node.path("data\n")));
 
     pools.node.data_dir = pools.node.folder.path().join("new");
     pools.restart(&[]).await;
     pools.assert_not_deleted(&plain, "the disk that pool default had in").await;
 
-    // Also without the files with their IDs
+    // The driver also recognizes the disks without their `disk-id` files.
     pools.sh("rm a/disk-id data/disk-id");
     pools.restart(&["renamed=a", "former=data"]).await;
     for volume in [&named, &plain, &named, &plain] {
@@ -420,7 +431,7 @@ async fn a_missing_disk_that_an_earlier_version_recorded_is_reported() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_full_read_only_or_unmounted_disk_stops_only_its_own_pool() {
-    // The second mount keeps the files while the first is gone.
+    // The mount at `disk` keeps the files while the mount at `a` is gone.
     let disk = "mkdir a disk; mount -t tmpfs -o size=64M tmpfs disk; mount --bind disk a";
     let mut pools = MultiPoolNode::start(disk, &["fast=a"]).await;
     let volume = pools.create("one", "fast").await.unwrap();
@@ -481,7 +492,7 @@ async fn a_hanging_disk_stops_only_its_own_pool_and_does_not_delay_metrics() {
     pools.restart(&["fast=a"]).await;
     pools.sh(&format!("kill -STOP {}", server.id()));
     let test = tokio::spawn(async move {
-        // Before the driver has noticed
+        // The default pool also works before the driver has noticed that the other disk hangs.
         pools.create("early", "default").await.unwrap();
         assert!(pools.wait_for_fast_state("hanging").await.ends_with("does not respond"));
         pools.assert_only_fast_has_stopped().await;
@@ -523,7 +534,7 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
     let (table, errors) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let row = Vec::from_iter(table.lines().nth(1).unwrap().split_whitespace());
-    // Without an answer of the cluster, nothing is called unknown.
+    // If the cluster cannot be read, no image is shown as "unknown".
     assert_eq!(row, [&*id, "slow", "volume", "64Mi", "0", "no", "shop/data", "?"]);
     assert!(
         output.status.code() == Some(1) && errors.contains("cannot query the cluster"),

@@ -1,4 +1,4 @@
-//! Thick volumes keep their space, and thin ones give theirs back.
+//! Tests that thick volumes keep their disk space, and that thin volumes release unused space.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -8,7 +8,8 @@ fn taken(node: &TestNode, volume: &Volume) -> i64 {
     fs::metadata(node.image(volume)).unwrap().blocks().cast_signed() * 512
 }
 
-/// The kernel gives out the free device with the lowest number, so these volumes follow each other.
+/// Runs `fstrim` on alternating thick and thin volumes. Each volume gets the loop device of the
+/// previous volume, because the kernel chooses the free device with the lowest number.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn fstrim_frees_disk_space_only_for_thin_volumes() {
@@ -32,7 +33,7 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
         let taken = taken(&node, &volume);
         assert!(if thin { taken < 16 * MIB } else { taken >= 64 * MIB }, "{taken}");
 
-        // Then the device becomes free without the driver.
+        // In this case, the kernel detaches the loop device while no driver is running.
         if is_killed {
             node.kill();
             run("umount", &[&staged]);
@@ -64,7 +65,8 @@ async fn holes_in_an_attached_raw_block_volume_are_allocated_again() {
     let device = node.device(&volume);
     run("mkfs.ext4", &["-q", &device]);
     assert!(taken(&node, &volume) >= 64 * MIB);
-    // Older kernels make holes all the same. A new driver looks after what the old one has attached.
+    // Older kernels punch holes even with discards turned off. In the second round, a restarted
+    // driver has to fill the holes of a volume that the previous driver has attached.
     for _ in 0..2 {
         run(
             "fallocate",

@@ -1,6 +1,8 @@
-//! `confirm-disk` and `forget-disk`: the operator decides what the driver cannot know.
+//! Implements `confirm-disk` and `forget-disk`, with which the operator resolves a refused or
+//! missing disk.
 //!
-//! Both only write a file next to the records. The driver acts on it within seconds, or when it starts.
+//! Both commands only change files in the directory of the disk records. The driver notices the
+//! change within seconds, or when it starts.
 
 use std::fs::File;
 use std::thread::sleep;
@@ -17,7 +19,7 @@ use crate::image_id::{is_disk_id, is_label};
 use crate::images::ImageState;
 use crate::prompt::{Consent, printable};
 
-/// How long `confirm-disk` waits for the driver.
+/// How long `confirm-disk` waits for the driver to read the confirmation.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]

@@ -1,7 +1,8 @@
-//! The two files by which a disk identifies itself: `disk-id` and `generation`.
+//! Reads and writes the two files that identify a disk: `disk-id` and `generation`.
 //!
-//! A copy of a disk has the same ID. As in mdadm, a counter tells an old copy from the disk: the
-//! driver advances it whenever the images change, first on the disk and then in the node's record.
+//! A copy of a disk has the same ID as the disk. As in mdadm, a counter distinguishes an old copy
+//! from the current disk. The driver increments the counter whenever the images change, first on
+//! the disk and then in the node's record.
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
@@ -25,27 +26,37 @@ pub(crate) const GENERATION_FILE: &str = "generation";
 /// not reach the disk.
 const LENGTH: usize = 4096;
 
+/// The content of a pool's `generation` file: a counter that increases whenever the images change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Generation {
+    /// The ID of the disk that the counter belongs to.
     pub(crate) disk: String,
     pub(crate) number: u64,
-    /// The pool has never had an image, and its directory may be the mount point of a late disk.
+    /// Whether the pool has never had an image, and its directory may be the mount point of a disk
+    /// that is not mounted yet.
     #[serde(default)]
     pub(crate) is_tentative: bool,
+    /// The creation time and inode number of the generation file itself.
     #[serde(skip)]
     pub(crate) file: FileIdentity,
 }
 
-/// Tells a file from its copies: `cp`, `tar` and `rsync` keep neither value.
+/// The creation time and inode number of a file, which distinguish the file from its copies.
+///
+/// `cp`, `tar` and `rsync` keep neither value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct FileIdentity {
-    /// The creation time, in nanoseconds since 1970. Some file systems report it only on newer kernels.
+    /// The creation time, in nanoseconds since 1970. Some filesystems report the creation time only
+    /// on newer kernels.
     pub(crate) time: Option<u64>,
     pub(crate) inode: u64,
 }
 
 impl FileIdentity {
-    /// Some file systems give a file another inode number with each mount.
+    /// Returns whether two identities belong to the same file.
+    ///
+    /// The creation times decide if both are known, because some filesystems give a file another
+    /// inode number with each mount.
     pub(crate) fn is_same(self, other: Self) -> bool {
         self.time.zip(other.time).map_or(self.inode == other.inode, |(own, other)| own == other)
     }

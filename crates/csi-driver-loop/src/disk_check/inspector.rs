@@ -1,4 +1,4 @@
-//! The pools of a node, for commands that run next to the driver.
+//! Finds and inspects the pools of a node, for commands that run next to the driver.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use super::records::RecordStore;
 use crate::host_mounts::{HostArgs, HostMounts, PinnedPath};
 use crate::pool_setting::PoolSetting;
 
+/// How long a command waits for a disk or for the API server.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the driver is. The defaults are right in its container.
@@ -25,6 +26,7 @@ pub(crate) struct DriverArgs {
     host: HostArgs,
 }
 
+/// Read access to the pools and disk records of a driver, for commands such as `list`.
 #[derive(Clone)]
 pub(crate) struct DiskInspector {
     pub(crate) host: Arc<HostMounts>,

@@ -1,4 +1,5 @@
-//! Reads a pool's directory for the decision in `verdict.rs`. It writes nothing.
+//! Reads a pool's directory and the node's disk records for the decision in `verdict.rs`. This
+//! module writes nothing to the pool.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,25 +14,36 @@ use crate::image_id::{DEFAULT_POOL, is_disk_id};
 use crate::images::{ImageDir, ImageKind, VOLUMES_DIR};
 use crate::pool_setting::PoolSetting;
 
-/// The inputs of [`decide`](super::verdict::decide).
+/// The contents of a pool's directory, together with the node's disk records.
+///
+/// From these inputs, [`decide`](super::verdict::decide) concludes whether the directory has the
+/// right disk.
 #[derive(Clone, Default)]
 pub(crate) struct DiskObservation {
     pub(crate) pool: PoolSetting,
     pub(crate) records: Vec<KnownDisk>,
-    /// None for a named pool whose directory is not a mount point and has no `volumes`.
+    /// The filesystem and path of the pool's directory. The value is `None` for a named pool whose
+    /// directory is not a mount point and has no subdirectory `volumes`.
     pub(crate) location: Option<DirLocation>,
-    /// A mount point that `/etc/fstab` expects for the directory, and that has no disk.
+    /// A mount point at or above the pool's directory that `/etc/fstab` lists, but that has no
+    /// disk.
     pub(crate) unmounted_fstab_entry: Option<PathBuf>,
     pub(crate) disk: Option<String>,
+    /// The content of the pool's generation file, or `None` if that file is missing or damaged.
     pub(crate) generation: Option<Generation>,
-    /// None if the directory `volumes` does not exist.
+    /// The state of each image in the pool's directory, or `None` if the subdirectory `volumes`
+    /// does not exist.
     pub(crate) images: Option<ImageStates>,
+    /// Whether the operator has accepted the current contents of the directory with `confirm-disk`.
     pub(crate) is_confirmed: bool,
 }
 
 impl DiskObservation {
-    /// `dir` is the pool's directory, if it exists. A driver may be using the directory, so the
-    /// records are read first: the disk is then never behind them.
+    /// Reads the node's disk records and the contents of a pool's directory.
+    ///
+    /// `dir` is the pool's open directory, or `None` if the directory does not exist. A driver may
+    /// be writing to the directory, so this function reads the records first. The right disk then
+    /// never looks older than its record.
     pub(crate) fn read(
         host: &Arc<HostMounts>,
         records: &RecordStore,
@@ -67,11 +79,13 @@ impl DiskObservation {
         Some(&self.records.iter().find(|(disk, _)| self.disk.as_ref() == Some(disk))?.1)
     }
 
+    /// Returns the disks that, according to the node's records, were last used in this directory.
     pub(crate) fn disks_recorded_for_dir(&self) -> impl Iterator<Item = &KnownDisk> + Clone {
         self.records.iter().filter(|(_, record)| record.dir == self.pool.dir)
     }
 
-    /// Whether this is the recorded directory or a block-level copy, and not a copy of its files.
+    /// Returns whether the directory has the recorded disk itself or a block-level copy of that
+    /// disk. Returns false for a copy that a tool such as `cp` has made file by file.
     pub(crate) fn is_original(&self) -> bool {
         let recorded = self.own_record().and_then(|record| record.generation_file);
         self.generation.as_ref().zip(recorded).is_some_and(|(found, file)| found.file.is_same(file))
@@ -81,6 +95,7 @@ impl DiskObservation {
         self.images.as_ref().is_none_or(ImageStates::is_empty)
     }
 
+    /// Returns whether the directory contains at least one image that a disk record lists.
     pub(crate) fn has_image_of(&self, record: &DiskRecord) -> bool {
         self.images.iter().flatten().any(|(key, _)| record.state(key).is_some())
     }
@@ -93,6 +108,7 @@ impl DiskObservation {
         }
     }
 
+    /// Reads the generation, the images and the disk ID from the pool's directory into `self`.
     fn read_contents(&mut self, host: &Arc<HostMounts>, dir: &PinnedPath) -> Result<(), Status> {
         self.generation = Generation::read(dir)?;
         let mut id_in_images = None;

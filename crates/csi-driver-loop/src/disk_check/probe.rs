@@ -1,4 +1,4 @@
-//! Notices a dead disk, which the kernel's cache can hide, and lets an idle disk spin down.
+//! Detects a failed disk, which the page cache can hide, but lets an idle disk spin down.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,6 +17,7 @@ use crate::os_util::read_direct;
 
 const INTERVAL: Duration = Duration::from_secs(8);
 
+/// A periodic check that the disk of a pool still responds to reads.
 pub(crate) struct DiskProbe {
     /// The directory of the block device in sysfs, if the file system has a device.
     sysfs: Option<PathBuf>,
@@ -64,6 +65,7 @@ pub(crate) fn read_from_disk(pool: &PinnedPath) -> Result<(), Status> {
 
 /// These values change when a disk drops off its bus or goes offline. A partition has its state one level up.
 fn device_state(sysfs: Option<&Path>) -> [Option<String>; 3] {
+    // For a partition, the state is in the parent directory.
     ["size", "device/state", "../device/state"]
         .map(|file| fs::read_to_string(sysfs?.join(file)).ok())
 }

@@ -1,17 +1,22 @@
-//! What the node remembers of each disk, so that it does not take a missing disk for an empty disk,
-//! or an old copy for the disk.
+//! Stores the node's record of each disk. With these records, the driver does not mistake a missing
+//! disk for an empty disk, or an old copy for the current disk.
 //!
-//! The files are in `disks`, next to the driver's socket and so on the kubelet's disk:
+//! The files are in the directory `disks` next to the driver's socket, on the kubelet's disk:
 //!
-//! | file | what it is |
+//! | file name | meaning |
 //! |---|---|
-//! | the ID of a disk, or `_` and the pool while the disk has no ID | a [`DiskRecord`] |
-//! | `.forgotten-` and the ID of a disk | the volumes of this disk count as deleted |
-//! | `.confirmed-` and a pool | a [`Confirmation`] |
+//! | `DISK_ID`, or `_POOL` while the disk has no ID | a [`DiskRecord`] |
+//! | `.forgotten-DISK_ID` | the volumes of this disk count as deleted |
+//! | `.confirmed-POOL` | a [`Confirmation`] |
 //! | `.troubled` | the [`FaultyPools`] |
 //!
-//! The CSI specification forbids files next to the socket, but earlier versions read them there after
-//! a rollback. So nothing is written before [`RecordStore::enable_files`].
+//! Other versions of the driver read these files, so the file names and JSON fields must not
+//! change.
+//!
+//! The CSI specification forbids files next to the socket, but earlier versions read the records
+//! there after a rollback. So the records stay in memory until [`RecordStore::enable_files`] is
+//! called. A record that cannot be saved also stays in memory, because volumes must work while the
+//! kubelet's disk is full.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,66 +37,91 @@ use crate::images::ImageState;
 use crate::os_util::{absolute, is_absent, is_present, replace_file};
 use crate::pool_setting::PoolSetting;
 
-/// What versions without pools read, also after a rollback: the directory of the default pool and its
-/// path on the disk, while it has images.
+/// The name of the file in which driver versions without pools record their disk.
+///
+/// The file has two lines: the directory of the default pool, and the path of that directory on its
+/// disk. The driver keeps the file while the default pool has images, so that a rollback is safe.
 const LEGACY_FILE: &str = "place-of-volumes";
 const FAULTY_POOLS_FILE: &str = ".troubled";
 
+/// The node's disk records: a directory of files next to the socket, with a cache in memory.
 pub(crate) struct RecordStore {
     dir: PathBuf,
     has_files: AtomicBool,
+    /// All disk records, by the name of their file.
     cache: Mutex<BTreeMap<String, CachedRecord>>,
 }
 
 /// The ID of a disk, and its record.
 pub(crate) type KnownDisk = (String, Arc<DiskRecord>);
 
-/// By `volumes/NAME` or `snapshots/NAME`.
+/// The states of the images of a disk. Each key is `volumes/NAME` or `snapshots/NAME`.
 pub(crate) type ImageStates = BTreeMap<String, ImageState>;
 
+/// The node's record of one disk: where the disk was mounted, its generation, and its images.
+///
+/// Versions before 0.2.0 ignore `mount_point` and all later fields, and remove these fields when
+/// they write the record.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct DiskRecord {
     pub(crate) node: String,
+    /// The name of the pool that last used the disk.
     pub(crate) pool: String,
+    /// The directory of the pool that last used the disk.
     pub(crate) dir: PathBuf,
-    /// Where the directory is on its disk: `/` if it is the whole disk.
+    /// The path of the pool's directory relative to the root of its filesystem: `/` if the pool is
+    /// the whole disk.
     #[serde(rename = "place")]
     pub(crate) path_on_disk: PathBuf,
     /// As `statvfs` identifies it. For XFS that is a device number, which another disk can get.
     pub(crate) file_system: Option<u64>,
+    /// Whether the disk has any volume or snapshot, including missing and unfinished images.
     pub(crate) has_images: bool,
-    /// Whether it has images whose IDs name no disk.
+    /// Whether the disk has images whose CSI IDs contain no disk ID, such as `node-1/pvc-1`.
     pub(crate) has_plain_ids: bool,
-    /// Versions before 0.2.0 ignore the following fields, and remove them when they write the record.
+    /// The mount point of the filesystem that contained the pool's directory.
     #[serde(default)]
     pub(crate) mount_point: Option<PathBuf>,
+    /// The last generation number that the driver has written to the disk.
     #[serde(default)]
     pub(crate) generation: u64,
+    /// The creation time and inode number of the disk's generation file. A file-by-file copy of the
+    /// disk has other values.
     #[serde(default, rename = "birth")]
     pub(crate) generation_file: Option<FileIdentity>,
+    /// The state of each image on the disk, or `None` if an earlier version has written the record.
     #[serde(default)]
     pub(crate) images: Option<ImageStates>,
-    /// The last state of each image that somebody else has removed or damaged.
+    /// The last known state of each image that somebody other than the driver has removed or
+    /// damaged.
     #[serde(default)]
     pub(crate) missing: ImageStates,
 }
 
-/// The contents of a directory that the operator wants a pool to use.
+/// The operator's permission, given with `confirm-disk`, for a pool to use its current directory.
+///
+/// The fields identify the contents that the operator has seen, so the confirmation does not apply
+/// to another disk that is mounted later.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Confirmation {
     #[serde(rename = "place")]
     pub(crate) path_on_disk: PathBuf,
+    /// The ID of the confirmed disk, or `None` if the disk has no ID.
     pub(crate) disk: Option<String>,
+    /// The generation number of the confirmed disk, and the identity of its generation file.
     pub(crate) generation: Option<(u64, FileIdentity)>,
 }
 
-/// The pools that have a fault or may need a confirmation, for commands. Such a pool may have no record.
+/// The list of pools that have a fault or may need `confirm-disk`.
+///
+/// The driver saves this list for commands, because a faulty pool may have no disk record.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct FaultyPools {
     pub(crate) node: String,
     pub(crate) pools: Vec<PoolSetting>,
 }
 
+/// A disk record in memory, with the version of the file that stores the record.
 struct CachedRecord {
     record: Arc<DiskRecord>,
     /// None if the record could not be written.
@@ -102,6 +132,7 @@ struct CachedRecord {
 type FileVersion = (u64, i64, i64);
 
 impl DiskRecord {
+    /// Returns the key and state of each image in this record, including the missing images.
     pub(crate) fn all_images(&self) -> impl Iterator<Item = (&String, &ImageState)> {
         self.images.iter().flatten().chain(&self.missing)
     }
@@ -110,12 +141,14 @@ impl DiskRecord {
         self.images.as_ref()?.get(key).or(self.missing.get(key)).copied()
     }
 
+    /// Returns whether a location has the same filesystem ID and path as the recorded disk.
     pub(crate) fn is_at(&self, location: &DirLocation) -> bool {
         self.path_on_disk == location.path_on_disk
             && self.file_system.is_none_or(|id| id == location.file_system)
     }
 
-    /// Whether a location is what the recorded mount has covered.
+    /// Returns whether the recorded disk is unmounted, so that the pool's directory is now on the
+    /// filesystem below the disk's mount point. `location` is the directory's current location.
     pub(crate) fn is_unmounted(&self, location: &DirLocation) -> bool {
         if let Some((point, dirs_below_mount_point)) =
             self.mount_point.as_ref().zip(location.dirs_below_mount_point.as_ref())
@@ -147,8 +180,10 @@ impl RecordStore {
         records
     }
 
-    /// Starts saving the records: under a kubelet, which gives each driver its own directory, and
-    /// elsewhere with the first image or fault.
+    /// Saves all disk records to files, now and after each later change.
+    ///
+    /// Under a kubelet, which gives each driver its own directory, the driver calls this at
+    /// startup. Elsewhere, the driver calls this when the first image or fault appears.
     pub(crate) fn enable_files(&self) {
         if !self.has_files.swap(true, Ordering::SeqCst) {
             self.cache
@@ -184,7 +219,9 @@ impl RecordStore {
         }
     }
 
-    /// Reads what others have changed. Deleting a record by hand does the same as `forget-disk`.
+    /// Updates the cache with the record files that other processes have changed or deleted.
+    ///
+    /// Deleting a record file by hand has the same effect as `forget-disk`.
     pub(crate) fn reload(&self) {
         let mut cache = self.cache.lock();
         let files = match self.dir.read_dir() {
@@ -215,7 +252,7 @@ impl RecordStore {
         });
     }
 
-    /// Does no I/O.
+    /// Returns all disks that the node has a record of. The result comes from memory, without I/O.
     pub(crate) fn all(&self) -> Vec<KnownDisk> {
         let cache = self.cache.lock();
         cache.iter().map(|(disk, cached)| (disk.clone(), Arc::clone(&cached.record))).collect()
@@ -255,7 +292,8 @@ impl RecordStore {
     pub(crate) fn retire(&self, disk: &str, record: &DiskRecord) {
         let mut cache = self.cache.lock();
         cache.remove(disk);
-        // Only the IDs of named pools contain the disk. Kubernetes may still retry a deletion.
+        // Kubernetes may still retry a deletion with a volume ID that contains this disk ID. Only
+        // the volume IDs of named pools contain a disk ID.
         if record.pool != DEFAULT_POOL {
             report(&self.dir, self.mark_forgotten(disk));
         }
@@ -284,11 +322,12 @@ impl RecordStore {
         save(&self.confirmation_file(pool), &serde_json::to_vec(contents)?)
     }
 
+    /// Reads the confirmation that `confirm-disk` has saved for a pool, if there is one.
     pub(crate) fn confirmation(&self, pool: &str) -> Option<Confirmation> {
         serde_json::from_slice(&fs::read(self.confirmation_file(pool)).ok()?).ok()
     }
 
-    /// A confirmation counts once.
+    /// Removes the saved confirmation of a pool, because each confirmation applies only once.
     pub(crate) fn remove_confirmation(&self, pool: &str) {
         report(&self.dir, remove(&self.confirmation_file(pool)));
     }
@@ -307,6 +346,7 @@ impl RecordStore {
         }
     }
 
+    /// Writes a cached record to the file `name`, unless records are kept only in memory.
     fn save_record(&self, name: &str, cached: &mut CachedRecord) -> io::Result<()> {
         if self.has_files.load(Ordering::SeqCst) {
             save(&self.dir.join(name), &serde_json::to_vec(&*cached.record)?)?;

@@ -1,15 +1,17 @@
-//! Decides whether a pool may use what is in its directory. It does no I/O.
+//! Decides whether a pool may use the contents of its directory. This module does no I/O.
 //!
 //! The first matching row counts, and each refusal names the step that resolves it.
 //!
 //! | the directory | verdict |
 //! |---|---|
-//! | lies under the recorded mount point, which has no disk | missing |
-//! | has lost all its images, and is not a blank disk in the same place | missing |
+//! | is under the recorded mount point, which has no disk | missing |
+//! | has lost all its images, and is not a blank disk at the same mount point | missing |
 //! | has no record, and `/etc/fstab` expects a disk for it | missing |
+//! | belongs to a named pool, is no mount point, and has no `volumes` | absent |
 //! | has the disk ID of another directory, but none of its images | cloned |
 //! | has an older generation than the record | stale |
 //! | is a copy in which an image is missing, differs or was in use | stale |
+//! | is anything else | accepted |
 
 use std::path::Path;
 
@@ -18,20 +20,24 @@ use super::records::{DiskRecord, KnownDisk};
 use crate::image_id::is_disk_id;
 use crate::images::ImageState;
 
+/// The decision whether a pool may use its directory. Each refusal has a reason for the operator.
 #[derive(Debug, PartialEq)]
 pub(crate) enum DiskVerdict {
-    /// The right disk, a complete and current copy of it, or a disk that is new to this node.
+    /// The directory has the right disk, a complete and current copy of that disk, or a disk that
+    /// is new to this node.
     Accepted,
-    /// Another disk with the ID of a known disk, as from a cloned VM. It needs a new ID.
+    /// The directory has a different disk with the ID of a known disk, as happens with a cloned VM.
+    /// The pool may use the disk after giving it a new ID.
     Cloned,
-    /// This node never had the pool, which is not a fault.
+    /// This node has never had the pool. That is not a fault.
     Absent(String),
-    /// The disk is not mounted, or the directory was moved.
+    /// The pool's disk is not mounted, or the pool's directory was moved.
     Missing(String),
-    /// A copy of the disk that is outdated, or may be.
+    /// The directory has a copy of the pool's disk, and that copy is or may be outdated.
     Stale(String),
 }
 
+/// Decides whether a pool may use the observed contents of its directory.
 pub(crate) fn decide(observed: &DiskObservation) -> DiskVerdict {
     let dir = observed.pool.dir.display();
     let confirm = format!("run `csi-driver-loop confirm-disk {}`", observed.pool.name);
@@ -146,6 +152,7 @@ fn copy_problem(observed: &DiskObservation) -> Option<String> {
     if observed.is_original() {
         return None;
     }
+    // The directory is a file-by-file copy, so each image must match the record.
     record.all_images().find_map(|(key, recorded)| {
         match (recorded, observed.images.as_ref().and_then(|images| images.get(key))) {
             (ImageState::Incomplete, _) => None,
@@ -222,6 +229,7 @@ mod tests {
         observed.location.as_mut().unwrap()
     }
 
+    /// A function that changes the observed directory or the disk record for one test case.
     type Change = fn(&mut DiskObservation, &mut Option<DiskRecord>);
 
     // What is in the directory
@@ -260,7 +268,7 @@ mod tests {
     const UNPREPARED: Change = |found, _| found.location = None;
     const IN_FSTAB: Change = |found, _| found.unmounted_fstab_entry = Some("/mnt/fast".into());
     const CONFIRMED: Change = |found, _| found.is_confirmed = true;
-    // What the node remembers
+    // These changes affect the node's record of the disk.
     const NEW_NODE: Change = |_, record| *record = None;
     const WAS_BOUND: Change = |_, record| record.as_mut().unwrap().path_on_disk = "/k8s".into();
     const WAS_ON_ROOT: Change = |_, record| {

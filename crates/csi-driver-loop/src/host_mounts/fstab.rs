@@ -1,8 +1,8 @@
-//! The mounts that a node expects at boot.
+//! Parses `/etc/fstab`, which lists the disks that a node mounts at boot.
 
 use std::path::PathBuf;
 
-/// The mount points in the text of an `/etc/fstab`, except `/` and those with `noauto`.
+/// Returns the mount points in the text of an `/etc/fstab`, except `/` and entries with `noauto`.
 pub(super) fn mount_points(text: &str) -> impl Iterator<Item = PathBuf> {
     text.lines().filter_map(|line| {
         let mut fields = line.split([' ', '\t']).filter(|field| !field.is_empty());

@@ -1,6 +1,7 @@
 //! Paths that stay on one disk, whatever is mounted or unmounted later.
 //!
-//! The driver keeps each pool's directory open, so operators need `umount --lazy` to unmount its disk.
+//! The driver keeps each pool's directory open, so operators need `umount --lazy` to unmount the
+//! pool's disk.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::{self, File};
@@ -18,10 +19,13 @@ static OPEN_FILES: LazyLock<PathBuf> = LazyLock::new(|| {
     Path::new("/proc").join(fs::read_link("/proc/self").unwrap_or("self".into())).join("fd")
 });
 
-/// A path below an open directory. A call that has begun on a disk ends on the same disk, and never
-/// writes under its mount point.
+/// A path relative to an open directory, which stays on that directory's disk after an unmount.
 ///
-/// The path leads through `/proc`. Do not canonicalize it, and use [`display_path`](Self::display_path) in messages.
+/// A call that has begun on a disk therefore ends on the same disk, and never writes into the empty
+/// mount point.
+///
+/// The path leads through `/proc`. Do not canonicalize the path, and use
+/// [`display_path`](Self::display_path) in messages.
 #[derive(Clone)]
 pub(crate) struct PinnedPath {
     dir: Arc<File>,
@@ -40,7 +44,7 @@ impl PinnedPath {
         Self { dir: Arc::clone(&self.dir), path, shown }
     }
 
-    /// The path as people know it.
+    /// Returns the path that operators see on the node, for use in messages.
     pub(crate) fn display_path(&self) -> &Path {
         &self.shown
     }
@@ -49,7 +53,7 @@ impl PinnedPath {
         Self { shown: shown.to_owned(), ..self }
     }
 
-    /// Puts the path that people know into the error of a library or a tool.
+    /// Replaces the `/proc` path in an error message with the path that operators see on the node.
     pub(crate) fn rewrite_error(&self, error: &Status) -> Status {
         let message = error.message().replace(&*self.path.to_string_lossy(), &self.to_string());
         Status::new(error.code(), message)
@@ -60,13 +64,13 @@ impl PinnedPath {
         &self.dir
     }
 
-    /// Whether the directory that was opened is the root of a mount.
+    /// Returns whether the open directory at which this path starts is the root of a mount.
     pub(crate) fn is_mount_point(&self) -> io::Result<bool> {
         let found = statx(self.dir(), "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;
         Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
     }
 
-    /// Whether two open directories are the same directory on the same mount.
+    /// Returns whether two open directories are the same directory on the same mount.
     pub(crate) fn is_same_dir(&self, other: &Self) -> io::Result<bool> {
         let identity = |path: &Self| {
             let wanted = StatxFlags::INO | StatxFlags::MNT_ID;

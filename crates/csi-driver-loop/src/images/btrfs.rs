@@ -1,8 +1,8 @@
-//! Lets images on Btrfs keep the blocks that were allocated for them.
+//! Disables copy-on-write on Btrfs, so that images keep the blocks that were allocated for them.
 //!
-//! Btrfs frees an extent only when no part of the extent is used. So a volume that was overwritten while
-//! it had a snapshot or clone can use much more space than its size, even after the snapshot or clone
-//! is deleted. The pool's capacity shows this loss.
+//! Btrfs frees an extent only when no part of the extent is used. So a volume that was overwritten
+//! while it had a snapshot or clone can use much more space than its size, even after the snapshot
+//! or clone is deleted. The pool's capacity shows this loss.
 
 use csi_node::At;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};

@@ -1,4 +1,6 @@
-//! The metadata file of an image: the JSON file next to it.
+//! Defines the content of an image's metadata file, which is the JSON file next to the image.
+//!
+//! Other versions of the driver read these files, so the JSON fields must not change.
 
 use std::ops::Not;
 use std::time::SystemTime;
@@ -8,41 +10,49 @@ use serde::{Deserialize, Serialize};
 use super::Image;
 use crate::filesystem::FsType;
 
-/// What the image file itself does not say. `{"fs": "ext4"}` is enough when somebody has to write it
-/// again.
+/// The properties of a volume or snapshot that its image file does not show, stored as JSON.
+///
+/// An operator who has to rewrite a damaged file needs only `{"fs": "ext4"}`.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ImageMetadata {
-    /// None for raw block volumes.
+    /// The filesystem in the image, or `None` for a raw block volume.
     pub(crate) fs: Option<FsType>,
-    /// A shorter image file is incomplete. Earlier versions do not write or update this field.
+    /// The size in bytes below which the image file counts as incomplete. Earlier versions do not
+    /// write or update this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) min_size: Option<u64>,
     /// Whether the volume was created for ReadWriteOncePod.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) single_pod: bool,
-    /// The mount options of the StorageClass. None for snapshots, and for volumes of earlier versions.
+    /// The mount options of the volume's StorageClass. The value is `None` for snapshots, and for
+    /// volumes that earlier versions have created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mount_options: Option<Vec<String>>,
-    /// Takes space only when it is written.
+    /// Whether the image allocates disk space only when data is written.
     #[serde(default)]
     pub(crate) thin: bool,
+    /// The volume or snapshot that this image was copied from.
     #[serde(default)]
     pub(crate) source: Option<ImageSource>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) created: Option<SystemTime>,
-    /// The bytes that versions before 0.2.0 reserve for shared blocks, also after a rollback.
+    /// The number of bytes that driver versions before 0.2.0 reserve for this image's shared
+    /// blocks. The driver still writes this field, so that a rollback is safe.
     #[serde(default)]
     pub(crate) reserved: u64,
-    /// Whether it was created as a raw block volume, and has got its file system from its user.
+    /// Whether the volume was created as a raw block volume, and its user has since formatted it.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) was_raw: bool,
-    /// Whether it was created with the blocks of its source, and not with a copy of them.
+    /// Whether the image was created as a reflink, and so shares disk blocks with its source.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) shares_blocks: bool,
-    /// The disk that its ID names. None if it was created in the default pool.
+    /// The disk ID in the image's CSI ID, or `None` if the image was created in the default pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) disk: Option<String>,
-    /// The first of the images that have got blocks from each other, if this image is a later member.
+    /// The name of the original image from which this image descends through reflinks.
+    ///
+    /// The original and all its descendants form a *family*, whose members may share disk blocks.
+    /// The original itself has `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) family: Option<String>,
     /// The PVC or VolumeSnapshot that it was created for, as `namespace/name`.
@@ -50,7 +60,7 @@ pub(crate) struct ImageMetadata {
     pub(crate) claim: Option<String>,
 }
 
-/// The ID of what an image was copied from.
+/// The CSI ID of the volume or snapshot that an image was copied from.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ImageSource {
@@ -77,14 +87,16 @@ impl ImageMetadata {
         self.family.as_deref().or(source).unwrap_or(name)
     }
 
-    /// Whether it has got blocks from another image, and its version has recorded no family.
+    /// Returns whether the image is a reflink from an earlier driver version, which did not record
+    /// the group of images that share disk blocks.
     pub(crate) fn has_unknown_family(&self) -> bool {
         self.family.is_none() && (self.shares_blocks || self.reserved > 0)
     }
 }
 
 impl ImageSource {
-    /// The rest of the ID changes when the disk moves to another node.
+    /// Returns the name of the source image, which is the last part of its ID. Unlike the rest of
+    /// the ID, the name stays the same when the disk moves to another node.
     pub(crate) fn name(&self) -> &str {
         self.id().rsplit('/').next().unwrap_or_default()
     }

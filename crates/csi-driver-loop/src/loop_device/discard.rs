@@ -1,4 +1,4 @@
-//! Whether a loop device takes discards. Each one makes a hole in its image.
+//! Turns discards off and on for a loop device. Each discard punches a hole in the device's image.
 
 use std::fs;
 use std::thread::sleep;
@@ -12,6 +12,7 @@ use super::{LoopDevice, ioctls};
 
 const LIMIT: &str = "queue/discard_max_bytes";
 
+/// Makes a loop device reject discards, so that its image keeps all allocated blocks.
 pub(crate) fn turn_off(device: LoopDevice) -> Result<(), Status> {
     // The kernel stops the device for a moment to change it.
     if device.read(LIMIT).is_some_and(|limit| limit == "0") {
@@ -20,26 +21,29 @@ pub(crate) fn turn_off(device: LoopDevice) -> Result<(), Status> {
     fs::write(device.sysfs(LIMIT), "0").at(device.sysfs(LIMIT))
 }
 
-/// False if the disk of the image cannot make holes anyway.
+/// Returns whether discards have been turned off on a loop device. Returns false if the disk of the
+/// device's image cannot punch holes anyway.
 pub(crate) fn is_turned_off(device: LoopDevice) -> bool {
     let is_zero = |file| device.read(file).is_some_and(|limit| limit == "0");
     is_zero(LIMIT) && !is_zero("queue/discard_max_hw_bytes")
 }
 
-/// Gives a free device its discards back. Newer kernels keep the limit for the next image, of any
-/// program, and accept no other. So the device is replaced by a new one of the same name.
+/// Turns discards on again for a free loop device, by removing the device and creating it again.
 ///
-/// If other software takes the device before it is replaced, that software gets no discards. The same
-/// applies to an earlier version of the driver after a rollback.
+/// Newer kernels keep the limit of 0 for the next image, whichever program attaches that image, and
+/// accept no other limit.
+///
+/// If other software takes the device before it is replaced, that software gets no discards. This
+/// also applies to an earlier version of the driver after a rollback.
 pub(crate) fn restore(device: LoopDevice) {
     for attempt in 1..=10 {
         if !device.is_free() || !is_turned_off(device) {
             return;
         }
-        // The kernel refuses while the device is attached or open.
+        // The kernel refuses the removal while the device is attached or open.
         match ioctls::remove(device) {
             Ok(()) => {
-                // Fails if another program has needed a new device meanwhile.
+                // This call fails if another program has already created the device again.
                 let _ = ioctls::add(device);
                 return;
             }

@@ -1,7 +1,8 @@
-//! The kernel's requests for loop devices.
+//! Sends the ioctls that attach, add and remove loop devices.
 //!
-//! `losetup` cannot attach a [`PinnedPath`](crate::host_mounts::PinnedPath) path, because it resolves the path again.
-//! It would also outlive a killed driver, and attach an image a second time.
+//! The driver does not attach images with `losetup`. That tool cannot attach a
+//! [`PinnedPath`](crate::host_mounts::PinnedPath), because it resolves the path again. It could
+//! also outlive a killed driver, and attach an image a second time.
 
 use std::ffi::c_void;
 use std::fs::File;
@@ -25,14 +26,16 @@ use super::LoopDevice;
 /// Other programs and other calls compete for the same free device.
 const ATTEMPTS: u64 = 200;
 
+/// The settings with which an image is attached to a loop device.
 #[derive(Clone, Copy)]
 pub(crate) struct LoopSettings {
     pub(crate) sector_size: u32,
     pub(crate) is_read_only: bool,
-    /// The kernel detaches such a device after its last use, also when the driver is gone.
+    /// Whether the kernel detaches the device after its last use, even if no driver is running.
     pub(crate) is_autoclear: bool,
 }
 
+/// An ioctl for `/dev/loop-control` or for a loop device, with its argument.
 enum LoopRequest {
     GetFree,
     Add(LoopDevice),
@@ -40,7 +43,8 @@ enum LoopRequest {
     Configure(Box<loop_config>),
 }
 
-/// Attaches an image to a free device. Returns the device, and opens it for reading.
+/// Attaches an image to a free loop device, and returns the device and a read-only file for the
+/// device. Retries if another program takes the free device first.
 pub(super) fn attach(
     image: &File,
     name: &Path,
@@ -72,10 +76,12 @@ pub(super) fn backing_file(device: &File) -> io::Result<(u64, u64)> {
     Ok((info.lo_device, info.lo_inode))
 }
 
+/// Creates a loop device with the given number in the kernel.
 pub(super) fn add(device: LoopDevice) -> io::Result<()> {
     control(LoopRequest::Add(device)).map(drop)
 }
 
+/// Removes a free loop device from the kernel.
 pub(super) fn remove(device: LoopDevice) -> io::Result<()> {
     control(LoopRequest::Remove(device)).map(drop)
 }
@@ -125,6 +131,7 @@ fn control(request: LoopRequest) -> io::Result<IoctlOutput> {
     send(&File::open("/dev/loop-control")?, request)
 }
 
+/// Sends an ioctl to an open file, which must be `/dev/loop-control` or a loop device.
 #[expect(unsafe_code, reason = "no crate has LOOP_CONFIGURE and LOOP_CTL_REMOVE")]
 fn send(file: &File, request: LoopRequest) -> io::Result<IoctlOutput> {
     // SAFETY: callers pass /dev/loop-control or a loop device.

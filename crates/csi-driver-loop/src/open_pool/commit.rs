@@ -1,6 +1,13 @@
-//! Keeps the generation on the disk and the record on the node in step with the images.
+//! Commits changes of a pool's images to the generation on the disk and to the node's disk record.
 //!
-//! The disk is written first, so after a crash it may be ahead of the record but is never behind it.
+//! A commit has three steps, which run under one lock:
+//!
+//! 1. It checks that the pool's directory still has the same disk, and fails otherwise.
+//! 2. If images have changed, it increments the generation number on the disk.
+//! 3. It writes the generation number and the state of each image to the node's disk record.
+//!
+//! The disk is written before the record. After a crash, the disk may therefore be ahead of the
+//! record, but is never behind it. `disk_check` relies on this order to recognize an old copy.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,17 +27,20 @@ use crate::images::{ImageKind, ImageState};
 use crate::space::LedgerAccount;
 use crate::space::needs::needed;
 
-/// While pods write, the generation advances this often. That bounds the age of a block-level copy
-/// that passes for the disk.
+/// How often the disk's generation advances while pods write to its volumes.
+///
+/// The driver can mistake a block-level copy for the disk only if the copy is younger than this.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The ID and generation of an open pool.
+/// The disk ID and the generation of an open pool, and the disk record that was last committed.
 pub(crate) struct DiskIdentity {
-    /// Empty while a full or read-only disk cannot get an ID.
+    /// The ID in the pool's `disk-id` file. The cell stays empty while that file cannot be written
+    /// because the disk is full or read-only.
     disk_id: OnceLock<String>,
     /// The ID that the disk had before its file `disk-id` was lost.
     known_id: Option<String>,
-    /// What was last written, for calls that must not wait for a write. None without the file.
+    /// The content of the pool's generation file, or `None` if there is no such file. The value has
+    /// its own lock, so that calls can read it without waiting for a commit.
     generation: Mutex<Option<Generation>>,
     is_tentative: AtomicBool,
     is_closed: AtomicBool,
@@ -38,6 +48,7 @@ pub(crate) struct DiskIdentity {
     written: Mutex<LastCommit>,
 }
 
+/// The disk record that was last committed, and the counters that show when a new commit is needed.
 struct LastCommit {
     record: DiskRecord,
     /// The version of the index, and its number of changes.
@@ -85,11 +96,14 @@ impl DiskIdentity {
         }
     }
 
+    /// Returns the ID of the pool's disk, or `None` while a full or read-only disk cannot get an
+    /// ID.
     pub(crate) fn disk_id(&self) -> Option<&str> {
         self.disk_id.get().map(String::as_str)
     }
 
-    /// Whether the pool has never had an image, and may hide a disk that has the node's volumes.
+    /// Returns whether the pool has never had an image, and its directory may only be the mount
+    /// point of a disk that is not mounted yet. That disk could have the node's volumes.
     pub(crate) fn is_tentative(&self) -> bool {
         self.is_tentative.load(Ordering::SeqCst)
     }
@@ -104,8 +118,10 @@ impl OpenPool {
         }
     }
 
-    /// False if the disk was unmounted, another disk is in its place, a backup was unpacked over it,
-    /// or a sync has failed. The pool's thread then has to decide again.
+    /// Returns whether the pool is still open, and its directory still has the same, working disk.
+    ///
+    /// The result is false if the disk was unmounted or replaced, if a backup was unpacked over the
+    /// pool, or if a sync has failed. The pool's thread then has to check the disk again.
     pub(crate) fn is_still_valid(&self) -> Result<bool, Status> {
         if self.identity.is_closed.load(Ordering::SeqCst) {
             return Ok(false);
@@ -117,15 +133,19 @@ impl OpenPool {
         })
     }
 
+    /// Fails with UNAVAILABLE if the pool is closed, or if its disk has failed or changed.
     pub(crate) fn check_still_valid(&self) -> Result<(), Status> {
         if self.is_still_valid()? { Ok(()) } else { Err(self.gone()) }
     }
 
-    /// Records the images as the index has them. A change counts as done only after this.
+    /// Writes the current state of the images to the disk's generation and the node's disk record.
+    /// A change to an image counts as done only after this function succeeds.
     pub(crate) fn commit(&self) -> Result<(), Status> {
         self.write(&mut self.identity.written.lock(), false)
     }
 
+    /// Commits the state of the images, and also advances the generation once a minute while pods
+    /// write. `has_writes` says whether a pod has written since the last call.
     pub(super) fn checkpoint(&self, has_writes: bool) -> Result<(), Status> {
         let mut written = self.identity.written.lock();
         // The release of the last volume may have recorded these writes meanwhile.
@@ -165,14 +185,16 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Ends all changes to the record. Calls that are still running fail with UNAVAILABLE.
+    /// Closes the pool, so that its disk record no longer changes. Calls that are still running
+    /// fail with UNAVAILABLE.
     pub(crate) fn close(&self) {
         let mut written = self.identity.written.lock();
         if self.identity.is_closed.swap(true, Ordering::SeqCst) {
             return;
         }
         self.space.leave(&self.pool, needed(&self.index.footprints()));
-        // The disk was unmounted under a pod, but can still be written.
+        // If the disk was unmounted while a pod uses it, the driver can still write to the disk. A
+        // last generation then makes copies from before the pod's recent writes outdated.
         if self.index.has_attached()
             && (written.is_outdated || self.index.update().unwrap_or(false))
             && self.has_own_files().unwrap_or(false)
@@ -182,7 +204,8 @@ impl OpenPool {
         }
     }
 
-    /// A failure is retried with the next poll.
+    /// Writes the pool's `disk-id` file, with the disk's earlier ID or a new ID. After a failure,
+    /// the next poll of the pool tries again.
     pub(super) fn write_disk_id(&self) {
         let id = self.identity.known_id.clone().unwrap_or_else(|| new_disk_id(&self.pool));
         match write_disk_id(&self.dir, &id) {
@@ -209,6 +232,7 @@ impl OpenPool {
         let changes = self.index.describe(&mut written.record);
         let has_image =
             written.record.all_images().any(|(_, state)| *state != ImageState::Incomplete);
+        // With its first image, the pool stops being tentative.
         let was_tentative = has_image && self.identity.is_tentative.swap(false, Ordering::SeqCst);
         if must_advance || was_tentative || changes != written.changes {
             written.changes = changes;

@@ -1,4 +1,8 @@
-//! Copies images, also while pods write to them.
+//! Makes point-in-time copies of images, even while pods use them.
+//!
+//! A copy is a reflink if the filesystem and the free space allow that. Otherwise, it is a full
+//! copy of the written blocks. A mounted filesystem is frozen during either kind of copy. An
+//! attached raw block volume cannot be frozen, so it can be copied only with a reflink.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
@@ -18,10 +22,10 @@ use crate::space::Reservation;
 /// A copy gives back its reservation in steps of this size, as the free space falls.
 const PIECE: u64 = 64 << 20;
 
-/// An empty file that gets a copy.
+/// The empty file that receives a copy of an image, and the disk space that is reserved for it.
 pub(super) struct CopyTarget<'a, 'b> {
     pub(super) file: &'a File,
-    /// None if it will be thin.
+    /// The size of the new image if it is a thick volume, or `None` if it is thin.
     pub(super) thick_size: Option<u64>,
     /// Whether the reservation covers sharing the blocks of the source.
     pub(super) may_share: bool,
@@ -51,7 +55,8 @@ pub(super) fn copy(from: &FoundImage, mut to: CopyTarget) -> Result<bool, Status
     }
 }
 
-/// The bytes that a thin copy of an image takes.
+/// Returns the number of bytes of an image that contain written data. A thin copy needs this much
+/// disk space.
 pub(super) fn data_bytes(image: &Image) -> Result<u64, Status> {
     let file = File::open(&image.path).at(image.path.display_path())?;
     // Unwritten blocks count as data while they are in the page cache.
@@ -140,10 +145,12 @@ fn length(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
 }
 
+/// Copies a byte range to the same offset in another file, without sharing any blocks.
 fn copy_range(mut from: &File, mut to: &File, range: &Range<u64>) -> io::Result<()> {
     from.seek(io::SeekFrom::Start(range.start))?;
     to.seek(io::SeekFrom::Start(range.start))?;
-    // With a plain file, `io::copy` uses `copy_file_range`, which shares blocks where it can.
+    // The `dyn Read` hides the file from `io::copy`. With a plain file, `io::copy` would use
+    // `copy_file_range`, which shares blocks where it can.
     let reader: &mut dyn Read = &mut from.take(range.end - range.start);
     io::copy(&mut BufReader::with_capacity(128 << 10, reader), &mut to).map(drop)
 }

@@ -1,6 +1,7 @@
 //! Creates an image: an empty volume, a clone, a restore or a snapshot.
 //!
-//! If an image does not fit with reflinks, it becomes a full copy of its source, which can need less space.
+//! If a reflink does not fit in the free space, the image becomes a full copy of its source, which
+//! can need less space.
 
 use std::fs::File;
 
@@ -15,6 +16,7 @@ use crate::images::metadata::ImageMetadata;
 use crate::images::{Image, ImageKind, check_name, extend};
 use crate::space::Reservation;
 
+/// The description of a volume or snapshot that is to be created.
 pub(crate) struct NewImage<'a> {
     pub(crate) kind: ImageKind,
     pub(crate) name: &'a str,
@@ -24,7 +26,10 @@ pub(crate) struct NewImage<'a> {
 }
 
 impl OpenPool {
-    /// `check` runs when the space is reserved, and before anything is copied.
+    /// Reserves disk space for a new volume or snapshot, creates the image, and commits the change.
+    ///
+    /// `precheck` runs after the space is reserved and before the image is written. An error from
+    /// `precheck` cancels the creation.
     pub(crate) fn create(
         &self,
         mut new: NewImage,
@@ -51,7 +56,8 @@ impl OpenPool {
         self.commit().and(created)
     }
 
-    /// Also returns whether the reservation allows sharing the blocks of the source.
+    /// Reserves the disk space for a new image. Returns the reservation, and whether the
+    /// reservation allows a reflink of the source instead of a full copy.
     fn reserve_for(&self, new: &NewImage) -> Result<(Reservation<'_>, bool), Status> {
         let NewImage { size, ref metadata, .. } = *new;
         let Some(from) = new.from else {
@@ -78,6 +84,7 @@ impl OpenPool {
         Ok((self.space.reserve(bytes)?, false))
     }
 
+    /// Adds a new image to the node's disk record, and then writes the image's files.
     fn write_image(
         &self,
         new: NewImage,

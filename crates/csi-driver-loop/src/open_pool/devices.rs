@@ -1,4 +1,23 @@
-//! Attaches and releases the volumes of a pool, and records which volumes pods can write to.
+//! Attaches and detaches the volumes of a pool, and records which volumes pods can write to.
+//!
+//! The index has one [`AttachState`] for each volume:
+//!
+//! | from | to | cause |
+//! |---|---|---|
+//! | `Idle` | `Attaching` | NodeStageVolume begins |
+//! | `Attaching` | `Attached` or `Idle` | attaching the loop device succeeds or fails |
+//! | `Attached` | `Idle` | the driver or the kernel detaches the loop device |
+//! | `Attached` | `Unconfirmed` | somebody moves or replaces the image file |
+//!
+//! A volume stays `Unconfirmed` until the operator runs `confirm-disk`, until the volume is
+//! deleted, or until the same file is back in place while its loop device is still attached.
+//!
+//! # Safety rules
+//!
+//! - The node's disk record shows a volume as attached before a pod can write to it. A copy of the
+//!   disk that lacks these writes is then not accepted as current.
+//! - An `Unconfirmed` volume is not attached again or copied, because its pod may have written to
+//!   another file than the one that is in the pool now.
 
 use std::fs::File;
 use std::thread;
@@ -18,7 +37,9 @@ use crate::os_util::is_present;
 const ATTEMPTS: usize = 8;
 
 impl OpenPool {
-    /// The file keeps a temporary device from being detached.
+    /// Attaches a volume to a loop device, and returns the device and an open file for the device.
+    ///
+    /// The kernel does not detach an autoclear device while that file is open.
     pub(crate) fn attach(
         &self,
         image: &Image,
@@ -47,7 +68,7 @@ impl OpenPool {
         Ok(own.or_else(|| Some(self.previous_device(volume)?.device)))
     }
 
-    /// Detaches a volume after its last use.
+    /// Detaches a volume from its loop device after the volume's last use.
     pub(crate) fn release(&self, volume: &str) -> Result<(), Status> {
         self.thick.forget(volume);
         self.previous_device(volume).map_or(Ok(()), Attachment::release)?;
@@ -60,7 +81,8 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Fails for a volume whose image file was moved or replaced while a pod could write to it.
+    /// Fails with UNAVAILABLE if the image file of a volume was moved or replaced while a pod could
+    /// write to it.
     pub(crate) fn check_not_replaced(&self, volume: &str) -> Result<(), Status> {
         let previous = self.previous_device(volume);
         if self.index.used(volume) != AttachState::Unconfirmed {
@@ -88,7 +110,7 @@ impl OpenPool {
         Some(previous)
     }
 
-    /// Ends the freezes of copies that still run.
+    /// Thaws the volumes that are frozen for a running copy, because the driver is stopping.
     pub(crate) fn end_freezes(&self) {
         self.freezes.stop(self.images(ImageKind::Volume));
     }
@@ -101,7 +123,8 @@ impl OpenPool {
         Ok(volumes? || snapshots?)
     }
 
-    /// Ends what was interrupted on the loop devices, and takes over those that stay attached.
+    /// Adopts the loop devices that are still attached when the pool is opened, and thaws the
+    /// volumes that a crashed driver has left frozen.
     pub(super) fn recover_devices(
         &self,
         observed: &DiskObservation,
@@ -190,7 +213,8 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Only the device of a thin volume takes discards.
+    /// Attaches an image to a loop device that accepts discards for a thin volume, and rejects
+    /// discards for a thick volume.
     fn attach_image(
         &self,
         image: &Image,

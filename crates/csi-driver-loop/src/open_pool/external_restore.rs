@@ -1,11 +1,14 @@
 //! Keeps pods away from an image that a backup tool is restoring in place.
 //!
-//! restic allocates the whole file first, and opens it only while it writes a piece. So neither the size nor
-//! the open files show its work. But a write gives a file the same modification time and change time. The last
-//! step of a restore, such as a rename or setting the file's times, changes only one of them.
+//! restic allocates the whole file first, and opens the file only while it writes a piece. So
+//! neither the file's size nor the list of open files shows that a restore is running.
 //!
-//! If the last change was a write, and was not ours, the image has to stay unchanged for a while. If the file is
-//! new and still has allocated blocks without data, the restore has only paused, however long that lasts.
+//! The timestamps do show it. A write gives a file the same modification time and change time. The
+//! last step of a restore, such as a rename or setting the file's times, changes only one of them.
+//!
+//! If the last change was a write by another process than the driver or a pod, the image has to
+//! stay unchanged for [`QUIET_TIME`]. If the file is new and still has allocated blocks without
+//! data, the restore counts as unfinished, however long ago the last write was.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;

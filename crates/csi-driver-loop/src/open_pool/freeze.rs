@@ -1,19 +1,30 @@
-//! Freezes the file system of a volume for a copy, and thaws only what it has frozen.
+//! Freezes the filesystem of a volume during a copy, and thaws only what the driver has frozen.
 //!
-//! The kernel does not say who has frozen a file system, such as the hook of a backup. So a freeze of
-//! ours has a note, from before it starts until it has ended. It is a file named like the image:
+//! Other programs, such as the hook of a backup tool, also freeze filesystems, and the kernel does
+//! not say who has frozen a filesystem. So the driver keeps a *freeze note* from before each of its
+//! freezes until that freeze has ended. The note is a file in the pool's directory `freezes`, and
+//! has the same name as the image file.
 //!
-//! | content | the file system is frozen by us |
-//! |---|---|
-//! | nothing | no |
-//! | its counters before the freeze | if they have changed |
-//! | anything else | yes |
+//! | content of the note | when | has the driver frozen the filesystem? |
+//! |---|---|---|
+//! | no file, or an empty file | before the freeze, and after the thaw | no |
+//! | the volume's I/O counters | while `fsfreeze` runs | only if the counters have changed since |
+//! | anything else | after `fsfreeze` has succeeded | yes |
 //!
-//! If our freeze ends without our knowledge, because somebody thaws the volume or the driver is killed
-//! at that moment, we also thaw a freeze that somebody else has started since.
+//! # Safety rules
 //!
-//! A killed driver leaves the volume frozen until the driver runs again. A normal shutdown has the same
-//! effect if the copy takes over 25 seconds.
+//! - The driver writes the note before it freezes, and removes the note after it thaws. After a
+//!   crash, the next driver therefore finds each volume that may still be frozen.
+//! - A copy holds a lock on the image file, and `fsfreeze` inherits that lock. So neither another
+//!   copy nor the next driver thaws a volume while a freeze is still in progress.
+//!
+//! # Limits
+//!
+//! A freeze can end while its note remains, if somebody else thaws the volume or the driver is
+//! killed at that moment. The driver then also thaws a freeze that somebody else has started since.
+//!
+//! A killed driver leaves the volume frozen until the driver runs again. A normal shutdown has the
+//! same effect if the copy takes over 25 seconds.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -39,17 +50,22 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 const FROZEN: &str = "\nfrozen\n";
 
-/// The directory of the notes.
+/// Freezes and thaws the volumes of one pool, and keeps a note file for each freeze.
 #[derive(Clone)]
 pub(super) struct Freezer {
     dir: PinnedPath,
+    /// Whether the driver is shutting down, and must therefore start no new freeze.
     is_stopping: Arc<AtomicBool>,
 }
 
-/// An image that no other copy, and no `fsfreeze` of a driver that was killed, works on.
+/// An open image file whose filesystem can be frozen and thawed.
+///
+/// [`Freezer::lock`] returns this value with a lock on the file. The lock excludes other copies,
+/// and any `fsfreeze` process that a killed driver has left running.
 pub(super) struct LockedImage {
     pub(super) file: File,
     image: PinnedPath,
+    /// The path of the note file that exists while the driver may have frozen this volume.
     note: PinnedPath,
     is_stopping: Arc<AtomicBool>,
 }
@@ -73,7 +89,7 @@ impl Freezer {
         notes.map(|note| volumes.follow(note.file_name())).collect()
     }
 
-    /// Waits for the lock of an image.
+    /// Opens an image file and locks it exclusively. Waits while another copy holds the lock.
     pub(super) fn lock(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
         let locked = self.open(image)?;
         locked.file.lock().at(image.display_path())?;
@@ -117,7 +133,8 @@ impl Freezer {
         }
     }
 
-    /// Thaws an image that an earlier version may have frozen, which made no notes.
+    /// Thaws a volume that an earlier driver version may have frozen. Those versions wrote no
+    /// freeze notes, so the function thaws the volume whoever has frozen it.
     pub(super) fn thaw_without_note(
         &self,
         image: &PinnedPath,
@@ -138,11 +155,12 @@ impl Freezer {
 }
 
 impl LockedImage {
-    /// Brings the file system into a state that can be copied. Call [`thaw`](Self::thaw) afterwards,
-    /// also after an error.
+    /// Freezes the volume's filesystem, so that the image can be copied. Call [`thaw`](Self::thaw)
+    /// afterwards, even after an error.
     ///
-    /// It also succeeds if somebody else has frozen it, or only another container has it mounted.
-    /// Then writes may go on at any time: see [`writes`](Self::writes).
+    /// The function also succeeds if another program has frozen the filesystem, or if only another
+    /// container has it mounted. Writes can then occur at any time, so the caller has to check
+    /// [`write_counter`](Self::write_counter).
     pub(super) fn freeze(&self, device: LoopDevice) -> Result<(), Status> {
         self.thaw(device)?;
         let Some(point) = mount_point(device)? else { return Ok(()) };
@@ -161,8 +179,10 @@ impl LockedImage {
         }
     }
 
-    /// Ends our freeze, if there is one. This also thaws if the pool's disk has failed meanwhile,
-    /// because a pod that waits for a frozen file system cannot terminate.
+    /// Thaws the volume's filesystem if the driver has frozen it, and removes the freeze note.
+    ///
+    /// The function also thaws if the note cannot be read because the pool's disk has failed. A pod
+    /// that waits for a frozen filesystem cannot terminate.
     pub(super) fn thaw(&self, device: LoopDevice) -> Result<(), Status> {
         if is_absent(&self.note) {
             return Ok(());

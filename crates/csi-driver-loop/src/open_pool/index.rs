@@ -1,7 +1,25 @@
-//! What is known about all images of a pool, in memory, so that no call has to read them all.
+//! Keeps the state of all images of a pool in memory, so that no call has to read all images.
 //!
-//! Calls refresh the images that they change. The pool's thread follows attached volumes, and the
-//! files that people add or remove. An image whose files disappear stays in the index as missing.
+//! Each call refreshes the images that it changes. The pool's thread regularly refreshes the
+//! attached volumes, and the files that operators add or remove. The index is the source of the
+//! node's disk record, of the space accounting, and of the metrics.
+//!
+//! An image in the index is in one of these conditions:
+//!
+//! - **Announced:** a call is creating the image, and its files may not exist yet.
+//! - **Complete:** both files are readable, and the image file has its full size.
+//! - **Missing:** the image was complete or attached, but somebody has removed or damaged its
+//!   files.
+//! - **Incomplete:** the image file exists, but has never been seen complete.
+//!
+//! A volume also has an [`AttachState`], which `devices.rs` explains.
+//!
+//! # Safety rules
+//!
+//! - A missing image stays in the index until it is deleted, restored, or found in another pool, or
+//!   until the operator runs `confirm-disk`. The driver therefore does not report it as deleted.
+//! - The lock on the state is never held during I/O, because other pools on the same filesystem
+//!   read this index. A disk that hangs must not block those pools.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,35 +38,41 @@ use crate::space::needs::{CopyOnWrite, Footprint};
 /// Two changes to a directory within this time may get the same modification time.
 const TIME_STEP: Duration = Duration::from_secs(2);
 
+/// The in-memory list of all volumes and snapshots of one pool, with the state of each image.
 pub(crate) struct ImageIndex {
     images: [ImageDir; 2],
     copy_on_write: CopyOnWrite,
-    /// Never held during I/O, so that a disk that hangs blocks no other pool.
+    /// The contents of the index. This lock is never held during I/O, so that a disk that hangs
+    /// blocks no other pool.
     state: Mutex<IndexState>,
     /// Keeps an older read from overwriting a newer read.
     reading: Mutex<()>,
 }
 
+/// Whether a volume is attached to a loop device, so that a pod may write to it.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum AttachState {
     #[default]
     Idle,
+    /// A call is about to attach the volume to a loop device.
     Attaching,
     Attached(Attachment),
-    /// See [`ImageState::Unconfirmed`].
+    /// The image file was moved or replaced while the volume was attached, so the file may lack the
+    /// pod's last writes.
     Unconfirmed,
 }
 
-/// Who has written to an image last.
+/// The kind of process that has made the last write to an image file.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum LastWriter {
     DriverOrPod,
+    /// Another process, such as a backup tool, has written to the existing image file.
     Other,
-    /// Another process, in a file that has taken the place of the image's earlier file.
+    /// Another process, such as a backup tool, has created a new file in place of the image file.
     OtherInNewFile,
 }
 
-/// Ends [`ImageIndex::announce`] when it is dropped.
+/// A guard that lists an image in the index as "being created" until the guard is dropped.
 pub(super) struct Announcement<'a> {
     index: &'a ImageIndex,
     key: ImageKey,
@@ -56,13 +80,15 @@ pub(super) struct Announcement<'a> {
 
 type ImageKey = (ImageKind, String);
 
+/// The mutable contents of an [`ImageIndex`].
 #[derive(Default)]
 struct IndexState {
     images: BTreeMap<ImageKey, IndexedImage>,
-    /// Images that are being created, and whether their ID names no disk.
+    /// The images that are being created. The value is true if the image's CSI ID has no disk ID.
     announced: BTreeMap<ImageKey, bool>,
     /// The modification time of each directory when it was last listed.
     listed: [Option<SystemTime>; 2],
+    /// A counter that increases with every change to the index.
     version: u64,
     /// Counts the changes that make earlier copies of the pool outdated.
     changes: u64,
@@ -70,15 +96,18 @@ struct IndexState {
     has_writes: bool,
 }
 
+/// The current files and the history of one image in the index.
 #[derive(Default)]
 struct IndexedImage {
-    /// None if the image file does not exist.
+    /// The result of the last read of the image's files, or `None` if the image file does not
+    /// exist.
     entry: Option<ImageEntry>,
     /// The size and modification time when the image was last complete.
     last_complete: Option<(u64, i64)>,
     /// The modification time after the last write of the driver or a pod.
     own_write: Option<(i64, i64)>,
-    /// Whether another process has created the image file since that write.
+    /// Whether another process has replaced the image file since the last write by the driver or a
+    /// pod.
     is_new_file: bool,
     used: AttachState,
     /// The loop device of an image file that was moved or replaced.
@@ -96,7 +125,7 @@ impl ImageIndex {
         &self.images[kind as usize]
     }
 
-    /// Rises whenever the index changes.
+    /// Returns a counter that increases whenever the index changes.
     pub(crate) fn version(&self) -> u64 {
         self.state.lock().version
     }
@@ -115,18 +144,22 @@ impl ImageIndex {
         Some(self.read(kind, name, |image| image.last_complete)??.0)
     }
 
+    /// Returns which kind of process has made the last write to an image.
     pub(super) fn last_writer(&self, kind: ImageKind, name: &str) -> LastWriter {
         self.read(kind, name, IndexedImage::last_writer).unwrap_or(LastWriter::Other)
     }
 
-    /// Records that the driver has made the last write that the index shows for a volume.
+    /// Records that the last known write to a volume came from the driver, and not from a backup
+    /// tool.
     pub(super) fn mark_own_write(&self, volume: &str) {
         let key = (ImageKind::Volume, volume.to_owned());
         self.state.lock().images.entry(key).and_modify(IndexedImage::mark_own_write);
     }
 
-    /// Takes the last write of each image for our own, unless the record shows that the image was missing, or
-    /// that it has changed while it was idle.
+    /// Attributes the last write of each image to the driver or a pod, when the pool is opened.
+    ///
+    /// The exceptions are images that the disk record lists as missing, and images that have
+    /// changed although the record lists them as idle.
     pub(super) fn assume_own_writes(&self, record: Option<&DiskRecord>) {
         for ((kind, name), image) in &mut self.state.lock().images {
             let key = kind.key(name);
@@ -141,7 +174,7 @@ impl ImageIndex {
         }
     }
 
-    /// Whether a thin volume has a filesystem.
+    /// Returns whether the pool has at least one thin volume with a filesystem.
     pub(super) fn has_thin_filesystem(&self) -> bool {
         let state = self.state.lock();
         let volumes = state.images.iter().filter(|((kind, _), _)| *kind == ImageKind::Volume);
@@ -150,11 +183,12 @@ impl ImageIndex {
             .any(|metadata| metadata.thin && metadata.fs.is_some())
     }
 
-    /// Whether an ID without a disk may belong to an image here.
+    /// Returns whether the pool may have an image whose CSI ID contains no disk ID.
     pub(crate) fn has_plain_ids(&self) -> bool {
         self.state.lock().has_plain_ids()
     }
 
+    /// Returns the size and allocation of an image, or `None` if the image file does not exist.
     pub(super) fn footprint(&self, kind: ImageKind, name: &str) -> Option<Footprint> {
         self.read(kind, name, |image| Some(self.footprint_of(kind, image.entry.as_ref()?)))?
     }
@@ -202,7 +236,7 @@ impl ImageIndex {
         state.changes
     }
 
-    /// Reads one image again.
+    /// Reads the files of one image, and updates the image in the index.
     pub(crate) fn refresh(&self, kind: ImageKind, name: &str) {
         let _reading = self.reading.lock();
         let entry = match self.images(kind).entry(name) {
@@ -235,15 +269,18 @@ impl ImageIndex {
         self.count_change();
     }
 
-    /// Makes the next commit advance the generation.
+    /// Records that the pool's images have changed, so that the next commit advances the disk's
+    /// generation.
     pub(super) fn count_change(&self) {
         let mut state = self.state.lock();
         state.changes += 1;
         state.version += 1;
     }
 
-    /// Finds what has changed without a call, and returns whether pods have written. For an idle pool,
-    /// it looks only at two directories.
+    /// Refreshes all images that may have changed without a CSI call. Returns whether a pod has
+    /// written to a volume since the last update.
+    ///
+    /// For an idle pool, the function reads only the modification times of two directories.
     pub(super) fn update(&self) -> Result<bool, Status> {
         let mut due = BTreeSet::new();
         for kind in ImageKind::ALL {
@@ -297,6 +334,7 @@ impl ImageIndex {
         self.state.lock().images.entry(key).and_modify(|image| image.previous = previous);
     }
 
+    /// Returns whether at least one volume of the pool is attached to a loop device.
     pub(super) fn has_attached(&self) -> bool {
         self.state
             .lock()
@@ -305,7 +343,8 @@ impl ImageIndex {
             .any(|image| matches!(image.used, AttachState::Attached(_)))
     }
 
-    /// Puts an image into the record before it exists.
+    /// Lists an image as "being created", so that the next commit adds the image to the disk record
+    /// before its files exist. The listing ends when the returned guard is dropped.
     pub(super) fn announce(
         &self,
         kind: ImageKind,
@@ -328,7 +367,7 @@ impl ImageIndex {
         self.state.lock().images.get(&(kind, name.to_owned())).map(read)
     }
 
-    /// The images whose file was added, removed or replaced.
+    /// Returns the images whose file was added, removed or replaced since the index last read it.
     fn changed_files(&self, kind: ImageKind) -> Result<Vec<ImageKey>, Status> {
         let modified = self.images(kind).modified()?;
         if self.state.lock().listed[kind as usize] == Some(modified) {
@@ -383,6 +422,8 @@ impl IndexState {
         image.used = used;
     }
 
+    /// Returns whether any image may have a CSI ID without a disk ID. An image without readable
+    /// metadata may have such an ID.
     fn has_plain_ids(&self) -> bool {
         let is_plain =
             |image: &IndexedImage| image.metadata().is_none_or(|metadata| metadata.disk.is_none());
@@ -413,6 +454,7 @@ impl IndexedImage {
         !self.is_settled
     }
 
+    /// Records that the last known write to the image came from the driver or a pod.
     fn mark_own_write(&mut self) {
         self.own_write = self.entry.as_ref().map(|entry| entry.modified);
         self.is_new_file = false;
@@ -432,16 +474,20 @@ impl IndexedImage {
         self.entry.as_ref()?.metadata.as_ref()
     }
 
+    /// Returns whether both files of the image are readable, and the image file has its full size.
     fn is_complete(&self) -> bool {
         let size = self.entry.as_ref().map(|entry| entry.size);
         let last_size = self.last_complete.map(|(size, _)| size);
         self.metadata().is_some_and(|metadata| metadata.min_size.or(last_size) <= size)
     }
 
+    /// Returns whether the image was once complete or attached, but is now removed or damaged.
     fn is_missing(&self) -> bool {
         !self.is_complete() && self.state() != ImageState::Incomplete
     }
 
+    /// Returns the state of the image for the disk record. For a missing image, this is its last
+    /// known state.
     fn state(&self) -> ImageState {
         match (self.used, self.last_complete) {
             (AttachState::Attaching | AttachState::Attached(_), _) => ImageState::Attached,

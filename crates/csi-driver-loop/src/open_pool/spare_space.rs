@@ -1,8 +1,9 @@
-//! The file that sets space aside in a pool with thin volumes.
+//! Maintains the file `spare-space`, which sets disk space aside in a pool with thin volumes.
 //!
-//! A thin volume that has filled its disk cannot be mounted, because replaying its journal needs new blocks. And
-//! its files cannot be deleted without a mount. So the operator deletes this file. The driver never does that,
-//! because a restarting pod would use up the space before anybody could delete files.
+//! A thin volume that has filled its disk cannot be mounted, because replaying its journal needs
+//! new blocks. Without a mount, nobody can delete files in the volume. So the operator deletes
+//! `spare-space` to free some space. The driver never does that on a full disk, because a
+//! restarting pod would use up the space before anybody could delete files.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -19,11 +20,13 @@ const FILE: &str = "spare-space";
 const MIN_SIZE: u64 = 16 << 20;
 /// The largest journal of an ext4 volume.
 const MAX_SIZE: u64 = 128 << 20;
-/// Some filesystems cannot allocate space in advance.
+/// How long the driver waits after it has failed to create the file `spare-space`. The wait is
+/// long, because some filesystems can never allocate space in advance.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 impl OpenPool {
-    /// Creates the file if the pool has thin volumes and enough free space. Removes it after the last such volume.
+    /// Creates the file `spare-space` if the pool has a thin volume with a filesystem, and enough
+    /// free space. Removes the file when the pool has no such volume.
     pub(super) fn update_spare_file(&self) {
         let Some(mut failed_at) = self.spare_failure.try_lock() else { return };
         if !self.index.has_thin_filesystem() {
@@ -43,7 +46,8 @@ impl OpenPool {
         }
     }
 
-    /// Returns what to do if a thin volume cannot be mounted, if the disk is almost full.
+    /// Returns a message that tells the operator to delete the file `spare-space`, for the case
+    /// that a thin volume cannot be mounted. Returns `None` unless the disk is almost full.
     pub(crate) fn advice_for_full_disk(&self) -> Option<String> {
         let bytes = self.spare_bytes().filter(|bytes| *bytes > 0)?;
         let is_almost_full = self.space.free_space().ok()?.free < bytes;
@@ -57,15 +61,17 @@ impl OpenPool {
         })
     }
 
-    /// Returns the bytes that the file takes on the disk, if it exists.
+    /// Returns the number of bytes that the file `spare-space` uses on the disk, or `None` if that
+    /// file does not exist.
     fn spare_bytes(&self) -> Option<u64> {
         fs::metadata(self.dir.join(FILE)).ok().map(|file| file.blocks() * 512)
     }
 
+    /// Creates and allocates the file `spare-space`. Does nothing if little space is free.
     fn create_spare_file(&self) -> Result<(), Status> {
         let free_space = self.space.free_space()?;
         let size = spare_size(free_space);
-        // The space that an operator has just freed stays free.
+        // The space that an operator has just freed by deleting the file must stay free.
         if free_space.capacity() < 4 * size {
             return Ok(());
         }

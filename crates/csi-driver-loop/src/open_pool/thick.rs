@@ -1,8 +1,11 @@
-//! Keeps the space of thick volumes while they are attached.
+//! Keeps all blocks of thick volumes allocated while the volumes are attached.
 //!
-//! A loop device makes a hole for a discard, and also to write zeros, as for the inode tables of an
-//! ext4 that has grown. Without discards it does neither. That cannot be set if /sys is read-only, and
-//! kernels before 5.19 ignore it, so the pool's thread also fills holes again, every two seconds.
+//! A loop device punches a hole in its image for each discard. It also punches a hole to write
+//! zeros, for example for the inode tables of an ext4 that has grown. With discards turned off, the
+//! device does neither.
+//!
+//! Discards cannot be turned off if /sys is read-only, and kernels before 5.19 ignore the setting.
+//! So the pool's thread also allocates the holes again, every two seconds.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -21,6 +24,7 @@ use crate::space::PoolSpace;
 #[derive(Default)]
 pub(super) struct ThickVolumes(Mutex<HashMap<String, (PinnedPath, RefillState)>>);
 
+/// The result of the last attempt to allocate the holes of an image.
 #[derive(Clone, Copy, Default)]
 struct RefillState {
     /// The blocks of the image after it was last filled. On a disk that compresses, holes remain.
@@ -73,7 +77,7 @@ impl RefillState {
 /// Returns the blocks that the image has afterwards, or 0 if this has to wait.
 fn fill(image: &PinnedPath, space: &PoolSpace) -> Result<u64, Status> {
     let file = File::options().write(true).open(image).at(image.display_path())?;
-    // A copy would take this for a write.
+    // A running copy holds this lock, and would mistake the allocation for a write.
     if file.try_lock().is_err() {
         return Ok(0);
     }

@@ -1,22 +1,24 @@
-//! What the images of a pool take and may still take, for the metrics.
+//! Sums up how much disk space the images of a pool use and may still use, for the metrics.
 
 use super::OpenPool;
 use crate::images::{ImageEntry, ImageKind};
 use crate::space::LedgerAccount;
 use crate::space::needs::{Footprint, needed, needs};
 
-/// All sizes are bytes.
+/// The disk usage of a pool and of each of its volumes, for the metrics. All sizes are in bytes.
 pub(crate) struct PoolUsage {
     /// Of the index.
     pub(crate) version: u64,
     pub(crate) volumes: Vec<VolumeUsage>,
     pub(crate) snapshots: usize,
-    /// What `du` shows, so shared blocks count for each image.
+    /// The disk space that the pool's images use, as `du` shows it. A shared block counts once for
+    /// each image that shares it.
     pub(crate) allocated: u64,
-    /// The allocated bytes, and all that volumes may still take.
+    /// The disk space that the pool would use if pods wrote to every block of every volume.
     pub(crate) promised: u64,
 }
 
+/// The size and disk usage of one volume in bytes, for the metrics.
 pub(crate) struct VolumeUsage {
     pub(crate) name: String,
     pub(crate) claim: Option<String>,
@@ -25,6 +27,7 @@ pub(crate) struct VolumeUsage {
 }
 
 impl OpenPool {
+    /// Calculates the disk usage of the pool from its index, without any I/O.
     pub(crate) fn usage(&self) -> PoolUsage {
         let version = self.index.version();
         let volume = |kind, entry: &ImageEntry, _| {
@@ -53,7 +56,8 @@ impl OpenPool {
         }
     }
 
-    /// Whether a pod can overwrite all of a volume on a full disk.
+    /// Returns whether a volume is thick and has neither holes nor shared blocks, so that a pod can
+    /// overwrite the whole volume even on a full disk.
     pub(crate) fn is_fully_allocated(&self, volume: &str) -> bool {
         let Some(own) = self.index.footprint(ImageKind::Volume, volume) else { return false };
         let mut images = self.index.footprints();

@@ -1,13 +1,22 @@
-//! What the threads of all pools share: when they poll their disks, and which disk each has found.
+//! Coordinates the threads of all pools: when they poll their disks, and which disk ID each uses.
+//!
+//! Each thread polls at its own interval. A call that needs fresh results requests a *round*: all
+//! threads then poll at once, and the call can wait until each has finished a poll that began after
+//! the request. No wait takes longer than [`MAX_WAIT`], because any disk may hang.
+//!
+//! Two open pools must never have the same disk ID. So each thread reports the ID that it has
+//! found, and reserves that ID before it opens its pool.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// How long a call or a pool waits for other pools, one of which may hang.
+/// How long a call or a pool's thread waits for the threads of other pools, whose disks may hang.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
+/// The shared state through which calls wake the threads of all pools, and through which these
+/// threads detect duplicate disk IDs.
 pub(crate) struct PoolCoordinator {
     state: Mutex<CoordinatorState>,
     changed: Condvar,
@@ -15,20 +24,24 @@ pub(crate) struct PoolCoordinator {
 }
 
 struct CoordinatorState {
-    /// Rises with each request to poll now.
+    /// The number of times that all pools have been asked to poll their disks immediately.
     round: u64,
     pools: BTreeMap<String, PollProgress>,
 }
 
+/// The progress of one pool's thread, and the disk that the thread has found.
 #[derive(Default)]
 struct PollProgress {
     /// The round in which its last complete poll has begun.
     round: u64,
-    /// Since when a requested poll is pending.
+    /// The time since which a requested poll of this pool is pending, or `None` if none is pending.
     requested_at: Option<Instant>,
+    /// Whether the pool's thread has inspected its directory at least once since the driver
+    /// started.
     has_reported: bool,
     /// The ID of the disk in its directory.
     disk: Option<String>,
+    /// Whether the pool is open, or has reserved its disk ID in order to open.
     is_open: bool,
 }
 
@@ -87,8 +100,10 @@ impl PoolCoordinator {
         self.changed.notify_all();
     }
 
-    /// Reserves a reported disk ID for a pool, or returns another pool that has the same ID. An open
-    /// pool keeps its ID. Otherwise the pool wins in which the node has recorded the disk.
+    /// Reserves a disk ID for a pool, or fails with the name of another pool that has the same ID.
+    ///
+    /// A pool that is already open keeps its ID. Otherwise, the ID goes to the pool in whose
+    /// directory the node has recorded the disk. `is_recorded` says whether `pool` is that pool.
     pub(super) fn reserve_disk_id(
         &self,
         pool: &str,

@@ -1,4 +1,16 @@
-//! The thread of a pool: it opens the pool when the right disk is there, and closes it when it is not.
+//! Runs the thread of a pool, which opens the pool while the right disk is mounted, and closes the
+//! pool otherwise.
+//!
+//! Each poll of an open pool checks that the disk is still the same, and then does the pool's
+//! maintenance. Each poll of a closed pool tries to open the pool, in this order:
+//!
+//! 1. It locks the directory, so that no other driver changes the contents.
+//! 2. It asks `disk_check` whether the directory has the right disk.
+//! 3. It reserves the disk ID, so that no other pool of this driver uses a copy of the same disk.
+//! 4. It creates the [`OpenPool`]. Nothing is written to the directory before steps 1 to 3 pass.
+//!
+//! The thread sets a deadline before each access to the disk. If the thread blocks beyond that
+//! deadline, other threads see the pool as hanging.
 
 use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
@@ -21,11 +33,14 @@ use crate::pool_setting::PoolSetting;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The next driver takes over as soon as the previous driver exits.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// A disk counts as hanging if reading cached data takes longer.
+/// The timeout for reads that the kernel normally serves from its cache. After this time, the disk
+/// counts as hanging.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for uncached reads, and for work that grows with the number of volumes.
+/// The timeout for uncached reads, and for work that grows with the number of volumes. After this
+/// time, the disk counts as hanging.
 const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The state of the thread that polls the disk of one pool, and opens and closes that pool.
 pub(super) struct PoolWatcher {
     pub(super) pool: Arc<Pool>,
     pub(super) setup: Arc<PoolContext>,
@@ -33,6 +48,7 @@ pub(super) struct PoolWatcher {
 }
 
 impl PoolWatcher {
+    /// Polls the pool's disk forever, and publishes the result of each poll.
     pub(super) fn run(self) -> ! {
         loop {
             let round = self.peers.round();
@@ -53,6 +69,8 @@ impl PoolWatcher {
         }
     }
 
+    /// Opens the pool if necessary, does its maintenance, and returns its new status. The error is
+    /// the health of a pool that has to be closed.
     fn poll(&self) -> Result<PoolStatus, PoolHealth> {
         let PoolStatus { store, usage, .. } = self.pool.status.lock().clone();
         self.set_timeout(CACHE_TIMEOUT);
@@ -103,7 +121,10 @@ impl PoolWatcher {
         Ok(store.is_still_valid()? && self.setup.records.confirmation(&self.pool.name).is_none())
     }
 
-    /// Writes nothing unless the directory has the right disk.
+    /// Checks the disk in the pool's directory, and opens the pool. The error explains why the pool
+    /// stays closed.
+    ///
+    /// The function writes nothing to the directory unless the directory has the right disk.
     fn open(&self) -> Result<OpenPool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let accepted = self.accept();
@@ -114,6 +135,7 @@ impl PoolWatcher {
             decide(&observed) == DiskVerdict::Cloned || !self.reserve_disk_id(&observed)?;
         let resolved = self.setup.host.resolve(dir)?;
         if observed.location.as_ref() != Some(&resolved.location) {
+            // A disk was mounted or unmounted since the check. The next poll starts again.
             return Err(PoolStatus::starting(dir).health);
         }
         let (pinned, lock) = locked.map_or_else(|| self.lock(resolved.create_dir(dir)?), Ok)?;
@@ -161,7 +183,10 @@ impl PoolWatcher {
         PoolHealth::of(&observed).map_or(Ok((observed, locked)), Err)
     }
 
-    /// Returns false if another pool has the same disk ID, and the operator wants both disks.
+    /// Reserves the observed disk ID for this pool, and fails if another pool has the same ID.
+    ///
+    /// If the operator has confirmed the disk anyway, the function returns false instead of
+    /// failing. The disk then needs a new ID.
     fn reserve_disk_id(&self, observed: &DiskObservation) -> Result<bool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let Some(disk) = &observed.disk else { return Ok(true) };
@@ -186,12 +211,15 @@ impl PoolWatcher {
         }
     }
 
+    /// Makes a new status of the pool visible to other threads. If the new status has no open pool,
+    /// the function closes the previous open pool first.
     fn publish(&self, status: PoolStatus) {
         let old = self.pool.status.lock().store.clone();
         if let Some(old) = old.as_ref().filter(|_| status.store.is_none()) {
             old.close();
         }
-        // Dropping the last store closes files on its disk, so `old` outlives the lock.
+        // Dropping the last reference to an `OpenPool` closes files on its disk, which can hang. So
+        // `previous` lives until after the lock is released.
         *self.pool.status.lock() = status;
     }
 

@@ -1,20 +1,21 @@
-//! Decides where an image is, or that it is surely gone. It does no I/O.
+//! Decides from the results of a search where an image is, or that the image is certainly gone.
+//! This module does no I/O.
 //!
-//! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So the driver must have
-//! checked every disk that could have the image.
+//! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So the driver must
+//! have checked every disk that could have the image.
 
 use crate::disk_check::records::DiskRecord;
 use crate::image_id::ImageId;
 use crate::images::ImageState;
 
-/// What is known about one image.
+/// The results of searching all pools and disk records for one image.
 #[derive(Default)]
 pub(super) struct SearchResults<'a> {
     /// The pools that have the image, and its size and modification time there unless it is damaged.
     pub(super) holders: Vec<(&'a str, Option<(u64, i64)>)>,
     /// The open pools from which somebody has removed the image, and its last state there.
     pub(super) removed: Vec<(&'a str, ImageState)>,
-    /// The pool that has the disk which the ID names.
+    /// The state of the pool that should have the image according to the image's ID.
     pub(super) expected_pool: ExpectedPool,
     /// The errors of pools that may have the image, but could not be checked.
     pub(super) uncertain: Vec<String>,
@@ -22,21 +23,25 @@ pub(super) struct SearchResults<'a> {
     pub(super) absent: Vec<(&'a str, &'a DiskRecord, String)>,
 }
 
+/// The state of the pool that should have an image according to the image's ID.
 #[derive(Default)]
 pub(super) enum ExpectedPool {
     #[default]
     Open,
-    /// The operator has given up the disk in the ID.
+    /// The operator has run `forget-disk` for the disk that the image's ID names.
     Forgotten,
-    /// With the reason.
+    /// The pool cannot be searched, or may not have its disk yet. The value is the error message.
     Unavailable(String),
 }
 
+/// The conclusion of a search for an image: found, certainly gone, or unknown.
 #[derive(Debug, PartialEq)]
 pub(super) enum LookupOutcome {
-    /// In the only pool that has it.
+    /// Exactly one pool has the image, and no other disk is known to have newer data.
     Found,
+    /// No pool has the image, and no unchecked disk can have it.
     Gone,
+    /// The driver cannot tell where the current image is. The value is the error message.
     Unknown(String),
 }
 

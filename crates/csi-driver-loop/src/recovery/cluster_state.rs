@@ -1,4 +1,4 @@
-//! What the plans are computed from: the API objects, and what the driver on each node reports.
+//! Holds the input of a recovery plan: the API objects, and the images that each node reports.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,32 +8,37 @@ use serde_json::{Value, json};
 
 use super::object::{ApiObject, ObjectKey, ObjectKind, image_name};
 
-/// Labels a ConfigMap that holds a PV while the PV is deleted and created again.
+/// The label of a ConfigMap that stores a PV while `move-volumes` deletes and recreates that PV.
 pub(super) const MOVE_LABEL: &str = "csi-identity/moving-volume";
 /// The key of the PV in that ConfigMap.
 pub(super) const MOVE_DATA: &str = "volume.json";
 
+/// The API objects of a cluster and the images on its nodes, from which a command computes its
+/// plan.
 #[derive(Clone, Default)]
 pub(super) struct ClusterState {
-    /// Name of the driver whose objects may be changed.
+    /// The name of the CSI driver whose objects the command may change.
     pub(super) driver: String,
     pub(super) objects: BTreeMap<ObjectKey, ApiObject>,
     pub(super) has_snapshot_api: bool,
-    /// The drivers of all installations that have responded. A disk can move between installations.
+    /// The driver pods that have listed their images. The list includes all installations of
+    /// csi-driver-loop, because a disk can move between installations.
     pub(super) drivers: Vec<NodeDriver>,
-    /// Nodes that may have images and did not respond, with the reason.
+    /// The nodes that may have images but could not list them, each with the reason.
     pub(super) unreachable: BTreeMap<String, String>,
 }
 
-/// The driver of one installation on one node.
+/// The driver pod of one installation on one node, with the images that the pod has listed.
 #[derive(Clone)]
 pub(super) struct NodeDriver {
     pub(super) pod: DriverPod,
     pub(super) listing: Listing,
 }
 
+/// A pod that runs csi-driver-loop.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct DriverPod {
+    /// The name of the CSI driver, which identifies the installation.
     pub(super) driver: String,
     pub(super) node: String,
     pub(super) namespace: String,
@@ -43,7 +48,7 @@ pub(super) struct DriverPod {
     pub(super) pools: Vec<String>,
 }
 
-/// The output of `csi-driver-loop list -o json`.
+/// The images and missing disks of one node, as `csi-driver-loop list -o json` prints them.
 #[derive(Clone, Default, Deserialize)]
 pub(super) struct Listing {
     pub(super) node: String,
@@ -52,35 +57,39 @@ pub(super) struct Listing {
     pub(super) unreadable_pools: Vec<String>,
 }
 
+/// One volume or snapshot in the output of `csi-driver-loop list -o json`.
 #[derive(Clone, Default, Deserialize)]
 pub(super) struct ListedImage {
     pub(super) id: String,
     pub(super) pool: String,
-    /// `volume` or `snapshot`
+    /// The kind of the image: `volume` or `snapshot`.
     pub(super) kind: String,
     pub(super) size: u64,
     pub(super) damaged: bool,
-    /// None for a raw block volume.
+    /// The filesystem in the image, or `None` for a raw block volume.
     pub(super) fs: Option<String>,
     pub(super) thin: bool,
+    /// Whether the volume was created for ReadWriteOncePod.
     #[serde(default)]
     pub(super) single_pod: bool,
-    /// The mount options of the volume's StorageClass, or None if the image does not record them.
+    /// The mount options of the volume's StorageClass, or `None` if the image does not record them.
     pub(super) mount_options: Option<Vec<String>>,
+    /// The creation time of the image, in seconds since 1970.
     pub(super) created: Option<u64>,
     /// The PVC or VolumeSnapshot, as `namespace/name`.
     pub(super) claim: Option<String>,
 }
 
+/// A disk that has images according to a node's records, but that no pool of the node can use.
 #[derive(Clone, Deserialize)]
 pub(super) struct MissingDisk {
     pub(super) id: String,
     pub(super) pool: String,
-    /// The IDs of its images. None if the node has not recorded them.
+    /// The IDs of the images on the disk, or `None` if the node has not recorded them.
     pub(super) images: Option<Vec<String>>,
 }
 
-/// An image, and the driver that has it.
+/// A volume or snapshot image, together with the driver pod that has listed it.
 #[derive(Clone, Copy)]
 pub(super) struct LocatedImage<'a> {
     pub(super) pod: &'a DriverPod,
@@ -92,12 +101,13 @@ impl ClusterState {
         self.objects.get(key)
     }
 
+    /// Returns all API objects of one kind, sorted by namespace and name.
     pub(super) fn all(&self, kind: ObjectKind) -> impl Iterator<Item = &ApiObject> {
         let rest = self.objects.range(kind.key("", "")..).map(|(_, object)| object);
         rest.take_while(move |object| object.kind == kind)
     }
 
-    /// The PVs, VolumeSnapshotContents or classes of this installation.
+    /// Returns the PVs, VolumeSnapshotContents or classes that belong to the selected CSI driver.
     pub(super) fn of_this_driver(&self, kind: ObjectKind) -> impl Iterator<Item = &ApiObject> {
         self.all(kind).filter(|object| object.driver() == self.driver)
     }
@@ -106,7 +116,7 @@ impl ClusterState {
         self.objects.contains_key(&ObjectKind::Node.key("", name))
     }
 
-    /// This installation's driver on a node.
+    /// Returns the pod and the image list of the selected CSI driver on a node.
     pub(super) fn driver_on(&self, node: &str) -> Option<&NodeDriver> {
         self.drivers.iter().find(|it| it.pod.node == node && it.pod.driver == self.driver)
     }
@@ -136,7 +146,7 @@ impl ClusterState {
         })
     }
 
-    /// The pods that use a PVC and are assigned to a node.
+    /// Returns the pods that use a PVC and are assigned to a node.
     pub(super) fn pods_using<'a>(
         &'a self,
         pvc: &'a ApiObject,
@@ -200,9 +210,10 @@ impl ClusterState {
         Ok(())
     }
 
-    /// The node affinity of a PV on a node.
+    /// Returns the `nodeAffinity` of a PV whose image is on the given node.
     pub(super) fn node_affinity(&self, node: &str) -> Value {
-        // As in the driver: the prefix of a topology key has at most 63 characters.
+        // The driver derives its key in the same way. The prefix of a topology key has at most 63
+        // characters.
         let prefix = if self.driver.len() <= 54 { "topology." } else { "" };
         let key = format!("{prefix}{}/node", self.driver.to_lowercase());
         let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});

@@ -1,4 +1,5 @@
-//! Reads the facts: the API objects first, and then the images of each node.
+//! Reads the state of the cluster for a recovery command: first the API objects, and then the
+//! images of each node.
 //!
 //! In this order, a volume that is created in between never looks lost.
 
@@ -65,11 +66,12 @@ pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<Cluster
     Ok(cluster)
 }
 
-/// One pod for each installation and node. The pods of a deleted Node remain for a minute.
+/// Returns one pod of csi-driver-loop for each installation and node, and prefers running pods.
 fn driver_pods(cluster: &ClusterState) -> Vec<DriverPod> {
     let mut pods = Vec::from_iter(cluster.all(ObjectKind::Pod));
     pods.sort_by_key(|pod| (pod.text("/status/phase") != "Running", pod.is_terminating()));
     let mut pods = Vec::from_iter(pods.into_iter().filter_map(as_driver));
+    // The pods of a deleted Node remain for a minute.
     pods.retain(|pod| cluster.has_node(&pod.node));
     pods.sort_by(|a, b| (&a.node, &a.driver).cmp(&(&b.node, &b.driver)));
     pods.dedup_by(|a, b| (&a.node, &a.driver) == (&b.node, &b.driver));
@@ -95,7 +97,10 @@ fn as_driver(pod: &ApiObject) -> Option<DriverPod> {
     })
 }
 
-/// Nodes that have volumes or snapshots of an installation, or its registration, but not its pod.
+/// Returns the nodes that should have a pod of an installation of csi-driver-loop, but have none.
+///
+/// A node should have a pod if it has volumes or snapshots of the installation, or if its CSINode
+/// lists the installation.
 fn nodes_without_pod(cluster: &ClusterState, pods: &[DriverPod]) -> BTreeSet<String> {
     let objects = cluster.all(ObjectKind::Pv).chain(cluster.all(ObjectKind::SnapshotContent));
     let mut expected = BTreeSet::from_iter(objects.map(|it| (it.driver(), it.node())));
@@ -110,12 +115,13 @@ fn nodes_without_pod(cluster: &ClusterState, pods: &[DriverPod]) -> BTreeSet<Str
     expected.into_iter().map(|(_, node)| node.to_owned()).collect()
 }
 
+/// Runs `csi-driver-loop list` in a driver pod, and returns the parsed output.
 fn list_images(
     kubectl: &Kubectl,
     cluster: &ClusterState,
     pod: &DriverPod,
 ) -> anyhow::Result<Listing> {
-    // Otherwise kubectl waits for a kubelet that does not respond.
+    // Without this check, kubectl would wait for a kubelet that does not respond.
     let node = cluster.get(&ObjectKind::Node.key("", &pod.node));
     let is_silent =
         |condition: &Value| condition["type"] == "Ready" && condition["status"] == "Unknown";
@@ -123,11 +129,13 @@ fn list_images(
         !node.is_some_and(|node| node.items("/status/conditions").iter().any(is_silent)),
         "its kubelet does not report to the cluster"
     );
-    // A pool may have no note yet, for example while the kubelet's disk is full.
+    // The command gets the pod's pools as flags, because a pool may have no disk record yet, for
+    // example while the kubelet's disk is full.
     let node_id = format!("--node-id={}", pod.node);
     let mut args = vec!["list", "--output=json", "--all", &node_id];
     args.extend(pod.pools.iter().map(String::as_str));
-    // `list` exits with 1 for a missing disk, and still prints the JSON.
+    // The exit code is ignored, because `list` exits with 1 for a missing disk, and still prints
+    // the JSON.
     let output = kubectl.exec(pod, &args)?;
     let name = format!("pod {}/{}", pod.namespace, pod.name);
     ensure!(

@@ -1,4 +1,8 @@
-//! The plan of `delete-lost-volumes`: delete the objects of a node whose images exist nowhere.
+//! Plans `delete-lost-volumes`, which deletes the PVCs, PVs and snapshots of a node if their images
+//! exist nowhere.
+//!
+//! The plan keeps an object if any node has its image, or if its image may be on a missing disk
+//! that the operator has not declared lost.
 
 use serde_json::json;
 

@@ -1,4 +1,5 @@
-//! Talks to the cluster through kubectl, so that the operator's contexts and login plugins work.
+//! Sends requests to the cluster through kubectl, so that the operator's contexts and login plugins
+//! work.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -14,13 +15,16 @@ use super::plan::Step;
 
 const CANNOT_RUN: &str = "cannot run kubectl";
 
+/// A client for the Kubernetes API that runs kubectl, always with the same kubeconfig and context.
 pub(super) struct Kubectl {
     kubeconfig: Option<OsString>,
     context: Option<String>,
 }
 
 impl Kubectl {
-    /// Keeps the context that is current now, even if another terminal switches to another cluster.
+    /// Creates a client for the given context, or for the context that is current now.
+    ///
+    /// The client keeps that context, even if another terminal switches to another cluster.
     pub(super) fn new(kubeconfig: Option<&Path>, context: Option<&str>) -> Self {
         let kubeconfig = kubeconfig.map(OsString::from);
         let mut kubectl = Self { kubeconfig, context: context.map(str::to_owned) };
@@ -36,7 +40,10 @@ impl Kubectl {
         self.context.as_deref()
     }
 
-    /// This is the first request, so it has the terminal: a login plugin may prompt.
+    /// Returns the API versions that the cluster serves, one on each line.
+    ///
+    /// This is the first request of a command. It can use the terminal, because a login plugin may
+    /// prompt the operator.
     pub(super) fn api_versions(&self) -> anyhow::Result<String> {
         let mut command = self.command(&["api-versions"]);
         let output = command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output();
@@ -45,6 +52,8 @@ impl Kubectl {
         stdout(output)
     }
 
+    /// Lists the API objects of the given kinds. `scope` has further arguments for `kubectl get`,
+    /// such as a namespace or a selector.
     pub(super) fn list(
         &self,
         kinds: &[ObjectKind],
@@ -63,13 +72,14 @@ impl Kubectl {
         items.into_iter().map(as_object).collect()
     }
 
-    /// Runs csi-driver-loop in the driver's container.
+    /// Runs `csi-driver-loop` with the given arguments in the container of a driver pod.
     pub(super) fn exec(&self, pod: &DriverPod, args: &[&str]) -> anyhow::Result<Output> {
         let DriverPod { namespace, name, container, .. } = pod;
         let exec = ["exec", "--namespace", namespace, name, "--container", container];
         self.run(&[&exec[..], &["--", "csi-driver-loop"], args].concat(), None)
     }
 
+    /// Sends one step of a plan to the cluster. A removal succeeds if its object is already gone.
     pub(super) fn apply(&self, step: &Step) -> anyhow::Result<()> {
         let output = match step {
             Step::Create(object) => self.run(&["create", "--filename=-"], Some(&object.json))?,
@@ -82,7 +92,7 @@ impl Kubectl {
                 );
                 self.run(&args, None)?
             }
-            // A plain `kubectl delete` has no preconditions.
+            // The request uses `--raw`, because a plain `kubectl delete` has no preconditions.
             Step::Delete { key, preconditions } => {
                 let options = json!({
                     "apiVersion": "v1",
@@ -99,6 +109,8 @@ impl Kubectl {
         }
     }
 
+    /// Runs kubectl with optional JSON on its standard input, and returns its output and exit
+    /// status.
     fn run(&self, args: &[&str], input: Option<&Value>) -> anyhow::Result<Output> {
         let mut command = self.command(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

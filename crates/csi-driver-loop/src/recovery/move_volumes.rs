@@ -1,7 +1,12 @@
-//! The plan of `move-volumes`: point PVs and snapshots to the node that has their images now.
+//! Plans `move-volumes`, which points PVs and snapshots to the node that has their images now.
 //!
-//! The ID and the node of a PV are immutable, so the PV is deleted and created again. Meanwhile a
-//! ConfigMap holds it, so that a later run on any machine can finish the move.
+//! The volume ID and the node of a PV are immutable, so each PV is replaced in these steps:
+//!
+//! 1. A ConfigMap gets a copy of the PV, so that a later run on any machine can finish the move.
+//! 2. The PV gets the reclaim policy Retain, so that deleting the PV does not delete its image.
+//! 3. The PVC gets the new node as its selected node.
+//! 4. The PV is deleted, and is created again with the new ID and node.
+//! 5. The ConfigMap is deleted.
 
 use serde_json::{Value, json};
 
@@ -11,9 +16,11 @@ use super::plan::{Change, Plan, Step};
 
 /// On a PV that is about to be replaced: its reclaim policy before that was set to Retain.
 const OLD_POLICY: &str = "csi-identity/reclaim-policy";
-/// By these labels, a node finds its PVs. The new node sets them again if they are absent.
+/// The labels by which the driver on a node finds its PVs. A moved PV loses these labels, and the
+/// driver on the new node sets them again.
 const NODE_LABELS: [&str; 2] = ["csi.storage.k8s.io/drivername", "csi.storage.k8s.io/managed-by"];
 
+/// Computes the plan of `move-volumes` for the PVs and snapshots that point to the node `from`.
 pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     // The old node may still use the images, and the new node may have only a backup.
     cluster.check_readable(|node| node == from)?;
@@ -94,7 +101,10 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     Ok(plan)
 }
 
-/// The summary of the result has only what is unusual.
+/// Returns the steps that replace a PV with a PV for the image `target`. Fails if a pod still uses
+/// the volume on the old node.
+///
+/// The summary of the returned change is empty, or is a remark that the caller appends to its text.
 fn move_volume(
     cluster: &ClusterState,
     old: &ApiObject,

@@ -1,15 +1,18 @@
-//! API objects as JSON, so that a replaced object keeps the fields that this version does not know.
+//! Wraps Kubernetes API objects as untyped JSON, so that a replaced object keeps the fields that
+//! this version does not know.
 
 use std::fmt;
 
 use serde_json::Value;
 
 pub(super) const SNAPSHOT_API: &str = "snapshot.storage.k8s.io/v1";
-/// On a PVC: the node of its volume. The admission policy lets only that node report an expansion.
+/// The annotation that names the node of a PVC's volume. The driver's admission policy lets only
+/// that node report an expansion.
 pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// On a VolumeSnapshotContent: the node that has the snapshot.
+/// The label of a VolumeSnapshotContent that names the node which has the snapshot.
 pub(super) const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
 
+/// A kind of Kubernetes object that the recovery commands read or change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ObjectKind {
     ConfigMap,
@@ -25,7 +28,8 @@ pub(super) enum ObjectKind {
     StorageClass,
 }
 
-/// Identifies an object. The namespace is empty for kinds that have none.
+/// The kind, namespace and name that identify a Kubernetes object. The namespace is empty for a
+/// cluster-scoped object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ObjectKey {
     pub(super) kind: ObjectKind,
@@ -33,6 +37,7 @@ pub(super) struct ObjectKey {
     pub(super) name: String,
 }
 
+/// A Kubernetes object as untyped JSON.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ApiObject {
     pub(super) kind: ObjectKind,
@@ -59,6 +64,7 @@ impl ObjectKind {
         }
     }
 
+    /// Returns the key of the object that has this kind and the given namespace and name.
     pub(super) fn key(self, namespace: &str, name: &str) -> ObjectKey {
         ObjectKey { kind: self, namespace: namespace.to_owned(), name: name.to_owned() }
     }
@@ -77,7 +83,7 @@ impl fmt::Display for ObjectKey {
 }
 
 impl ApiObject {
-    /// Adds `apiVersion` and `kind`.
+    /// Creates an object from its JSON, and adds the fields `apiVersion` and `kind`.
     pub(super) fn new(kind: ObjectKind, mut json: Value) -> Self {
         let (version, name, _) = kind.api();
         json["apiVersion"] = version.into();
@@ -115,7 +121,8 @@ impl ApiObject {
         !self.text("/metadata/deletionTimestamp").is_empty()
     }
 
-    /// The CSI driver of a PV, a VolumeSnapshotContent or a class.
+    /// Returns the name of the CSI driver in a PV, a VolumeSnapshotContent, a StorageClass or a
+    /// VolumeSnapshotClass.
     pub(super) fn driver(&self) -> &str {
         self.text(match self.kind {
             ObjectKind::Pv => "/spec/csi/driver",
@@ -125,7 +132,8 @@ impl ApiObject {
         })
     }
 
-    /// The driver's ID in a PV or VolumeSnapshotContent. Empty while a snapshot is being taken.
+    /// Returns the CSI volume ID of a PV, or the CSI snapshot ID of a VolumeSnapshotContent. The
+    /// result is empty while a snapshot is being taken.
     pub(super) fn handle(&self) -> &str {
         ["/spec/csi/volumeHandle", "/status/snapshotHandle", "/spec/source/snapshotHandle"]
             .into_iter()
@@ -134,14 +142,16 @@ impl ApiObject {
             .unwrap_or_default()
     }
 
-    /// The node that the ID of a PV or VolumeSnapshotContent names, or else the ID of its source.
+    /// Returns the node name in the CSI ID of a PV or VolumeSnapshotContent. For a snapshot that
+    /// has no ID yet, the node comes from the ID of its source volume.
     pub(super) fn node(&self) -> &str {
         let handle = Some(self.handle()).filter(|handle| !handle.is_empty());
         let handle = handle.unwrap_or(self.text("/spec/source/volumeHandle"));
         handle.split('/').next().unwrap_or_default()
     }
 
-    /// The name of the image of a PV or VolumeSnapshotContent. It is the same on every node and disk.
+    /// Returns the name of the image that a PV or VolumeSnapshotContent points to. The name is the
+    /// same on every node and disk.
     pub(super) fn image_name(&self) -> String {
         match self.handle() {
             "" => format!("snapshot-{}", self.user().1),
@@ -160,6 +170,7 @@ impl ApiObject {
     }
 }
 
+/// Returns the image name in a volume ID or snapshot ID, which is the part after the last slash.
 pub(super) fn image_name(id: &str) -> &str {
     id.rsplit('/').next().unwrap_or_default()
 }

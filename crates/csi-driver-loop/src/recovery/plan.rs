@@ -1,6 +1,8 @@
-//! A plan: the requests that a command will make, and what it leaves alone.
+//! Defines the plan of a recovery command: the requests that it will send, and what it leaves
+//! alone.
 //!
-//! Steps are ordered so that the command computes the rest of the plan after any of them.
+//! A command can be interrupted after any step. Each command therefore orders its steps so that the
+//! next run computes the remaining steps from the state of the cluster.
 
 use std::fmt;
 
@@ -9,40 +11,46 @@ use serde_json::{Value, json};
 use super::cluster_state::DriverPod;
 use super::object::{ApiObject, ObjectKey};
 
+/// The changes that a recovery command will make, and the messages about what it leaves unchanged.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
-    /// What is left alone and is fine.
+    /// Messages about things that the command leaves unchanged, and that need no action.
     pub(super) notes: Vec<String>,
-    /// What is left alone and needs the operator.
+    /// Messages about things that the command cannot handle, and that the operator has to resolve.
     pub(super) skipped: Vec<String>,
 }
 
-/// One line of the plan.
+/// A group of steps that the operator sees as one line of the plan, such as moving one PVC.
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) summary: String,
-    /// The objects that the steps change or delete.
+    /// The original versions of the objects that the steps change or delete, for the backup file.
     pub(super) backup: Vec<ApiObject>,
     pub(super) steps: Vec<Step>,
 }
 
+/// One request that a recovery command sends to the API server or to a driver pod.
 #[derive(Debug)]
 pub(super) enum Step {
     Create(ApiObject),
-    /// A JSON merge patch. The UID and resourceVersion in it are preconditions.
+    /// Applies a JSON merge patch to an object. The UID and resourceVersion in the patch act as
+    /// preconditions.
     Patch {
         key: ObjectKey,
         patch: Value,
     },
+    /// Applies a JSON merge patch to the status subresource of an object.
     PatchStatus {
         key: ObjectKey,
         patch: Value,
     },
+    /// Deletes an object if its UID and resourceVersion match the preconditions.
     Delete {
         key: ObjectKey,
         preconditions: Value,
     },
+    /// Runs `csi-driver-loop forget-disk` in a driver pod.
     ForgetDisk {
         pod: DriverPod,
         disk: String,
@@ -50,6 +58,7 @@ pub(super) enum Step {
 }
 
 impl Plan {
+    /// Adds a message that the command cannot handle `subject`, so that the operator has to act.
     pub(super) fn skip(&mut self, subject: impl fmt::Display, reason: impl fmt::Display) {
         self.skipped.push(format!("{subject}: {reason}"));
     }
@@ -72,43 +81,53 @@ impl Change {
         Self { summary, backup: Vec::new(), steps: Vec::new() }
     }
 
+    /// Creates a change that runs `csi-driver-loop forget-disk` for a disk in a driver pod.
     pub(super) fn forget_disk(pod: &DriverPod, disk: &str, reason: &str) -> Self {
         let mut change = Self::new(format!("make {} forget the disk {disk}, {reason}", pod.node));
         change.steps.push(Step::ForgetDisk { pod: pod.clone(), disk: disk.to_owned() });
         change
     }
 
-    /// A disk is forgotten only when no object is left that expects it.
+    /// Returns whether this change must be postponed if an earlier change has failed.
+    ///
+    /// This applies to `forget-disk`, which may run only when no remaining object expects the disk.
     pub(super) fn needs_earlier_changes(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, Step::ForgetDisk { .. }))
     }
 
+    /// Adds a step that creates an object.
     pub(super) fn create(&mut self, object: ApiObject) {
         self.steps.push(Step::Create(object));
     }
 
+    /// Adds a step that patches an object, unless the object has changed since it was read.
     pub(super) fn patch(&mut self, object: &ApiObject, patch: Value) {
         let patch = self.guard(object, patch);
         self.steps.push(Step::Patch { key: object.key(), patch });
     }
 
+    /// Adds a step that patches the status of an object, unless the object has changed since it was
+    /// read.
     pub(super) fn patch_status(&mut self, object: &ApiObject, status: Value) {
         let patch = self.guard(object, json!({"status": status}));
         self.steps.push(Step::PatchStatus { key: object.key(), patch });
     }
 
+    /// Adds a step that deletes an object, unless the object has changed since it was read.
     pub(super) fn delete(&mut self, object: &ApiObject) {
         let preconditions = self.guard(object, json!({}))["metadata"].take();
         self.steps.push(Step::Delete { key: object.key(), preconditions });
     }
 
-    /// Deletes an object whose status changes all the time, so that only its UID can be a precondition.
+    /// Adds a step that deletes an object with only its UID as a precondition. This is for objects
+    /// such as pods, whose status changes all the time.
     pub(super) fn delete_by_uid(&mut self, object: &ApiObject) {
         self.backup.push(object.clone());
         self.delete(object);
     }
 
-    /// Deletes an object without waiting for the controllers that protect it.
+    /// Adds steps that delete an object and remove its finalizers, so that the deletion does not
+    /// wait for any controller.
     pub(super) fn force_delete(&mut self, object: &ApiObject) {
         self.delete(object);
         self.patch(object, json!({"metadata": {"finalizers": null}}));
@@ -127,7 +146,8 @@ impl Change {
 }
 
 impl Step {
-    /// Whether the step has reached its goal if its object does not exist.
+    /// Returns whether the step only deletes an object or removes its finalizers. Such a step
+    /// counts as successful if the object does not exist.
     pub(super) fn is_removal(&self) -> bool {
         match self {
             Self::Delete { .. } => true,

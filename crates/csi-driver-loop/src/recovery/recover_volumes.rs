@@ -1,4 +1,9 @@
-//! The plan of `recover-volumes`: create the objects for images that the cluster does not know.
+//! Plans `recover-volumes`, which creates PVs and snapshots for images that have no object in the
+//! cluster.
+//!
+//! The plan is made in two phases. First, each image without an object becomes a candidate for the
+//! PVC or VolumeSnapshot that it was created for, or that `--assign` names. Then one candidate is
+//! chosen for each PVC or VolumeSnapshot. If the choice is unclear, the plan skips the images.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,7 +17,8 @@ use super::object::{ApiObject, MANAGED_BY, ObjectKey, ObjectKind, SELECTED_NODE,
 use super::plan::{Change, Plan};
 use crate::image_id::{DEFAULT_POOL, is_label};
 
-/// The value of `--assign`.
+/// The value of `--assign IMAGE=NAMESPACE/NAME`, which chooses the PVC or VolumeSnapshot of an
+/// image.
 #[derive(Clone)]
 pub(crate) struct Assignment {
     image: String,
@@ -20,12 +26,14 @@ pub(crate) struct Assignment {
     user: String,
 }
 
-/// An image that wants a PVC or VolumeSnapshot.
+/// An image that could be recovered for a certain PVC or VolumeSnapshot.
 struct CandidateImage<'a> {
     located: LocatedImage<'a>,
-    /// Whether the operator or an interrupted run has chosen this image for the name.
+    /// Whether the operator or an interrupted run has chosen this image for the PVC or
+    /// VolumeSnapshot.
     is_chosen: bool,
-    /// Why it cannot be used. It still keeps an older image from getting the name.
+    /// The reason why the image cannot be recovered, if there is one. An unusable image still keeps
+    /// an older image from being recovered in its place.
     problem: Option<String>,
 }
 
@@ -39,6 +47,8 @@ impl FromStr for Assignment {
     }
 }
 
+/// Computes the plan of `recover-volumes`. `assign` and `except` are the values of the flags with
+/// these names.
 pub(super) fn plan(
     cluster: &ClusterState,
     assign: &[Assignment],
@@ -212,9 +222,11 @@ fn candidates<'a>(
     Ok(candidates)
 }
 
-/// Creates no PVC, because most fields of a PVC are immutable and the image does not record them.
+/// Returns the steps that create a PV for an image, reserved for the PVC `key`.
 ///
-/// An existing PVC is tied to the PV's name first. Otherwise it could get a new volume meanwhile.
+/// The steps create no PVC, because most fields of a PVC are immutable and the image does not
+/// record them. An existing PVC gets the PV's name first. Otherwise, the provisioner could give
+/// that PVC a new volume in the meantime.
 fn recover_volume(
     cluster: &ClusterState,
     key: &ObjectKey,
@@ -329,7 +341,11 @@ fn choose_class<'a>(
     }
 }
 
-/// The VolumeSnapshotContent comes first, because a VolumeSnapshot retries only with a long backoff.
+/// Returns the steps that create the VolumeSnapshot `key` and its VolumeSnapshotContent for an
+/// image.
+///
+/// The VolumeSnapshotContent is created first, because a VolumeSnapshot without its content is
+/// retried only after a long backoff.
 fn recover_snapshot(
     cluster: &ClusterState,
     key: &ObjectKey,
@@ -389,7 +405,7 @@ fn volume_mode(image: &ListedImage) -> &'static str {
     if image.fs.is_some() { "Filesystem" } else { "Block" }
 }
 
-/// The exact size, in the largest unit that divides it.
+/// Formats a number of bytes as an exact Kubernetes quantity, in the largest unit that divides it.
 fn quantity(bytes: u64) -> String {
     let power = (bytes.trailing_zeros() / 10).min(4);
     format!("{}{}", bytes >> (10 * power), ["", "Ki", "Mi", "Gi", "Ti"][power as usize])

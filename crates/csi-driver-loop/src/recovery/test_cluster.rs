@@ -1,4 +1,4 @@
-//! Made-up clusters for the tests of the plans.
+//! Builds simulated clusters, and applies plans to them, for the tests of the recovery commands.
 
 use serde_json::{Value, json};
 
@@ -10,10 +10,10 @@ use super::plan::{Plan, Step};
 
 pub(super) const DRIVER: &str = "loop.csi.internal";
 
-/// How a case of a table differs from the example.
+/// A function that changes the example cluster for one case of a table-driven test.
 pub(super) type StateEdit = fn(&mut ClusterState);
 
-/// Nodes with a driver and without images.
+/// Returns a cluster with the given nodes. Each node has a driver pod, and no images.
 pub(super) fn cluster_with_nodes(nodes: &[&str]) -> ClusterState {
     let mut cluster =
         ClusterState { driver: DRIVER.into(), has_snapshot_api: true, ..ClusterState::default() };
@@ -33,14 +33,14 @@ pub(super) fn cluster_with_nodes(nodes: &[&str]) -> ClusterState {
     cluster
 }
 
-/// What the operator reads.
+/// Returns the lines that a command prints for a plan, or the lines of its error message.
 pub(super) fn plan_lines(plan: anyhow::Result<Plan>) -> Vec<String> {
     let text = plan.map_or_else(|error| error.to_string(), |plan| plan.to_string());
     text.lines().map(|line| line.trim().to_owned()).collect()
 }
 
-/// Stops the plan after each of its steps, and checks that a second run gives the same objects as an
-/// uninterrupted run. Returns that result.
+/// Interrupts a command after each possible step, and asserts that running the command again gives
+/// the same objects as an uninterrupted run. Returns the cluster after an uninterrupted run.
 pub(super) fn check_interruptions(
     cluster: &ClusterState,
     plan: fn(&ClusterState) -> anyhow::Result<Plan>,
@@ -72,6 +72,7 @@ pub(super) fn check_interruptions(
 }
 
 impl ClusterState {
+    /// Adds an API object, and gives it a UID and a resourceVersion as the API server does.
     pub(super) fn add(&mut self, kind: ObjectKind, json: Value) {
         let mut object = ApiObject::new(kind, json);
         object.json["metadata"]["uid"] = uid(&object.key()).into();
@@ -79,12 +80,13 @@ impl ClusterState {
         assert_eq!(self.objects.insert(object.key(), object), None);
     }
 
+    /// Returns the mutable JSON of the API object with the given kind and name.
     pub(super) fn edit(&mut self, kind: ObjectKind, name: &str) -> &mut Value {
         let mut objects = self.objects.values_mut();
         &mut objects.find(|object| object.kind == kind && object.name() == name).unwrap().json
     }
 
-    /// Adds a PV and its PVC, but no image.
+    /// Adds a PV with the volume ID `id`, and a PVC that is bound to the PV, but no image.
     pub(super) fn add_bound_pvc(&mut self, id: &str, pvc: &str) {
         let user = reference(ObjectKind::Pvc, pvc);
         let spec = json!({"volumeName": image_name(id), "volumeMode": "Filesystem"});
@@ -112,6 +114,7 @@ impl ClusterState {
         self.add(ObjectKind::SnapshotContent, content);
     }
 
+    /// Adds a pod that runs on `node` and uses the given PVC.
     pub(super) fn add_pod(&mut self, name: &str, node: &str, pvc: &str) {
         let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": pvc}});
         let spec = json!({"nodeName": node, "volumes": [volume]});
@@ -140,18 +143,21 @@ impl ClusterState {
         images.last_mut().unwrap()
     }
 
+    /// Makes the driver on a node report a missing disk that has images with the given IDs.
     pub(super) fn add_missing_disk(&mut self, node: &str, id: &str, images: Option<&[&str]>) {
         let images = images.map(|ids| ids.iter().map(ToString::to_string).collect());
         let pool = id.split('-').next().unwrap().into();
         self.listing(node).missing_disks.push(MissingDisk { id: id.into(), pool, images });
     }
 
+    /// Removes a Node object and the driver pod on that node.
     pub(super) fn remove_node(&mut self, node: &str) {
         self.objects.remove(&ObjectKind::Node.key("", node));
         self.drivers.retain(|driver| driver.pod.node != node);
     }
 
-    /// Does what the API server does, and fails if Kubernetes would then delete an image.
+    /// Applies one step of a plan as the API server would. Panics if the step would make Kubernetes
+    /// delete an image, or if a precondition of the step fails.
     pub(super) fn apply(&mut self, step: &Step) {
         let (key, patch) = match step {
             Step::Create(object) => return self.add(object.kind, object.json.clone()),
@@ -187,6 +193,7 @@ impl ClusterState {
         }
     }
 
+    /// Returns the images and missing disks that the driver on a node reports.
     fn listing(&mut self, node: &str) -> &mut Listing {
         &mut self.drivers.iter_mut().find(|driver| driver.pod.node == node).unwrap().listing
     }

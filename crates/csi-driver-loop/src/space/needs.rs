@@ -1,33 +1,35 @@
-//! How much more space the existing volumes may need. It does no I/O.
+//! Calculates how much more disk space the existing volumes may need. This module does no I/O.
 //!
-//! A thick volume needs space for its holes. While it may share blocks, it also needs its whole size:
-//! a filesystem can allocate much more than the shared bytes that a pod overwrites. Thin volumes have
-//! no guarantee, and snapshots are never written.
+//! A thick volume needs space for its holes. While the volume may share blocks with another image,
+//! it also needs its whole size, because a filesystem can allocate much more than the shared bytes
+//! that a pod overwrites. Thin volumes have no guarantee, and snapshots are never written.
 
 use std::collections::HashMap;
 
-/// What the ledger has to know about an image. Sizes are bytes.
+/// The properties of an image that determine how much more disk space the image may need.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Footprint {
-    /// The same for all images that have got blocks from each other.
+    /// A number that is the same for all images that may share disk blocks through reflinks.
     pub(crate) family: u64,
     pub(crate) copy_on_write: CopyOnWrite,
-    /// Whether it is a thick volume.
+    /// Whether the image is a thick volume, and not a thin volume or a snapshot.
     pub(crate) is_thick: bool,
+    /// The size of the image, in bytes.
     pub(crate) size: u64,
-    /// With the blocks that it shares.
+    /// The number of bytes that the image uses on the disk, including blocks that it shares.
     pub(crate) allocated: u64,
 }
 
-/// When overwriting an image needs new blocks.
+/// The condition under which overwriting the data of an image needs new disk blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) enum CopyOnWrite {
-    /// The filesystem has no reflinks.
+    /// Overwriting never needs new blocks, because the filesystem has no reflinks.
     Never,
-    /// While its family has another image.
+    /// Overwriting needs new blocks while another image may share blocks with this image.
     #[default]
     WhileShared,
-    /// On Btrfs without the attribute C, or if an earlier version has recorded no family.
+    /// Overwriting may always need new blocks. This applies on Btrfs without the attribute `C`, and
+    /// to a reflink for which an earlier driver version has not recorded the related images.
     Always,
 }
 
