@@ -10,10 +10,11 @@ const WITH_HOST_PID: &str = "--mount";
 /// The `unshare` flags for a container that has its own PID namespace.
 const WITHOUT_HOST_PID: &str = "--mount --pid --fork --mount-proc";
 
-/// A node whose directory `kubelet` is shared with the container. The script runs before the driver.
-async fn start(namespaces: &str, script: &str) -> TestNode {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = path(folder.path());
+/// Starts the driver in new namespaces, in which the directory `kubelet` is shared with the host.
+/// `script` runs in these namespaces before the driver starts.
+async fn start_in_container(namespaces: &str, script: &str) -> TestNode {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = path_str(temp_dir.path());
     let host = "mount --bind --make-private . $PWD; cd $PWD; mkdir kubelet other";
     let kubelet = "mount --bind --make-shared kubelet kubelet";
     run("sh", &["-ec", &format!("cd {dir}; {host}; {kubelet}")]);
@@ -22,12 +23,13 @@ async fn start(namespaces: &str, script: &str) -> TestNode {
     let inside = format!("cd {dir}; {script}; {read_only}; exec \"$@\"");
     let container =
         format!("exec unshare {namespaces} --propagation=unchanged sh -ec '{inside}' sh \"$@\"");
-    fs::write(folder.path().join("container"), container).unwrap();
-    let data_dir = folder.path().join("data");
-    TestNode::start_in(folder, data_dir).await
+    fs::write(temp_dir.path().join("container"), container).unwrap();
+    let data_dir = temp_dir.path().join("data");
+    TestNode::start_in(temp_dir, data_dir).await
 }
 
-fn flags(path: &str) -> StatVfsMountFlags {
+/// Returns which of the flags `ro`, `nosuid` and `noexec` the mount at a path has.
+fn mount_flags(path: &str) -> StatVfsMountFlags {
     let all = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
     statvfs(path).unwrap().f_flag & all
 }
@@ -36,7 +38,7 @@ fn flags(path: &str) -> StatVfsMountFlags {
 #[ignore = "needs root"]
 async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
     for namespaces in [WITH_HOST_PID, WITHOUT_HOST_PID] {
-        let mut node = start(namespaces, "true").await;
+        let mut node = start_in_container(namespaces, "true").await;
         // `mount` tries to record the last two options in /run, which is read-only.
         let capability = || mount_capability_with_options("", "nosuid,_netdev,x-backup=daily");
         let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
@@ -47,8 +49,8 @@ async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
         node.publish(&volume, mount_capability_with_options("", "noexec"), &writer, false)
             .await
             .unwrap();
-        assert_eq!(flags(&reader), StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID);
-        assert_eq!(flags(&writer), StatVfsMountFlags::NOEXEC | StatVfsMountFlags::NOSUID);
+        assert_eq!(mount_flags(&reader), StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID);
+        assert_eq!(mount_flags(&writer), StatVfsMountFlags::NOEXEC | StatVfsMountFlags::NOSUID);
 
         // An earlier driver version has left the read-only mount writable on the host.
         run("mount", &["-o", "remount,bind,rw", &reader]);
@@ -56,7 +58,7 @@ async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
         node.restart();
         node.wait_until_ready().await;
         node.publish(&volume, capability(), &reader, true).await.unwrap();
-        assert!(flags(&reader).contains(StatVfsMountFlags::RDONLY));
+        assert!(mount_flags(&reader).contains(StatVfsMountFlags::RDONLY));
     }
 }
 
@@ -68,7 +70,7 @@ async fn publish_fails_if_the_mount_does_not_propagate_to_the_host() {
         (WITHOUT_HOST_PID, "mount --make-private kubelet"),
         (WITH_HOST_PID, "mount --make-private kubelet; mount --bind --make-shared other kubelet"),
     ] {
-        let mut node = start(namespaces, mistake).await;
+        let mut node = start_in_container(namespaces, mistake).await;
         let volume =
             node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
         node.stage(&volume, mount_capability("")).await.unwrap();
@@ -87,7 +89,7 @@ async fn publish_fails_if_the_mount_does_not_propagate_to_the_host() {
 async fn on_an_old_kernel_each_unsupported_check_is_logged_once() {
     let calls = "openat2,fsopen,pidfd_open";
     let strace = format!("strace -f -o /dev/null -e trace={calls} -e inject={calls}:error=ENOSYS");
-    let mut node = start(WITH_HOST_PID, &format!("set -- {strace} \"$@\"")).await;
+    let mut node = start_in_container(WITH_HOST_PID, &format!("set -- {strace} \"$@\"")).await;
     let capability = || mount_capability_with_options("ext4", "commit=7");
     let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
     node.stage(&volume, capability()).await.unwrap();
@@ -110,7 +112,7 @@ async fn duplicate_mounts_in_the_container_do_not_block_unstaging_or_deletion() 
     let hidden =
         "mount --rbind kubelet other; mount --make-rprivate kubelet; mount --move other kubelet";
     for copies in [hidden, "mount --rbind --make-rprivate kubelet other"] {
-        let mut node = start(WITH_HOST_PID, copies).await;
+        let mut node = start_in_container(WITH_HOST_PID, copies).await;
         let target = node.path("kubelet/target");
         let volume =
             node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();

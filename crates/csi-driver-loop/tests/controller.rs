@@ -26,28 +26,28 @@ async fn creating_a_filesystem_volume_is_idempotent_and_preallocates_its_space()
 /// allocates its disk space at creation.
 async fn assert_created_once_and_preallocated(capability: VolumeCapability) {
     let mut node = TestNode::start().await;
-    let wanted = || create_request("pvc-1", 32 * MIB, capability.clone());
-    let volume = node.create(wanted()).await.unwrap();
+    let request = || create_request("pvc-1", 32 * MIB, capability.clone());
+    let volume = node.create(request()).await.unwrap();
     assert_eq!((&*volume.volume_id, volume.capacity_bytes), ("node-1/pvc-1", 32 * MIB));
     assert_eq!(volume.accessible_topology[0].segments["topology.loop.csi.internal/node"], "node-1");
-    assert_eq!(node.create(wanted()).await.unwrap(), volume);
+    assert_eq!(node.create(request()).await.unwrap(), volume);
     assert_eq!(
-        code(node.create(create_request("pvc-1", 64 * MIB, block_capability())).await),
+        status_code(node.create(create_request("pvc-1", 64 * MIB, block_capability())).await),
         Code::AlreadyExists
     );
 
     let thin = [("thin".to_owned(), "true".to_owned())].into();
-    let wanted = CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         parameters: thin,
         ..create_request("pvc-2", 32 * MIB, block_capability())
     };
-    node.create(wanted).await.unwrap();
-    let taken = |name: &str| {
+    node.create(request).await.unwrap();
+    let allocated_bytes = |name: &str| {
         let image = node.data_dir.join("volumes").join(name);
         fs::metadata(image).unwrap().blocks() * 512
     };
-    assert!(taken("pvc-1.img") >= 32 << 20);
-    assert_eq!(taken("pvc-2.img"), 0);
+    assert!(allocated_bytes("pvc-1.img") >= 32 << 20);
+    assert_eq!(allocated_bytes("pvc-2.img"), 0);
 
     node.delete(&volume).await.unwrap();
     node.delete(&volume).await.unwrap();
@@ -59,18 +59,18 @@ async fn assert_created_once_and_preallocated(capability: VolumeCapability) {
 #[tokio::test]
 async fn invalid_create_volume_requests_fail_and_leave_no_files() {
     let mut node = TestNode::start().await;
-    let good = || create_request("pvc-1", 32 * MIB, mount_capability(""));
+    let valid_request = || create_request("pvc-1", 32 * MIB, mount_capability(""));
     let many_nodes = VolumeCapability {
         access_mode: Some(AccessMode { mode: Mode::MultiNodeMultiWriter.into() }),
         ..mount_capability("")
     };
-    let elsewhere = Topology {
+    let other_node = Topology {
         segments: [("topology.loop.csi.internal/node".to_owned(), "node-2".to_owned())].into(),
     };
-    let elsewhere = TopologyRequirement { requisite: vec![elsewhere], preferred: vec![] };
+    let other_node = TopologyRequirement { requisite: vec![other_node], preferred: vec![] };
     let parameter = |key: &str, value: &str| CreateVolumeRequest {
         parameters: [(key.to_owned(), value.to_owned())].into(),
-        ..good()
+        ..valid_request()
     };
     let option = |option: &str| {
         let mount_flags = vec!["noatime".to_owned(), option.to_owned()];
@@ -78,7 +78,7 @@ async fn invalid_create_volume_requests_fail_and_leave_no_files() {
         create_request("pvc-1", 32 * MIB, capability_with(AccessType::Mount(mount)))
     };
     let limit = Some(CapacityRange { required_bytes: 0, limit_bytes: MIB });
-    for (wanted, expected, message) in [
+    for (request, expected, message) in [
         (create_request("../pvc", MIB, block_capability()), Code::InvalidArgument, "invalid name"),
         (
             create_request("pvc-1", MIB, mount_capability("ntfs")),
@@ -94,25 +94,35 @@ async fn invalid_create_volume_requests_fail_and_leave_no_files() {
         (parameter("thin", "yes"), Code::InvalidArgument, "\"yes\": expected \"true\""),
         (parameter("fsType", "btrfs"), Code::InvalidArgument, "\"btrfs\": expected ext4 or xfs"),
         (option("noatimee"), Code::InvalidArgument, "unknown mount option \"noatimee\" for ext4"),
-        (CreateVolumeRequest { capacity_range: limit, ..good() }, Code::OutOfRange, "16777216"),
+        (
+            CreateVolumeRequest { capacity_range: limit, ..valid_request() },
+            Code::OutOfRange,
+            "16777216",
+        ),
         (create_request("pvc-1", 1 << 60, block_capability()), Code::ResourceExhausted, "are free"),
         (
-            CreateVolumeRequest { accessibility_requirements: Some(elsewhere), ..good() },
+            CreateVolumeRequest { accessibility_requirements: Some(other_node), ..valid_request() },
             Code::ResourceExhausted,
             "this node",
         ),
         (
-            CreateVolumeRequest { volume_content_source: from_volume("node-2/pvc-9"), ..good() },
+            CreateVolumeRequest {
+                volume_content_source: from_volume("node-2/pvc-9"),
+                ..valid_request()
+            },
             Code::ResourceExhausted,
             "node-2/pvc-9 is on node node-2",
         ),
         (
-            CreateVolumeRequest { volume_content_source: from_volume("node-1/pvc-9"), ..good() },
+            CreateVolumeRequest {
+                volume_content_source: from_volume("node-1/pvc-9"),
+                ..valid_request()
+            },
             Code::NotFound,
             "node-1/pvc-9",
         ),
     ] {
-        let error = node.create(wanted).await.unwrap_err();
+        let error = node.create(request).await.unwrap_err();
         assert_eq!(error.code(), expected, "{error}");
         assert!(error.message().contains(message), "{error}");
     }
@@ -126,11 +136,11 @@ async fn storage_class_parameters_are_accepted_in_different_letter_cases() {
     for (number, (key, value)) in
         [("fsType", "ext4"), ("fstype", "EXT4"), ("thin", "True")].into_iter().enumerate()
     {
-        let wanted = CreateVolumeRequest {
+        let request = CreateVolumeRequest {
             parameters: [(key.to_owned(), value.to_owned())].into(),
             ..create_request(&format!("pvc-{number}"), 16 * MIB, mount_capability(""))
         };
-        node.create(wanted).await.unwrap();
+        node.create(request).await.unwrap();
     }
 }
 
@@ -144,13 +154,13 @@ async fn requested_sizes_are_rounded_to_whole_sectors_within_the_limit() {
     ] {
         let capacity_range = Some(CapacityRange { required_bytes: required, limit_bytes: limit });
         let name = format!("pvc-{required}-{limit}");
-        let wanted =
+        let request =
             CreateVolumeRequest { capacity_range, ..create_request(&name, 0, block_capability()) };
-        let volume = node.create(wanted.clone()).await;
+        let volume = node.create(request.clone()).await;
         if let Ok(volume) = &volume {
             let image = node.data_dir.join(format!("volumes/{name}.img"));
             assert_eq!(fs::metadata(image).unwrap().len(), volume.capacity_bytes.cast_unsigned());
-            assert_eq!(node.create(wanted).await.unwrap(), *volume);
+            assert_eq!(node.create(request).await.unwrap(), *volume);
         }
         let size = volume.map(|volume| volume.capacity_bytes).map_err(|error| error.code());
         assert_eq!(size, expected);
@@ -162,8 +172,8 @@ async fn maximum_volume_size_exceeds_the_free_space_only_for_thin_volumes() {
     let mut node = TestNode::start().await;
     for thin in [false, true] {
         let parameters = [("thin".to_owned(), thin.to_string())].into();
-        let wanted = GetCapacityRequest { parameters, ..Default::default() };
-        let capacity = node.controller.get_capacity(wanted).await.unwrap().into_inner();
+        let request = GetCapacityRequest { parameters, ..Default::default() };
+        let capacity = node.controller.get_capacity(request).await.unwrap().into_inner();
         let largest = capacity.maximum_volume_size.unwrap();
         // The scheduler compares the size of a PVC with the maximum volume size.
         assert_eq!(largest > capacity.available_capacity, thin, "{capacity:?}");
@@ -175,21 +185,22 @@ async fn a_snapshot_can_be_restored_after_its_volume_is_deleted() {
     let mut node = TestNode::start().await;
     let volume = node.create(create_request("pvc-1", 4 * MIB, block_capability())).await.unwrap();
     let image = |name: &str| node.data_dir.join("volumes").join(name);
-    let (original, restored) = (image("pvc-1.img"), image("pvc-2.img"));
+    let original = image("pvc-1.img");
+    let restored = image("pvc-2.img");
     fs::write(&original, vec![b'x'; 4 << 20]).unwrap();
     let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
     assert_eq!(node.snapshot(&volume, "snapshot-1").await.unwrap(), snapshot);
     node.delete(&volume).await.unwrap();
 
     let source = from_snapshot(&snapshot);
-    let wanted = CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         volume_content_source: source.clone(),
         ..create_request("pvc-2", 8 * MIB, block_capability())
     };
-    assert_eq!(node.create(wanted).await.unwrap().content_source, source);
+    assert_eq!(node.create(request).await.unwrap().content_source, source);
     let content = fs::read(restored).unwrap();
     assert_eq!(
-        (content.len(), content.iter().filter(|it| **it == b'x').count()),
+        (content.len(), content.iter().filter(|byte| **byte == b'x').count()),
         (8 << 20, 4 << 20)
     );
 }

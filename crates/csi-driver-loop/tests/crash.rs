@@ -6,14 +6,15 @@ use tokio::time::sleep;
 
 use super::*;
 
-/// Repeats a call until it succeeds, as Kubernetes does. Kills and restarts the driver meanwhile,
-/// when its time has come.
-macro_rules! repeat {
-    ($node:ident, $killed_at:ident, $call:expr) => {{
+/// Retries a CSI call until it succeeds, as Kubernetes does. If the time `$kill_at` arrives first,
+/// the macro kills and restarts the driver once, and continues to retry.
+macro_rules! retry_with_crash {
+    ($node:ident, $kill_at:ident, $call:expr) => {{
         let start = Instant::now();
         loop {
             let now = Instant::now();
-            let wait = $killed_at.map_or(TIMEOUT, |at: Instant| at.saturating_duration_since(now));
+            let wait =
+                $kill_at.map_or(TIMEOUT, |time: Instant| time.saturating_duration_since(now));
             let result = tokio::select! {
                 result = $call => Some(result),
                 () = sleep(wait) => None,
@@ -25,7 +26,7 @@ macro_rules! repeat {
                     sleep(Duration::from_millis(5)).await;
                 }
                 None => {
-                    assert!($killed_at.take().is_some(), "a call hangs");
+                    assert!($kill_at.take().is_some(), "a call hangs");
                     $node.kill();
                     $node.restart();
                 }
@@ -46,29 +47,33 @@ async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_fil
     let mut duration = Duration::from_millis(300);
     for round in 0..rounds {
         let start = Instant::now();
-        let mut killed_at = Some(start + duration.mul_f64(fastrand::f64()));
-        let wanted = || create_request(&format!("pvc-{round}"), 32 * MIB, mount_capability(""));
-        let volume = repeat!(node, killed_at, node.create(wanted()));
-        repeat!(node, killed_at, node.stage(&volume, mount_capability("")));
-        repeat!(node, killed_at, node.publish(&volume, mount_capability(""), &target, false));
+        let mut kill_at = Some(start + duration.mul_f64(fastrand::f64()));
+        let request = || create_request(&format!("pvc-{round}"), 32 * MIB, mount_capability(""));
+        let volume = retry_with_crash!(node, kill_at, node.create(request()));
+        retry_with_crash!(node, kill_at, node.stage(&volume, mount_capability("")));
+        retry_with_crash!(
+            node,
+            kill_at,
+            node.publish(&volume, mount_capability(""), &target, false)
+        );
         let text = format!("round {round}");
         let mut file = fs::File::create(format!("{target}/file")).unwrap();
         file.write_all(text.as_bytes()).unwrap();
         file.sync_all().unwrap();
         drop(file);
-        let snapshot = repeat!(node, killed_at, node.snapshot(&volume, "snapshot"));
+        let snapshot = retry_with_crash!(node, kill_at, node.snapshot(&volume, "snapshot"));
         // This write hangs if the filesystem is still frozen.
         fs::write(format!("{target}/other"), "text").unwrap();
-        repeat!(node, killed_at, node.delete_snapshot(&snapshot));
-        repeat!(node, killed_at, node.unpublish(&volume, &target));
-        repeat!(node, killed_at, node.unstage(&volume));
+        retry_with_crash!(node, kill_at, node.delete_snapshot(&snapshot));
+        retry_with_crash!(node, kill_at, node.unpublish(&volume, &target));
+        retry_with_crash!(node, kill_at, node.unstage(&volume));
 
-        repeat!(node, killed_at, node.stage(&volume, mount_capability("")));
+        retry_with_crash!(node, kill_at, node.stage(&volume, mount_capability("")));
         let file = format!("{}/file", node.staging_path(&volume));
         assert_eq!(fs::read_to_string(file).unwrap(), text);
-        repeat!(node, killed_at, node.unstage(&volume));
-        repeat!(node, killed_at, node.delete(&volume));
-        if killed_at.is_some() {
+        retry_with_crash!(node, kill_at, node.unstage(&volume));
+        retry_with_crash!(node, kill_at, node.delete(&volume));
+        if kill_at.is_some() {
             duration = start.elapsed();
         }
         assert_eq!(node.mounts(), [""; 0], "round {round}");

@@ -9,15 +9,15 @@ use super::*;
 /// Starts a driver on a data directory with the volumes and snapshots that the first driver version
 /// (commit c74a3ae) has stored.
 async fn start_with_format_1() -> TestNode {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = folder.path().join("data");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data_dir = temp_dir.path().join("data");
     fs::create_dir(&data_dir).unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/format-1.tar.gz");
-    run("tar", &["--extract", "--gzip", "--file", archive, "--directory", path(&data_dir)]);
-    TestNode::start_in(folder, data_dir).await
+    run("tar", &["--extract", "--gzip", "--file", archive, "--directory", path_str(&data_dir)]);
+    TestNode::start_in(temp_dir, data_dir).await
 }
 
-async fn ids(node: &mut TestNode) -> Vec<String> {
+async fn list_volume_ids(node: &mut TestNode) -> Vec<String> {
     let list = node.controller.list_volumes(ListVolumesRequest::default()).await.unwrap();
     list.into_inner().entries.into_iter().map(|entry| entry.volume.unwrap().volume_id).collect()
 }
@@ -26,14 +26,15 @@ async fn ids(node: &mut TestNode) -> Vec<String> {
 async fn volumes_and_snapshots_that_the_first_release_created_are_listed() {
     let mut node = start_with_format_1().await;
     let all = ["ext4", "raw", "restored", "thin", "xfs"].map(|name| format!("node-1/{name}"));
-    assert_eq!(ids(&mut node).await, all);
+    assert_eq!(list_volume_ids(&mut node).await, all);
     let snapshots = node.controller.list_snapshots(ListSnapshotsRequest::default()).await.unwrap();
-    let snapshots = snapshots.into_inner().entries.into_iter().map(|it| it.snapshot.unwrap());
-    let snapshots: Vec<_> =
-        snapshots.map(|it| (it.snapshot_id, it.source_volume_id, it.size_bytes)).collect();
+    let snapshots = snapshots.into_inner().entries.into_iter().map(|entry| entry.snapshot.unwrap());
+    let snapshots: Vec<_> = snapshots
+        .map(|snapshot| (snapshot.snapshot_id, snapshot.source_volume_id, snapshot.size_bytes))
+        .collect();
     let expected = [("ext4", 16 * MIB), ("raw", 1_503_232)];
-    let expected =
-        expected.map(|(it, size)| (format!("node-1/snapshot-{it}"), format!("node-1/{it}"), size));
+    let expected = expected
+        .map(|(name, size)| (format!("node-1/snapshot-{name}"), format!("node-1/{name}"), size));
     assert_eq!(snapshots, expected);
 }
 
@@ -50,12 +51,12 @@ async fn volumes_that_the_first_release_created_can_be_staged_with_their_data() 
         let source = (name == "restored").then(|| "node-1/snapshot-ext4".to_owned());
         let snapshot = source.map(|snapshot_id| Snapshot { snapshot_id, ..Default::default() });
         let volume_content_source = snapshot.as_ref().and_then(from_snapshot);
-        // Kubernetes repeats the call that has created it.
-        let wanted = CreateVolumeRequest {
+        // Kubernetes may repeat the call that has created the volume.
+        let request = CreateVolumeRequest {
             volume_content_source,
             ..create_request(name, size, mount_capability(""))
         };
-        let volume = node.create(wanted).await.unwrap();
+        let volume = node.create(request).await.unwrap();
         node.stage(&volume, mount_capability("")).await.unwrap();
         let file = format!("{}/folder/file", node.staging_path(&volume));
         assert_eq!(fs::read_to_string(file).unwrap(), text);
@@ -91,8 +92,8 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
     fs::write(file(".unfinished.json.new"), "{}").unwrap();
     fs::write(file("deleted.json"), "{\"fs\": null}").unwrap();
     fs::write(file(".deleted.img.deleted"), "old").unwrap();
-    let foreign = ["whole.img.bak", ".hidden", "notes.txt", "other.new"];
-    for name in foreign {
+    let unrelated_files = ["whole.img.bak", ".hidden", "notes.txt", "other.new"];
+    for name in unrelated_files {
         fs::write(file(name), "mine").unwrap();
     }
     node.restart();
@@ -108,12 +109,12 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
         "whole.img",
         "whole.json",
     ];
-    expected.extend(foreign);
+    expected.extend(unrelated_files);
     expected.sort_unstable();
     let mut files = node.files();
     files.sort();
     assert_eq!(files, expected);
-    assert_eq!(ids(&mut node).await, ["node-1/finished", "node-1/whole"]);
+    assert_eq!(list_volume_ids(&mut node).await, ["node-1/finished", "node-1/whole"]);
     let log = node.log();
     for name in ["no-json.json", "no-img.img", "empty-json.json", "notes.txt"] {
         assert!(log.contains(name), "{name}: {log}");
@@ -129,41 +130,41 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
     assert_eq!(node.files().len(), expected.len() - 4);
     // This minimal metadata file is enough to repair a volume by hand.
     fs::write(node.data_dir.join("volumes/whole.json"), "{\"fs\": null}\n").unwrap();
-    assert_eq!(ids(&mut node).await, ["node-1/finished", "node-1/whole"]);
+    assert_eq!(list_volume_ids(&mut node).await, ["node-1/finished", "node-1/whole"]);
 }
 
 #[tokio::test]
 async fn a_second_driver_on_the_same_directory_is_live_but_not_ready_until_the_first_exits() {
     let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let folder = tempfile::tempdir().unwrap();
-    let second = TestNode::spawn(folder, first.data_dir.clone(), &["--http-endpoint", &port]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let second = TestNode::spawn(temp_dir, first.data_dir.clone(), &["--http-endpoint", &port]);
     let client = Client::new(second.endpoint(), TIMEOUT);
-    let is_ready = async |expected| {
+    let wait_for_readiness = async |expected| {
         let start = Instant::now();
         while client.probe().await.ok() != Some(Some(expected)) {
             assert!(start.elapsed() < TIMEOUT, "Probe does not answer ready={expected}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    is_ready(false).await;
+    wait_for_readiness(false).await;
     let mut stream = TcpStream::connect(&port).unwrap();
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     let log = second.log();
-    assert!(log.contains(path(&first.data_dir)), "{log}");
+    assert!(log.contains(path_str(&first.data_dir)), "{log}");
 
     first.kill();
-    is_ready(true).await;
+    wait_for_readiness(true).await;
 }
 
 #[tokio::test]
 async fn a_second_driver_takes_over_the_socket_and_keeps_its_http_port_when_the_first_exits() {
     let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let second = spawn(&first.endpoint(), &first.data_dir, &["--http-endpoint", &port]);
+    let second = spawn_driver(&first.endpoint(), &first.data_dir, &["--http-endpoint", &port]);
     wait_for("it answers health checks", || TcpStream::connect(&port).is_ok());
     first.kill();
     first.driver = second;
@@ -186,5 +187,5 @@ async fn starting_with_1000_volumes_never_runs_losetup() {
     node.restart();
     node.wait_until_ready().await;
     assert!(!Path::new(&node.path("calls")).exists());
-    assert_eq!(ids(&mut node).await.len(), 1000);
+    assert_eq!(list_volume_ids(&mut node).await.len(), 1000);
 }

@@ -15,7 +15,8 @@ async fn create_with_file(node: &mut TestNode, name: &str, fs_type: &str) -> Vol
     volume
 }
 
-fn read(node: &TestNode, volume: &Volume) -> String {
+/// Returns the content of the test file in a staged volume.
+fn read_test_file(node: &TestNode, volume: &Volume) -> String {
     fs::read_to_string(format!("{}/file", node.staging_path(volume))).unwrap()
 }
 
@@ -32,7 +33,7 @@ async fn a_filesystem_that_was_shut_down_can_be_unstaged_and_staged_again() {
     node.unstage(&volume).await.unwrap();
     assert_eq!(node.mounts(), [""; 0]);
     node.stage(&volume, mount_capability("xfs")).await.unwrap();
-    assert_eq!(read(&node, &volume), "text");
+    assert_eq!(read_test_file(&node, &volume), "text");
 }
 
 #[tokio::test]
@@ -41,7 +42,7 @@ async fn a_failed_stage_leaves_no_mount_and_no_loop_device() {
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     node.replace_tool("mount", "echo no >&2; exit 1");
-    assert_eq!(code(node.stage(&volume, mount_capability("")).await), Code::Internal);
+    assert_eq!(status_code(node.stage(&volume, mount_capability("")).await), Code::Internal);
     assert!(node.mounts().is_empty() && node.devices().is_empty());
     node.delete(&volume).await.unwrap();
 }
@@ -56,11 +57,14 @@ async fn a_volume_can_still_be_staged_after_its_filesystem_fails_to_grow() {
     let staged = node.staging_path(&volume);
     // The kubelet continues to mount a volume only if its expansion fails with this code.
     for size in [400 * MIB, 1 << 60] {
-        assert_eq!(code(node.expand(&volume, &staged, size).await), Code::FailedPrecondition);
+        assert_eq!(
+            status_code(node.expand(&volume, &staged, size).await),
+            Code::FailedPrecondition
+        );
     }
     node.unstage(&volume).await.unwrap();
     node.stage(&volume, mount_capability("")).await.unwrap();
-    assert_eq!(read(&node, &volume), "text");
+    assert_eq!(read_test_file(&node, &volume), "text");
     assert!(node.log().contains("Permission denied to resize"));
 }
 
@@ -81,11 +85,11 @@ async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
     // resize2fs writes blocks with pwrite64, and the superblock in several parts with write.
     for (call, step) in [("pwrite64", 3), ("write", 1)] {
         for number in (1..).step_by(step) {
-            let wanted = CreateVolumeRequest {
+            let request = CreateVolumeRequest {
                 volume_content_source: from_volume(&source.volume_id),
                 ..create_request("clone", 160 * MIB, mount_capability(""))
             };
-            let clone = node.create(wanted).await.unwrap();
+            let clone = node.create(request).await.unwrap();
             let strace = format!("strace -o /dev/null -e inject={call}:signal=KILL:when={number}");
             node.replace_tool(
                 "resize2fs",
@@ -104,18 +108,18 @@ async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
                         "test $2 = -n && echo Error reading block 7; exit 4",
                     );
                     assert_eq!(
-                        code(node.stage(&clone, mount_capability("")).await),
+                        status_code(node.stage(&clone, mount_capability("")).await),
                         Code::Unavailable
                     );
                     node.restore_tool("e2fsck");
                 }
                 node.stage(&clone, mount_capability("")).await.unwrap();
             }
-            assert_eq!(read(&node, &clone), "text");
+            assert_eq!(read_test_file(&node, &clone), "text");
             let size = rustix::fs::statvfs(node.staging_path(&clone)).unwrap();
             assert!(size.f_blocks * size.f_frsize > 128 << 20, "{call} {number}: {}", node.log());
             node.unstage(&clone).await.unwrap();
-            run("e2fsck", &["-f", "-n", path(&node.image(&clone))]);
+            run("e2fsck", &["-f", "-n", path_str(&node.image(&clone))]);
             node.delete(&clone).await.unwrap();
             if !was_killed {
                 assert!(number > 1, "nothing was killed");
@@ -131,17 +135,17 @@ async fn staging_repairs_minor_filesystem_damage_and_returns_data_loss_for_sever
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     let image = node.data_dir.join("volumes/pvc-1.img");
-    // A wrong number of free blocks, with a note that the file system has errors
-    run("debugfs", &["-w", "-R", "set_super_value free_blocks_count 1", path(&image)]);
-    run("debugfs", &["-w", "-R", "set_super_value state 2", path(&image)]);
+    // The superblock gets a wrong number of free blocks, and the flag that it has errors.
+    run("debugfs", &["-w", "-R", "set_super_value free_blocks_count 1", path_str(&image)]);
+    run("debugfs", &["-w", "-R", "set_super_value state 2", path_str(&image)]);
     node.stage(&volume, mount_capability("")).await.unwrap();
-    assert_eq!(read(&node, &volume), "text");
+    assert_eq!(read_test_file(&node, &volume), "text");
     node.unstage(&volume).await.unwrap();
-    run("e2fsck", &["-f", "-n", path(&image)]);
+    run("e2fsck", &["-f", "-n", path_str(&image)]);
 
     // The root directory is gone.
-    run("debugfs", &["-w", "-R", "clri <2>", path(&image)]);
-    run("debugfs", &["-w", "-R", "set_super_value state 2", path(&image)]);
+    run("debugfs", &["-w", "-R", "clri <2>", path_str(&image)]);
+    run("debugfs", &["-w", "-R", "set_super_value state 2", path_str(&image)]);
     let error = node.stage(&volume, mount_capability("")).await.unwrap_err();
     assert_eq!(error.code(), Code::DataLoss, "{error}");
     assert!(node.mounts().is_empty() && node.devices().is_empty());
@@ -156,15 +160,15 @@ async fn a_filesystem_that_a_user_made_on_a_raw_volume_can_be_restored_and_mount
         let volume =
             node.create(create_request(name, 300 * MIB, block_capability())).await.unwrap();
         let image = node.data_dir.join(format!("volumes/{name}.img"));
-        run(&format!("mkfs.{fs_type}"), &["-q", path(&image)]);
+        run(&format!("mkfs.{fs_type}"), &["-q", path_str(&image)]);
         let snapshot = node.snapshot(&volume, name).await.unwrap();
         // The StorageClass may name another filesystem than the volume contains.
         let capability = || mount_capability(if name == "other" { "ext4" } else { fs_type });
-        let wanted = CreateVolumeRequest {
+        let request = CreateVolumeRequest {
             volume_content_source: from_snapshot(&snapshot),
             ..create_request(&format!("{name}-restored"), 300 * MIB, capability())
         };
-        let restored = node.create(wanted).await.unwrap();
+        let restored = node.create(request).await.unwrap();
         node.stage(&restored, capability()).await.unwrap();
         node.unstage(&restored).await.unwrap();
     }
@@ -174,24 +178,25 @@ async fn a_filesystem_that_a_user_made_on_a_raw_volume_can_be_restored_and_mount
 #[ignore = "needs root"]
 async fn a_single_pod_volume_is_published_even_if_propagation_shows_the_mount_at_two_paths() {
     let mut node = TestNode::start().await;
-    let folder = path(node.folder.path()).to_owned();
+    let temp_dir = path_str(node.temp_dir.path()).to_owned();
     let second = node.path("second");
     fs::create_dir(&second).unwrap();
-    run("mount", &["--bind", &folder, &folder]);
-    run("mount", &["--make-shared", &folder]);
-    run("mount", &["--bind", &folder, &second]);
+    run("mount", &["--bind", &temp_dir, &temp_dir]);
+    run("mount", &["--make-shared", &temp_dir]);
+    run("mount", &["--bind", &temp_dir, &second]);
     for capability in [mount_capability(""), block_capability()] {
         let capability = || VolumeCapability {
             access_mode: Some(AccessMode { mode: Mode::SingleNodeSingleWriter.into() }),
             ..capability.clone()
         };
         let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
-        let (target, other) = (node.path("target"), node.path("other"));
+        let target = node.path("target");
+        let other = node.path("other");
         node.stage(&volume, capability()).await.unwrap();
         node.publish(&volume, capability(), &target, false).await.unwrap();
         assert!(node.mounts().contains(&format!("{second}/target")));
         let refused = node.publish(&volume, capability(), &other, false).await;
-        assert_eq!(code(refused), Code::FailedPrecondition);
+        assert_eq!(status_code(refused), Code::FailedPrecondition);
         node.unpublish(&volume, &target).await.unwrap();
         node.unstage(&volume).await.unwrap();
         node.delete(&volume).await.unwrap();
@@ -230,7 +235,7 @@ async fn a_snapshot_on_btrfs_shares_blocks_with_its_volume() {
     node.stage(&volume, mount_capability("")).await.unwrap();
     node.snapshot(&volume, "snapshot-1").await.unwrap();
     let image = node.data_dir.join("snapshots/snapshot-1.img");
-    assert!(run("filefrag", &["-v", path(&image)]).contains("shared"));
+    assert!(run("filefrag", &["-v", path_str(&image)]).contains("shared"));
 }
 
 #[tokio::test]
@@ -238,7 +243,8 @@ async fn a_snapshot_on_btrfs_shares_blocks_with_its_volume() {
 async fn a_pod_gets_its_own_volume_even_if_another_filesystem_is_mounted_at_its_paths() {
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
-    let (staged, target) = (node.staging_path(&volume), node.path("target"));
+    let staged = node.staging_path(&volume);
+    let target = node.path("target");
     fs::create_dir_all(&target).unwrap();
     for path in [&staged, &target] {
         run("mount", &["-t", "tmpfs", "tmpfs", path]);
@@ -254,25 +260,31 @@ async fn a_pod_gets_its_own_volume_even_if_another_filesystem_is_mounted_at_its_
 async fn a_raw_block_volume_can_be_staged_as_a_filesystem_after_its_user_formats_it() {
     let mut node = TestNode::with_disk("ext4", "256M").await;
     let volume = node.create(create_request("pvc-1", 32 * MIB, block_capability())).await.unwrap();
-    assert_eq!(code(node.stage(&volume, mount_capability("")).await), Code::FailedPrecondition);
+    assert_eq!(
+        status_code(node.stage(&volume, mount_capability("")).await),
+        Code::FailedPrecondition
+    );
     node.stage(&volume, block_capability()).await.unwrap();
     run("mkfs.ext4", &["-q", &node.device(&volume)]);
-    assert_eq!(code(node.stage(&volume, mount_capability("")).await), Code::FailedPrecondition);
+    assert_eq!(
+        status_code(node.stage(&volume, mount_capability("")).await),
+        Code::FailedPrecondition
+    );
     node.unstage(&volume).await.unwrap();
 
     node.stage(&volume, mount_capability("")).await.unwrap();
     fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
-    let wanted = CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         volume_content_source: from_volume(&volume.volume_id),
         ..create_request("pvc-2", 32 * MIB, mount_capability(""))
     };
-    let copy = node.create(wanted).await.unwrap();
+    let copy = node.create(request).await.unwrap();
     node.stage(&copy, mount_capability("")).await.unwrap();
-    assert_eq!(read(&node, &copy), "text");
+    assert_eq!(read_test_file(&node, &copy), "text");
 
     // Only a volume that was created as a raw block volume can be staged as a raw block volume.
     for (volume, expected) in [(volume, Code::Ok), (copy, Code::FailedPrecondition)] {
         node.unstage(&volume).await.unwrap();
-        assert_eq!(code(node.stage(&volume, block_capability()).await), expected);
+        assert_eq!(status_code(node.stage(&volume, block_capability()).await), expected);
     }
 }

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 
-/// Returns a volume and where it is mounted.
-async fn staged(node: &mut TestNode, fs_type: &str) -> (Volume, String) {
+/// Creates and stages a thin volume, and returns the volume and its mount point.
+async fn create_staged_volume(node: &mut TestNode, fs_type: &str) -> (Volume, String) {
     let parameters = [("thin".to_owned(), "true".to_owned())].into();
-    let wanted = CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         parameters,
         ..create_request(fs_type, MIB, mount_capability(fs_type))
     };
-    let volume = node.create(wanted).await.unwrap();
+    let volume = node.create(request).await.unwrap();
     node.stage(&volume, mount_capability(fs_type)).await.unwrap();
     let path = node.staging_path(&volume);
     (volume, path)
@@ -35,15 +35,15 @@ fn wait_for_recovery(node: &TestNode) {
 async fn cloning_a_volume_that_a_backup_tool_has_frozen_succeeds_and_leaves_it_frozen() {
     let mut node = TestNode::start().await;
     for fs_type in ["ext4", "xfs"] {
-        let (volume, path) = staged(&mut node, fs_type).await;
+        let (volume, path) = create_staged_volume(&mut node, fs_type).await;
         fs::write(format!("{path}/file"), "text").unwrap();
         run("fsfreeze", &["--freeze", &path]);
-        let wanted = CreateVolumeRequest {
+        let request = CreateVolumeRequest {
             volume_content_source: from_volume(&volume.volume_id),
             parameters: [("thin".to_owned(), "true".to_owned())].into(),
             ..create_request(&format!("{fs_type}-copy"), MIB, mount_capability(""))
         };
-        let copy = node.create(wanted).await.unwrap();
+        let copy = node.create(request).await.unwrap();
         assert!(thaw(&path));
         node.stage(&copy, mount_capability("")).await.unwrap();
         assert!(Path::new(&node.staging_path(&copy)).join("file").exists());
@@ -67,7 +67,7 @@ async fn after_a_crash_during_a_snapshot_the_driver_thaws_only_its_own_freeze() 
         (format!("test $1 = --freeze && exec {real}; {kill}"), &[false]),
     ];
     for fs_type in ["ext4", "xfs"] {
-        let (volume, path) = staged(&mut node, fs_type).await;
+        let (volume, path) = create_staged_volume(&mut node, fs_type).await;
         // After one freeze, the filesystem is idle. An idle XFS writes nothing when it is frozen.
         run("fsfreeze", &["--freeze", &path]);
         assert!(thaw(&path));
@@ -97,7 +97,7 @@ async fn after_a_crash_during_a_snapshot_the_driver_thaws_only_its_own_freeze() 
 #[ignore = "needs root"]
 async fn startup_thaws_a_volume_that_an_earlier_driver_version_left_frozen() {
     let mut node = TestNode::start().await;
-    let (_, path) = staged(&mut node, "ext4").await;
+    let (_, path) = create_staged_volume(&mut node, "ext4").await;
     for is_earlier in [true, false] {
         node.kill();
         run("fsfreeze", &["--freeze", &path]);
@@ -151,10 +151,10 @@ async fn a_snapshot_is_aborted_if_its_volume_is_written_during_the_copy() {
 #[ignore = "needs root"]
 async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
     let mut node = TestNode::with_disk("xfs", "512M").await;
-    let (volume, staging_path) = staged(&mut node, "ext4").await;
+    let (volume, staging_path) = create_staged_volume(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     // From then on, XFS returns EIO even for the files in the kernel's cache.
-    let fail = format!("xfs_io -x -c shutdown {}", path(&node.data_dir));
+    let fail = format!("xfs_io -x -c shutdown {}", path_str(&node.data_dir));
     node.replace_tool("fsfreeze", &format!("test $1 = --freeze || exec {real}; {real}; {fail}"));
     node.snapshot(&volume, "snapshot").await.unwrap_err();
     assert!(!thaw(&staging_path));
@@ -166,11 +166,15 @@ async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
 #[ignore = "needs root"]
 async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_were_deleted() {
     let mut node = TestNode::with_disk("ext4", "256M").await;
-    let (volume, path) = staged(&mut node, "ext4").await;
+    let (volume, path) = create_staged_volume(&mut node, "ext4").await;
     let file = |number| format!("{path}/{number}");
-    (0..2000).for_each(|number| fs::write(file(number), "text").unwrap());
+    for number in 0..2000 {
+        fs::write(file(number), "text").unwrap();
+    }
     run("sync", &["--file-system", &path]);
-    (0..2000).step_by(2).for_each(|number| fs::remove_file(file(number)).unwrap());
+    for number in (0..2000).step_by(2) {
+        fs::remove_file(file(number)).unwrap();
+    }
     node.snapshot(&volume, "snapshot").await.unwrap();
 }
 
@@ -178,7 +182,7 @@ async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_were_delete
 #[ignore = "needs root"]
 async fn stopping_the_driver_during_a_freeze_leaves_the_volume_thawed() {
     let mut node = TestNode::start().await;
-    let (volume, path) = staged(&mut node, "ext4").await;
+    let (volume, path) = create_staged_volume(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     // The second signal ends the wait for the call, and the freeze is complete only after that.
     let stop = "kill -TERM $PPID; sleep 0.5; kill -TERM $PPID; sleep 1";

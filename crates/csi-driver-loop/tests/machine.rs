@@ -7,8 +7,8 @@ use super::*;
 
 const GIB: i64 = 1 << 30;
 
-/// A node with a volume of 64 MiB that is staged, and has a file.
-async fn start(is_thin: bool) -> (TestNode, Volume) {
+/// Starts a driver, and stages a new ext4 volume of 64 MiB that contains one file.
+async fn start_with_volume(is_thin: bool) -> (TestNode, Volume) {
     let options = fs::read_to_string("/proc/cmdline").unwrap();
     assert!(
         options.split_whitespace().any(|option| option == "csi.virtual-machine"),
@@ -16,17 +16,17 @@ async fn start(is_thin: bool) -> (TestNode, Volume) {
     );
     let mut node = TestNode::start().await;
     let parameters = [("thin".to_owned(), is_thin.to_string())].into();
-    let wanted = CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         parameters,
         ..create_request("pvc-1", 64 * MIB, mount_capability("ext4"))
     };
-    let volume = node.create(wanted).await.unwrap();
+    let volume = node.create(request).await.unwrap();
     node.stage(&volume, mount_capability("ext4")).await.unwrap();
     fs::write(format!("{}/file", node.staging_path(&volume)), "text").unwrap();
     (node, volume)
 }
 
-async fn grow(node: &mut TestNode, volume: &Volume, size: i64) {
+async fn expand_and_check(node: &mut TestNode, volume: &Volume, size: i64) {
     node.expand(volume, &node.staging_path(volume), size).await.unwrap();
     assert_size_and_data(node, volume, size);
 }
@@ -44,19 +44,19 @@ fn assert_size_and_data(node: &TestNode, volume: &Volume, size: i64) {
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn a_mounted_ext4_grows_to_many_times_its_size() {
-    let (mut node, volume) = start(true).await;
+    let (mut node, volume) = start_with_volume(true).await;
     for size in [200 * MIB, 8 * GIB] {
-        grow(&mut node, &volume, size).await;
+        expand_and_check(&mut node, &volume, size).await;
     }
     node.unstage(&volume).await.unwrap();
-    run("e2fsck", &["-f", "-n", path(&node.image(&volume))]);
+    run("e2fsck", &["-f", "-n", path_str(&node.image(&volume))]);
 }
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn a_thick_volume_has_no_holes_after_an_online_expansion() {
-    let (mut node, volume) = start(false).await;
-    grow(&mut node, &volume, GIB).await;
+    let (mut node, volume) = start_with_volume(false).await;
+    expand_and_check(&mut node, &volume, GIB).await;
     // This kernel thread zeroes the new inode tables. A loop device can punch holes to do that.
     let is_zeroing = || {
         let processes = fs::read_dir("/proc").unwrap().flatten();
@@ -75,13 +75,13 @@ async fn a_thick_volume_has_no_holes_after_an_online_expansion() {
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn restoring_an_ext4_into_a_larger_volume_grows_the_filesystem() {
-    let (mut node, volume) = start(false).await;
+    let (mut node, volume) = start_with_volume(false).await;
     let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
-    let wanted = CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         volume_content_source: from_snapshot(&snapshot),
         ..create_request("pvc-2", 300 * MIB, mount_capability("ext4"))
     };
-    let restored = node.create(wanted).await.unwrap();
+    let restored = node.create(request).await.unwrap();
     node.stage(&restored, mount_capability("ext4")).await.unwrap();
     assert_size_and_data(&node, &restored, 300 * MIB);
 }
@@ -91,11 +91,11 @@ async fn restoring_an_ext4_into_a_larger_volume_grows_the_filesystem() {
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn an_ext4_with_an_error_is_repaired_and_can_then_grow() {
-    let (mut node, volume) = start(false).await;
+    let (mut node, volume) = start_with_volume(false).await;
     run("sync", &["--file-system", &node.staging_path(&volume)]);
     let sysfs = node.devices()[0].replace("/dev", "/sys/fs/ext4");
     fs::write(format!("{sysfs}/trigger_fs_error"), "test").unwrap();
     node.unstage(&volume).await.unwrap();
     node.stage(&volume, mount_capability("ext4")).await.unwrap();
-    grow(&mut node, &volume, 200 * MIB).await;
+    expand_and_check(&mut node, &volume, 200 * MIB).await;
 }

@@ -48,53 +48,56 @@ const MIB: i64 = 1 << 20;
 ///
 /// Dropping the value kills the driver, and removes its mounts, loop devices and files.
 struct TestNode {
-    folder: TempDir,
+    temp_dir: TempDir,
     data_dir: PathBuf,
     driver: Child,
     controller: ControllerClient<Channel>,
-    node: NodeClient<Channel>,
+    node_client: NodeClient<Channel>,
 }
 
 impl TestNode {
     /// Starts a driver whose default pool is a new directory, and waits until the driver is ready.
     async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let data_dir = folder.path().join("data");
-        Self::start_in(folder, data_dir).await
+        let temp_dir = tempfile::tempdir().unwrap();
+        let data_dir = temp_dir.path().join("data");
+        Self::start_in(temp_dir, data_dir).await
     }
 
     /// Starts a driver whose default pool is a new filesystem with the given type and size.
     async fn with_disk(fs_type: &str, size: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (image, disk) = (folder.path().join("disk.img"), folder.path().join("disk"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let image = temp_dir.path().join("disk.img");
+        let disk = temp_dir.path().join("disk");
         fs::create_dir(&disk).unwrap();
-        run("truncate", &["--size", size, path(&image)]);
-        run(&format!("mkfs.{fs_type}"), &["-q", path(&image)]);
+        run("truncate", &["--size", size, path_str(&image)]);
+        run(&format!("mkfs.{fs_type}"), &["-q", path_str(&image)]);
         // The mount is retried, because another test's driver may be replacing the free loop
         // device.
         let mut mount = Command::new("mount");
         mount.args(["-o", "loop"]).args([&image, &disk]);
         wait_for("the disk is mounted", || mount.status().unwrap().success());
-        Self::start_in(folder, disk).await
+        Self::start_in(temp_dir, disk).await
     }
 
-    async fn start_in(folder: TempDir, data_dir: PathBuf) -> Self {
-        let node = Self::spawn(folder, data_dir, &[]);
+    /// Starts a driver with its socket in `temp_dir`, and waits until the driver is ready.
+    async fn start_in(temp_dir: TempDir, data_dir: PathBuf) -> Self {
+        let node = Self::spawn(temp_dir, data_dir, &[]);
         node.wait_until_ready().await;
         node
     }
 
-    /// Starts the driver, and does not wait for it.
-    fn spawn(folder: TempDir, data_dir: PathBuf, options: &[&str]) -> Self {
-        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-        let driver = spawn(&endpoint, &data_dir, options);
+    /// Starts a driver with its socket in `temp_dir`, and does not wait until the driver is ready.
+    fn spawn(temp_dir: TempDir, data_dir: PathBuf, options: &[&str]) -> Self {
+        let endpoint = Endpoint::from_path(temp_dir.path().join("csi.sock")).unwrap();
+        let driver = spawn_driver(&endpoint, &data_dir, options);
         let channel = Channel::new(endpoint, &ConnectOptions::default());
-        let (controller, node) = (ControllerClient::new(channel.clone()), NodeClient::new(channel));
-        Self { folder, data_dir, driver, controller, node }
+        let controller = ControllerClient::new(channel.clone());
+        let node_client = NodeClient::new(channel);
+        Self { temp_dir, data_dir, driver, controller, node_client }
     }
 
     fn endpoint(&self) -> Endpoint {
-        Endpoint::from_path(self.folder.path().join("csi.sock")).unwrap()
+        Endpoint::from_path(self.temp_dir.path().join("csi.sock")).unwrap()
     }
 
     async fn wait_until_ready(&self) {
@@ -121,21 +124,21 @@ impl TestNode {
     }
 
     fn restart_with(&mut self, options: &[&str]) {
-        self.driver = spawn(&self.endpoint(), &self.data_dir, options);
+        self.driver = spawn_driver(&self.endpoint(), &self.data_dir, options);
     }
 
     /// Makes the driver run a shell script instead of the program `name`, such as `mount`.
     fn replace_tool(&self, name: &str, script: &str) {
-        let folder = self.folder.path().join("bin");
-        fs::create_dir_all(&folder).unwrap();
-        let tool = folder.join(name);
+        let bin_dir = self.temp_dir.path().join("bin");
+        fs::create_dir_all(&bin_dir).unwrap();
+        let tool = bin_dir.join(name);
         fs::write(&tool, format!("#!/bin/sh\n{script}\n")).unwrap();
         fs::set_permissions(&tool, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
     /// Makes the driver run the real program `name` again instead of a replacement script.
     fn restore_tool(&self, name: &str) {
-        fs::remove_file(self.folder.path().join("bin").join(name)).unwrap();
+        fs::remove_file(self.temp_dir.path().join("bin").join(name)).unwrap();
     }
 
     /// Returns everything that the driver has logged, across all restarts.
@@ -145,13 +148,13 @@ impl TestNode {
 
     /// Returns the absolute path of a file in the test's temporary directory.
     fn path(&self, name: &str) -> String {
-        path(&self.folder.path().join(name)).to_owned()
+        path_str(&self.temp_dir.path().join(name)).to_owned()
     }
 
     /// Returns the names of all files in the default pool's `volumes` and `snapshots` directories.
     fn files(&self) -> Vec<String> {
-        let folders = ["volumes", "snapshots"].map(|name| self.data_dir.join(name));
-        let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap());
+        let dirs = ["volumes", "snapshots"].map(|name| self.data_dir.join(name));
+        let files = dirs.iter().flat_map(|dir| fs::read_dir(dir).unwrap());
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
     }
 
@@ -159,11 +162,12 @@ impl TestNode {
     ///
     /// The function reads sysfs instead of running `losetup`, so that cleanup works for any user.
     fn devices(&self) -> Vec<String> {
-        let is_ours = |device: &fs::DirEntry| {
+        let is_of_this_test = |device: &fs::DirEntry| {
             fs::read_to_string(device.path().join("loop/backing_file"))
-                .is_ok_and(|image| image.contains(path(self.folder.path())))
+                .is_ok_and(|image| image.contains(path_str(self.temp_dir.path())))
         };
-        let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten().filter(is_ours);
+        let devices =
+            fs::read_dir("/sys/block").into_iter().flatten().flatten().filter(is_of_this_test);
         devices.map(|device| format!("/dev/{}", device.file_name().display())).collect()
     }
 
@@ -174,7 +178,7 @@ impl TestNode {
 
     /// Returns the path of the loop device that a volume is attached to.
     fn device(&self, volume: &Volume) -> String {
-        run("losetup", &["--noheadings", "-O", "NAME", "-j", path(&self.image(volume))])
+        run("losetup", &["--noheadings", "-O", "NAME", "-j", path_str(&self.image(volume))])
             .trim()
             .into()
     }
@@ -184,7 +188,7 @@ impl TestNode {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let points = mounts.lines().map(|mount| mount.split(' ').nth(4).unwrap());
         points
-            .filter(|point| Path::new(point).starts_with(&self.folder))
+            .filter(|point| Path::new(point).starts_with(&self.temp_dir))
             .map(str::to_owned)
             .collect()
     }
@@ -221,7 +225,7 @@ impl TestNode {
             volume_capability: Some(capability),
             ..Default::default()
         };
-        self.node.node_stage_volume(request).await.map(drop)
+        self.node_client.node_stage_volume(request).await.map(drop)
     }
 
     /// Calls NodePublishVolume to mount a staged volume at the path `target`.
@@ -240,13 +244,15 @@ impl TestNode {
             readonly,
             ..Default::default()
         };
-        self.node.node_publish_volume(request).await.map(drop)
+        self.node_client.node_publish_volume(request).await.map(drop)
     }
 
     async fn unpublish(&mut self, volume: &Volume, target: &str) -> Result<(), Status> {
-        let (volume_id, target_path) = (volume.volume_id.clone(), target.into());
-        let request = NodeUnpublishVolumeRequest { volume_id, target_path };
-        self.node.node_unpublish_volume(request).await.map(drop)
+        let request = NodeUnpublishVolumeRequest {
+            volume_id: volume.volume_id.clone(),
+            target_path: target.into(),
+        };
+        self.node_client.node_unpublish_volume(request).await.map(drop)
     }
 
     async fn unstage(&mut self, volume: &Volume) -> Result<(), Status> {
@@ -254,7 +260,7 @@ impl TestNode {
             volume_id: volume.volume_id.clone(),
             staging_target_path: self.staging_path(volume),
         };
-        self.node.node_unstage_volume(request).await.map(drop)
+        self.node_client.node_unstage_volume(request).await.map(drop)
     }
 
     async fn expand(&mut self, volume: &Volume, path: &str, size: i64) -> Result<i64, Status> {
@@ -264,7 +270,7 @@ impl TestNode {
             capacity_range: Some(CapacityRange { required_bytes: size, limit_bytes: 0 }),
             ..Default::default()
         };
-        Ok(self.node.node_expand_volume(request).await?.into_inner().capacity_bytes)
+        Ok(self.node_client.node_expand_volume(request).await?.into_inner().capacity_bytes)
     }
 
     fn staging_path(&self, volume: &Volume) -> String {
@@ -285,9 +291,9 @@ impl Drop for TestNode {
         // The devices are detached before the unmounts. After a lazy unmount, a device no longer
         // shows the temporary directory in the path of its image.
         for device in self.devices() {
-            // The kernel detaches temporary ones itself, and gives their number to another test at once.
-            let is_temporary = device.replace("/dev", "/sys/block") + "/loop/autoclear";
-            if fs::read_to_string(is_temporary).is_ok_and(|text| text.trim() == "0") {
+            // The kernel detaches an autoclear device itself, and gives its number to another test.
+            let autoclear_file = device.replace("/dev", "/sys/block") + "/loop/autoclear";
+            if fs::read_to_string(autoclear_file).is_ok_and(|text| text.trim() == "0") {
                 let _ = Command::new("losetup").args(["--detach", &device]).status();
             }
         }
@@ -299,14 +305,15 @@ impl Drop for TestNode {
     }
 }
 
-/// Starts the driver. It adds its log to a file next to the socket, and runs in the script `container`
-/// there, if that exists.
-fn spawn(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child {
+/// Starts a driver process that appends its log to a file next to its socket.
+///
+/// If the socket's directory has a script named `container`, that script starts the driver.
+fn spawn_driver(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child {
     // The child processes of a killed driver become children of the test, which can wait for them.
     set_child_subreaper(Some(getpid())).unwrap();
-    let folder = endpoint.path().parent().unwrap();
+    let temp_dir = endpoint.path().parent().unwrap();
     let log = File::options().create(true).append(true).open(endpoint.path().with_extension("log"));
-    let container = Some(folder.join("container")).filter(|script| script.exists());
+    let container = Some(temp_dir.join("container")).filter(|script| script.exists());
     Command::new("env")
         .args(container.iter().flat_map(|script| [Path::new("sh"), script]))
         .arg(env!("CARGO_BIN_EXE_csi-driver-loop"))
@@ -315,7 +322,7 @@ fn spawn(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child {
         // The disk of the machine that runs the tests may be nearly full.
         .args(["--keep-free", "0"])
         .args(options)
-        .env("PATH", format!("{}:{}", folder.join("bin").display(), env::var("PATH").unwrap()))
+        .env("PATH", format!("{}:{}", temp_dir.join("bin").display(), env::var("PATH").unwrap()))
         .env("RUST_BACKTRACE", "0")
         .stderr(log.unwrap())
         .process_group(0)
@@ -330,15 +337,16 @@ fn run(program: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
+/// Polls `is_done` until it returns true. Panics with `description` after [`TIMEOUT`].
+fn wait_for(description: &str, mut is_done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_done() {
-        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out: {description}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-fn path(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -356,7 +364,8 @@ fn mount_capability(fs_type: &str) -> VolumeCapability {
 }
 
 fn mount_capability_with_options(fs_type: &str, options: &str) -> VolumeCapability {
-    let (fs_type, mount_flags) = (fs_type.into(), vec![options.into()]);
+    let fs_type = fs_type.into();
+    let mount_flags = vec![options.into()];
     capability_with(AccessType::Mount(MountVolume { fs_type, mount_flags, ..Default::default() }))
 }
 
@@ -386,6 +395,7 @@ fn from_volume(volume_id: &str) -> Option<VolumeContentSource> {
     Some(VolumeContentSource { r#type: Some(volume_content_source::Type::Volume(source)) })
 }
 
-fn code<T>(result: Result<T, Status>) -> Code {
+/// Returns the gRPC status code of a call's result, which is `Code::Ok` for a success.
+fn status_code<T>(result: Result<T, Status>) -> Code {
     result.map_or_else(|error| error.code(), |_| Code::Ok)
 }

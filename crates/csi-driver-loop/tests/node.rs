@@ -13,12 +13,12 @@ async fn usage(node: &mut TestNode, volume: &Volume, path: &str) -> VolumeUsage 
         volume_path: path.into(),
         ..Default::default()
     };
-    node.node.node_get_volume_stats(request).await.unwrap().into_inner().usage[0]
+    node.node_client.node_get_volume_stats(request).await.unwrap().into_inner().usage[0]
 }
 
 async fn capacity(node: &mut TestNode) -> i64 {
-    let answer = node.controller.get_capacity(GetCapacityRequest::default()).await;
-    answer.unwrap().into_inner().available_capacity
+    let response = node.controller.get_capacity(GetCapacityRequest::default()).await;
+    response.unwrap().into_inner().available_capacity
 }
 
 async fn expand(node: &mut TestNode, volume: &Volume, path: &str, size: i64) -> i64 {
@@ -30,9 +30,10 @@ async fn expand(node: &mut TestNode, volume: &Volume, path: &str, size: i64) -> 
 async fn a_published_volume_has_the_requested_size_and_read_only_setting() {
     let mut node = TestNode::start().await;
     let volume = node.create(create_request("pvc-1", GIB, mount_capability(""))).await.unwrap();
-    let (target, reader) = (node.path("pods/1/mount"), node.path("pods/2/mount"));
+    let target = node.path("pods/1/mount");
+    let reader = node.path("pods/2/mount");
     assert_eq!(
-        code(node.publish(&volume, mount_capability(""), &target, false).await),
+        status_code(node.publish(&volume, mount_capability(""), &target, false).await),
         Code::FailedPrecondition
     );
     for _ in 0..2 {
@@ -48,8 +49,8 @@ async fn a_published_volume_has_the_requested_size_and_read_only_setting() {
     );
     let available = usage(&mut node, &volume, &target).await.available;
     assert!(available > GIB * 94 / 100 && available < GIB, "{available}");
-    // Kubernetes may delete a volume before the pod has left it.
-    assert_eq!(code(node.delete(&volume).await), Code::FailedPrecondition);
+    // Kubernetes may try to delete a volume while a pod still uses it.
+    assert_eq!(status_code(node.delete(&volume).await), Code::FailedPrecondition);
 
     for _ in 0..2 {
         node.unpublish(&volume, &reader).await.unwrap();
@@ -71,12 +72,16 @@ async fn publishing_a_single_pod_volume_for_a_second_pod_fails() {
             ..capability.clone()
         };
         let volume = node.create(create_request("pvc-1", 32 * MIB, capability())).await.unwrap();
-        let (first, second) = (node.path("first"), node.path("second"));
+        let first = node.path("first");
+        let second = node.path("second");
         node.stage(&volume, capability()).await.unwrap();
         for (target, expected) in
             [(&first, Code::Ok), (&first, Code::Ok), (&second, Code::FailedPrecondition)]
         {
-            assert_eq!(code(node.publish(&volume, capability(), target, false).await), expected);
+            assert_eq!(
+                status_code(node.publish(&volume, capability(), target, false).await),
+                expected
+            );
         }
         node.unpublish(&volume, &first).await.unwrap();
         node.unstage(&volume).await.unwrap();
@@ -133,11 +138,11 @@ async fn a_mounted_volume_can_be_expanded_and_snapshotted() {
         }
 
         fs::write(format!("{target}/file"), "changed").unwrap();
-        let wanted = CreateVolumeRequest {
+        let request = CreateVolumeRequest {
             volume_content_source: from_snapshot(&snapshot),
             ..create_request("pvc-2", 600 * MIB, capability())
         };
-        let copy = node.create(wanted).await.unwrap();
+        let copy = node.create(request).await.unwrap();
         node.stage(&copy, capability()).await.unwrap();
         let staged = node.staging_path(&copy);
         assert_eq!(fs::read_to_string(format!("{staged}/file")).unwrap(), "text");
@@ -151,7 +156,7 @@ async fn creating_a_volume_that_does_not_fit_fails_and_leaves_no_files() {
     let mut node = TestNode::with_disk("ext4", "64M").await;
     node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
     assert_eq!(
-        code(node.create(create_request("pvc-2", 32 * MIB, mount_capability(""))).await),
+        status_code(node.create(create_request("pvc-2", 32 * MIB, mount_capability(""))).await),
         Code::ResourceExhausted
     );
     assert_eq!(node.files().len(), 2);
@@ -170,11 +175,11 @@ async fn concurrent_clones_of_a_mounted_volume_succeed_and_leave_it_thawed() {
     let mut copies = tokio::task::JoinSet::new();
     for number in 0..8 {
         let mut controller = node.controller.clone();
-        let wanted = CreateVolumeRequest {
+        let request = CreateVolumeRequest {
             volume_content_source: from_volume(&volume.volume_id),
             ..create_request(&format!("copy-{number}"), 32 * MIB, mount_capability(""))
         };
-        copies.spawn(async move { controller.create_volume(wanted).await });
+        copies.spawn(async move { controller.create_volume(request).await });
     }
     while let Some(copy) = copies.join_next().await {
         let copy = copy.unwrap().unwrap().into_inner().volume.unwrap();
@@ -196,9 +201,9 @@ async fn create_volume_rejects_mount_options_that_would_fail_to_mount() {
         ("xfs", "logbsize=300k", r#"option "logbsize" on"#),
         ("xfs", "norecovery", r#"option "norecovery" for xfs needs ro"#),
     ] {
-        let wanted =
+        let request =
             create_request("pvc-1", 300 * MIB, mount_capability_with_options(fs_type, options));
-        let error = node.create(wanted).await.unwrap_err();
+        let error = node.create(request).await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument, "{error}");
         assert!(error.message().contains(expected), "{error}");
     }
@@ -227,9 +232,10 @@ async fn concurrent_unpublish_calls_for_one_volume_all_succeed() {
     }
     let mut calls = tokio::task::JoinSet::new();
     for target_path in targets {
-        let (mut client, volume_id) = (node.node.clone(), volume.volume_id.clone());
+        let mut client = node.node_client.clone();
+        let volume_id = volume.volume_id.clone();
         let request = NodeUnpublishVolumeRequest { volume_id, target_path };
-        calls.spawn(async move { code(client.node_unpublish_volume(request).await) });
+        calls.spawn(async move { status_code(client.node_unpublish_volume(request).await) });
     }
     assert_eq!(calls.join_all().await, [Code::Ok; 30]);
 }
@@ -243,7 +249,8 @@ async fn publish_stats_and_unpublish_read_neither_the_mount_table_nor_the_device
     let volume =
         node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
     node.stage(&volume, mount_capability("")).await.unwrap();
-    let (target, trace) = (node.path("target"), node.path("trace"));
+    let target = node.path("target");
+    let trace = node.path("trace");
     let mut strace = Command::new("strace");
     strace.args(["-f", "-qq", "-e", "trace=%file", "-o", &trace]);
     let mut strace = strace.args(["-p", &node.driver.id().to_string()]).spawn().unwrap();

@@ -9,14 +9,14 @@ use super::*;
 /// A running driver that serves metrics, and whose pools are in the test's temporary directory.
 struct MultiPoolNode {
     node: TestNode,
-    address: String,
+    metrics_address: String,
 }
 
 impl MultiPoolNode {
     /// Runs a shell script in the temporary directory, and then starts a driver with the given
     /// pools. Each pool has the form `NAME=DIR`, with a path relative to the temporary directory.
     async fn start(script: &str, pools: &[&str]) -> Self {
-        let mut pools_node = Self { node: TestNode::start().await, address: String::new() };
+        let mut pools_node = Self { node: TestNode::start().await, metrics_address: String::new() };
         pools_node.sh(script);
         pools_node.restart(pools).await;
         pools_node
@@ -25,20 +25,23 @@ impl MultiPoolNode {
     /// Kills the driver, and starts a new driver with the given pools, each as `NAME=DIR`.
     async fn restart(&mut self, pools: &[&str]) {
         self.node.kill();
-        self.address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let folder = format!("={}/", path(self.node.folder.path()));
-        let pools = pools.iter().map(|it| format!("--pool={}", it.replace('=', &folder)));
-        let options = Vec::from_iter(pools.chain([format!("--http-endpoint={}", self.address)]));
+        self.metrics_address =
+            TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let dir_prefix = format!("={}/", path_str(self.node.temp_dir.path()));
+        let pools = pools.iter().map(|pool| format!("--pool={}", pool.replace('=', &dir_prefix)));
+        let options =
+            Vec::from_iter(pools.chain([format!("--http-endpoint={}", self.metrics_address)]));
         self.node.restart_with(&Vec::from_iter(options.iter().map(String::as_str)));
         self.node.wait_until_ready().await;
     }
 
     /// Runs a shell script in the test's temporary directory, and returns its output.
     fn sh(&self, script: &str) -> String {
-        run("sh", &["-ec", &format!("cd {}; {script}", path(self.node.folder.path()))])
+        run("sh", &["-ec", &format!("cd {}; {script}", path_str(self.node.temp_dir.path()))])
     }
 
-    fn command(&self, arguments: &str) -> String {
+    /// Runs a subcommand of csi-driver-loop with `--yes` for this driver, and returns its output.
+    fn run_subcommand(&self, arguments: &str) -> String {
         let endpoint = format!("--endpoint={}", self.node.endpoint());
         let arguments = Vec::from_iter(arguments.split_whitespace().chain(["--yes", &endpoint]));
         run(env!("CARGO_BIN_EXE_csi-driver-loop"), &arguments)
@@ -51,16 +54,17 @@ impl MultiPoolNode {
 
     /// Returns the driver's HTTP response for `/metrics`.
     fn metrics(&self) -> String {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
+        let mut stream = TcpStream::connect(&self.metrics_address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
-    /// What the alerts compare with the free space.
-    fn still_needed(&self, pool: &str) -> i64 {
+    /// Returns how many more bytes the volumes of a pool may allocate, according to the metrics.
+    /// The alerts compare this value with the free space.
+    fn unallocated_promised_bytes(&self, pool: &str) -> i64 {
         let metrics = self.metrics();
         let bytes = |name| {
             let start = format!("csi_loop_pool_{name}_bytes{{pool=\"{pool}\"}} ");
@@ -78,14 +82,17 @@ impl MultiPoolNode {
     /// pool `fast`. Returns the reported fault message.
     async fn wait_for_fast_state(&mut self, state: &str) -> String {
         let line = format!("csi_loop_pool_state{{pool=\"fast\",state=\"{state}\"}} 1");
-        let (client, start) = (Client::new(self.node.endpoint(), TIMEOUT), Instant::now());
+        let client = Client::new(self.node.endpoint(), TIMEOUT);
+        let start = Instant::now();
         loop {
             let is_shown = self.metrics().contains(&line);
             let (ready, faults) = client.probe_with_faults().await.unwrap();
-            let health =
-                self.node.node.node_get_storage_health(NodeGetStorageHealthRequest::default());
+            let health = self
+                .node
+                .node_client
+                .node_get_storage_health(NodeGetStorageHealthRequest::default());
             let health = health.await.unwrap().into_inner().backend_health;
-            let entries = Vec::from_iter(health.into_iter().map(|it| it.message));
+            let entries = Vec::from_iter(health.into_iter().map(|entry| entry.message));
             assert_eq!(ready, Some(true));
             if is_shown && faults.is_none() == (state == "ready") && entries == faults.as_slice() {
                 return faults.unwrap_or_default();
@@ -104,7 +111,7 @@ impl MultiPoolNode {
     /// Asserts that the pool `fast` accepts no new volumes, while the default pool still works.
     async fn assert_only_fast_has_stopped(&mut self) {
         assert_eq!(self.capacity("fast").await, 0);
-        assert_eq!(code(self.create("refused", "fast").await), Code::ResourceExhausted);
+        assert_eq!(status_code(self.create("refused", "fast").await), Code::ResourceExhausted);
         assert!(self.capacity("default").await > 0);
         let volume = self.create("other", "default").await.unwrap();
         for _ in 0..2 {
@@ -118,7 +125,7 @@ impl MultiPoolNode {
         let error = self.node.delete(volume).await.unwrap_err();
         assert!(error.code() == Code::Unavailable && error.message().contains(reason), "{error}");
         let list = self.node.controller.list_volumes(ListVolumesRequest::default()).await;
-        assert_eq!(code(list), Code::Unavailable);
+        assert_eq!(status_code(list), Code::Unavailable);
     }
 }
 
@@ -173,8 +180,8 @@ async fn volumes_clones_and_restores_are_created_in_the_pool_of_their_storage_cl
 #[tokio::test]
 async fn volumes_do_not_count_as_deleted_after_their_pool_is_removed_or_renamed() {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
-    let (named, plain) =
-        (pools.create("named", "fast").await.unwrap(), pools.create("plain", "").await.unwrap());
+    let named = pools.create("named", "fast").await.unwrap();
+    let plain = pools.create("plain", "").await.unwrap();
 
     pools.restart(&["fast=b"]).await;
     pools.assert_not_deleted(&named, "the disk that pool fast had in").await;
@@ -183,7 +190,7 @@ async fn volumes_do_not_count_as_deleted_after_their_pool_is_removed_or_renamed(
     // An earlier driver version needs this file after a rollback.
     assert!(pools.sh("cat place-of-volumes").starts_with(&pools.node.path("data\n")));
 
-    pools.node.data_dir = pools.node.folder.path().join("new");
+    pools.node.data_dir = pools.node.temp_dir.path().join("new");
     pools.restart(&[]).await;
     pools.assert_not_deleted(&plain, "the disk that pool default had in").await;
 
@@ -224,7 +231,7 @@ async fn after_the_pool_directory_is_removed_deleting_a_volume_fails_until_forge
     let disk = pools.sh("cat data/disk-id; rm -r data");
     pools.restart(&TWO_POOLS).await;
     pools.assert_not_deleted(&volume, &format!("forget-disk {}", disk.trim())).await;
-    pools.command(&format!("forget-disk {disk}"));
+    pools.run_subcommand(&format!("forget-disk {disk}"));
     pools.node.delete(&volume).await.unwrap();
 }
 
@@ -241,9 +248,11 @@ async fn a_manually_removed_image_is_reported_as_missing_until_delete_volume_or_
         pools.restart(&[]).await;
     }
     pools.node.delete(&volumes[0]).await.unwrap();
-    assert!(pools.command("confirm-disk default").contains(".\n  volumes/two is missing\nV"));
+    assert!(
+        pools.run_subcommand("confirm-disk default").contains(".\n  volumes/two is missing\nV")
+    );
     for volume in &volumes {
-        assert_eq!(code(pools.node.snapshot(volume, "monday").await), Code::NotFound);
+        assert_eq!(status_code(pools.node.snapshot(volume, "monday").await), Code::NotFound);
     }
 }
 
@@ -260,7 +269,7 @@ async fn a_snapshot_fails_while_another_process_writes_the_image_or_the_image_is
         assert!(error.message().contains("another process is writing"), "{error}");
         drop(restore);
         pools.restart(&[]).await;
-        pools.command("confirm-disk default");
+        pools.run_subcommand("confirm-disk default");
         let error = pools.node.snapshot(&volume, "monday").await.unwrap_err();
         assert!(error.message().contains("is incomplete"), "{error}");
         assert_eq!(pools.sh("cat data/volumes/one.img"), "start");
@@ -271,9 +280,9 @@ async fn a_snapshot_fails_while_another_process_writes_the_image_or_the_image_is
 
 #[tokio::test]
 async fn a_new_driver_creates_no_files_next_to_its_socket() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let empty = tempfile::tempdir().unwrap();
-    let node = TestNode::start_in(folder, empty.path().to_owned()).await;
+    let node = TestNode::start_in(temp_dir, empty.path().to_owned()).await;
     csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
     assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\n");
 }
@@ -358,7 +367,7 @@ async fn the_promised_bytes_metric_includes_blocks_that_a_volume_shares_with_a_s
     pools.sh("dd if=/dev/urandom of=a/volumes/thin.img bs=1M count=8 conv=notrunc,fsync");
     pools.node.snapshot(&volume, "monday").await.unwrap();
     pools.restart(&["fast=a"]).await;
-    assert_eq!(pools.still_needed("fast"), 8 * MIB);
+    assert_eq!(pools.unallocated_promised_bytes("fast"), 8 * MIB);
 }
 
 #[tokio::test]
@@ -371,7 +380,7 @@ async fn a_second_disk_with_the_same_id_is_refused_until_confirmed_and_the_first
         assert!(pools.capacity("fast").await > 0);
         pools.restart(&TWO_POOLS).await;
     }
-    pools.command("confirm-disk slow");
+    pools.run_subcommand("confirm-disk slow");
     pools.create("two", "slow").await.unwrap();
     pools.create("one", "fast").await.unwrap();
     assert_ne!(pools.sh("cat a/disk-id"), pools.sh("cat b/disk-id"));
@@ -442,8 +451,8 @@ async fn a_full_read_only_or_unmounted_disk_stops_only_its_own_pool() {
     ] {
         pools.sh(fault);
         if state == "missing" {
-            // Also before the driver has noticed
-            assert_eq!(code(pools.node.delete(&volume).await), Code::Unavailable);
+            // The deletion also fails before the next poll has noticed the unmount.
+            assert_eq!(status_code(pools.node.delete(&volume).await), Code::Unavailable);
             pools.restart(&["fast=a"]).await;
         }
         assert!(pools.wait_for_fast_state(state).await.starts_with("pool fast: "));
@@ -458,12 +467,13 @@ async fn a_full_read_only_or_unmounted_disk_stops_only_its_own_pool() {
 #[ignore = "needs root"]
 async fn volumes_can_be_unstaged_after_their_disk_is_unmounted() {
     let mut pools = MultiPoolNode::start(MOUNT_XFS_AT_A, &["fast=a"]).await;
-    let (mut volumes, uid) = (Vec::new(), format!("pvc-{:035}", fastrand::u64(..)));
+    let mut volumes = Vec::new();
+    let uid = format!("pvc-{:035}", fastrand::u64(..));
     for (name, capability) in
         [(format!("{uid}a"), block_capability()), (format!("{uid}b"), mount_capability(""))]
     {
-        let wanted = in_pool("fast", create_request(&name, 16 * MIB, capability.clone()));
-        let volume = pools.node.create(wanted).await.unwrap();
+        let request = in_pool("fast", create_request(&name, 16 * MIB, capability.clone()));
+        let volume = pools.node.create(request).await.unwrap();
         pools.node.stage(&volume, capability).await.unwrap();
         volumes.push(volume);
     }
@@ -473,7 +483,8 @@ async fn volumes_can_be_unstaged_after_their_disk_is_unmounted() {
     for volume in &volumes {
         let volume_id = volume.volume_id.clone();
         let request = NodeGetVolumeHealthRequest { volume_id, ..Default::default() };
-        let health = pools.node.node.node_get_volume_health(request).await.unwrap().into_inner();
+        let health =
+            pools.node.node_client.node_get_volume_health(request).await.unwrap().into_inner();
         assert_eq!(health.volume_health.unwrap().health_statuses[0].message, reason);
         pools.node.unstage(volume).await.unwrap();
     }
@@ -511,10 +522,14 @@ async fn a_hanging_disk_stops_only_its_own_pool_and_does_not_delay_metrics() {
 async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let mut thin = in_pool("slow", create_request("a\"b", 64 * MIB, block_capability()));
-    let claim =
+    let pvc_parameters =
         [("csi.storage.k8s.io/pvc/namespace", "shop"), ("csi.storage.k8s.io/pvc/name", "data")];
-    thin.parameters
-        .extend([("thin", "true")].iter().chain(&claim).map(|it| (it.0.into(), it.1.into())));
+    thin.parameters.extend(
+        [("thin", "true")]
+            .iter()
+            .chain(&pvc_parameters)
+            .map(|&(key, value)| (key.into(), value.into())),
+    );
     let id = pools.node.create(thin).await.unwrap().volume_id;
     let labels = r#"pool="slow",persistentvolume="a\"b",claim_namespace="shop",persistentvolumeclaim="data""#;
     for line in [
@@ -526,13 +541,13 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
         wait_for(&line, || pools.metrics().contains(&line));
     }
 
-    assert_eq!(pools.still_needed("slow"), 64 * MIB);
+    assert_eq!(pools.unallocated_promised_bytes("slow"), 64 * MIB);
 
     let mut list = Command::new(env!("CARGO_BIN_EXE_csi-driver-loop"));
     list.args(["list", "--endpoint", &pools.node.endpoint().to_string()]);
     let output = list.args(["--kubeconfig", &pools.node.path("none")]).output().unwrap();
-    let (table, errors) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let table = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     let row = Vec::from_iter(table.lines().nth(1).unwrap().split_whitespace());
     // If the cluster cannot be read, no image is shown as "unknown".
     assert_eq!(row, [&*id, "slow", "volume", "64Mi", "0", "no", "shop/data", "?"]);

@@ -4,7 +4,8 @@ use std::os::unix::fs::MetadataExt;
 
 use super::*;
 
-fn taken(node: &TestNode, volume: &Volume) -> i64 {
+/// Returns the number of bytes that a volume's image file uses on the disk.
+fn allocated_bytes(node: &TestNode, volume: &Volume) -> i64 {
     fs::metadata(node.image(volume)).unwrap().blocks().cast_signed() * 512
 }
 
@@ -16,13 +17,14 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
     let mut node = TestNode::with_disk("ext4", "256M").await;
     for (thin, is_killed) in [(false, false), (true, false), (false, true), (true, false)] {
         let parameters = [("thin".to_owned(), thin.to_string())].into();
-        let wanted = CreateVolumeRequest {
+        let request = CreateVolumeRequest {
             parameters,
             ..create_request("pvc-1", 64 * MIB, mount_capability(""))
         };
-        let volume = node.create(wanted).await.unwrap();
+        let volume = node.create(request).await.unwrap();
         node.stage(&volume, mount_capability("")).await.unwrap();
-        let (staged, device) = (node.staging_path(&volume), node.device(&volume));
+        let staged = node.staging_path(&volume);
+        let device = node.device(&volume);
         let file = format!("{staged}/file");
         fs::write(&file, vec![1; 32 << 20]).unwrap();
         run("sync", &["--file-system", &staged]);
@@ -30,8 +32,11 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
         run("sync", &["--file-system", &staged]);
         let trim = Command::new("fstrim").arg(&staged).output().unwrap();
         assert_eq!(trim.status.success(), thin, "{trim:?}");
-        let taken = taken(&node, &volume);
-        assert!(if thin { taken < 16 * MIB } else { taken >= 64 * MIB }, "{taken}");
+        let allocated_bytes = allocated_bytes(&node, &volume);
+        assert!(
+            if thin { allocated_bytes < 16 * MIB } else { allocated_bytes >= 64 * MIB },
+            "{allocated_bytes}"
+        );
 
         // In this case, the kernel detaches the loop device while no driver is running.
         if is_killed {
@@ -43,7 +48,7 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
         node.unstage(&volume).await.unwrap();
         let queue = device.replace("/dev", "/sys/block") + "/queue/discard_max";
         let is_zero =
-            |file| fs::read_to_string(format!("{queue}_{file}")).is_ok_and(|it| it == "0\n");
+            |file| fs::read_to_string(format!("{queue}_{file}")).is_ok_and(|value| value == "0\n");
         if !is_killed {
             // Another test may have the device by now.
             let image = device.replace("/dev", "/sys/block") + "/loop/backing_file";
@@ -64,15 +69,15 @@ async fn holes_in_an_attached_raw_block_volume_are_allocated_again() {
     node.stage(&volume, block_capability()).await.unwrap();
     let device = node.device(&volume);
     run("mkfs.ext4", &["-q", &device]);
-    assert!(taken(&node, &volume) >= 64 * MIB);
+    assert!(allocated_bytes(&node, &volume) >= 64 * MIB);
     // Older kernels punch holes even with discards turned off. In the second round, a restarted
     // driver has to fill the holes of a volume that the previous driver has attached.
     for _ in 0..2 {
         run(
             "fallocate",
-            &["--punch-hole", "--offset=0", "--length=32M", path(&node.image(&volume))],
+            &["--punch-hole", "--offset=0", "--length=32M", path_str(&node.image(&volume))],
         );
-        wait_for("the hole is filled", || taken(&node, &volume) >= 64 * MIB);
+        wait_for("the hole is filled", || allocated_bytes(&node, &volume) >= 64 * MIB);
         node.kill();
         node.restart();
     }
@@ -85,5 +90,5 @@ async fn expansion_succeeds_on_an_xfs_disk_with_less_free_space_than_the_volume_
     let volume = node.create(create_request("pvc-1", 450 * MIB, block_capability())).await.unwrap();
     node.stage(&volume, block_capability()).await.unwrap();
     node.expand(&volume, &node.device(&volume), 500 * MIB).await.unwrap();
-    assert!(taken(&node, &volume) >= 500 * MIB);
+    assert!(allocated_bytes(&node, &volume) >= 500 * MIB);
 }
