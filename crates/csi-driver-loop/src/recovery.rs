@@ -40,7 +40,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use self::cluster_state::ClusterState;
-use self::collect::collect;
+use self::collect::collect_cluster_state;
 use self::kubectl::Kubectl;
 use self::plan::Plan;
 use self::recover_volumes::Assignment;
@@ -140,23 +140,23 @@ impl RecoveryCommand {
         | Self::MoveVolumes { options, .. }
         | Self::DeleteLostVolumes { options, .. }) = self;
         let kubectl = Kubectl::new(options.kubeconfig.as_deref(), options.context.as_deref());
-        let make_plan = || self.plan(&collect(&kubectl, &options.name)?);
+        let make_plan = || self.plan(&collect_cluster_state(&kubectl, &options.name)?);
         let mut plan = make_plan()?;
         let context = kubectl.context().map(|name| format!(" in context {name}"));
-        say(&format!("Plan for {}{}:\n{plan}", options.name, context.unwrap_or_default()))?;
+        print_line(&format!("Plan for {}{}:\n{plan}", options.name, context.unwrap_or_default()))?;
         if !plan.changes.is_empty() {
             if !options.consent.yes {
                 options.consent.ask()?;
                 // A disk may have come back while the prompt was waiting.
-                let confirmed = plan.to_string();
+                let confirmed_text = plan.to_string();
                 plan = make_plan()?;
                 ensure!(
-                    plan.to_string() == confirmed,
+                    plan.to_string() == confirmed_text,
                     "the cluster has changed since the plan was printed; run the command again"
                 );
             }
-            save(&plan, &options.backup_dir)?;
-            apply(&plan, &kubectl)?;
+            save_backup(&plan, &options.backup_dir)?;
+            apply_plan(&plan, &kubectl)?;
         }
         ensure!(plan.skipped.is_empty(), "incomplete: see the lines that start with \"skip\"");
         Ok(())
@@ -175,8 +175,10 @@ impl RecoveryCommand {
     }
 }
 
-/// Writes the objects that the plan changes or deletes to a new file. Pods can contain passwords.
-fn save(plan: &Plan, dir: &Path) -> anyhow::Result<()> {
+/// Writes the objects that a plan changes or deletes to a new backup file in `dir`.
+///
+/// Only the owner can read the file, because pods can contain passwords.
+fn save_backup(plan: &Plan, dir: &Path) -> anyhow::Result<()> {
     let objects = plan.changes.iter().flat_map(|change| &change.backup);
     let items = Vec::from_iter(objects.map(|object| &object.json));
     if items.is_empty() {
@@ -192,22 +194,25 @@ fn save(plan: &Plan, dir: &Path) -> anyhow::Result<()> {
         File::open(dir)?.sync_all()
     };
     write().with_context(|| format!("cannot write the backup {}", path.display()))?;
-    say(&format!("Saved the old objects in {}", path.display()))
+    print_line(&format!("Saved the old objects in {}", path.display()))
 }
 
-/// Continues after a failure, so that one namespace with a quota does not block all other PVCs.
-fn apply(plan: &Plan, kubectl: &Kubectl) -> anyhow::Result<()> {
+/// Applies each change of a plan, and prints the result of each change.
+///
+/// The function continues after a failure, so that one namespace with a quota does not block the
+/// PVCs of all other namespaces.
+fn apply_plan(plan: &Plan, kubectl: &Kubectl) -> anyhow::Result<()> {
     let mut failures = 0;
     for change in &plan.changes {
         if failures > 0 && change.needs_earlier_changes() {
-            say(&format!("postponed: {}", change.summary))?;
+            print_line(&format!("postponed: {}", change.summary))?;
             continue;
         }
         match change.steps.iter().try_for_each(|step| kubectl.apply(step)) {
-            Ok(()) => say(&format!("done: {}", change.summary))?,
+            Ok(()) => print_line(&format!("done: {}", change.summary))?,
             Err(error) => {
                 failures += 1;
-                say(&format!("failed: {}: {error:#}", change.summary))?;
+                print_line(&format!("failed: {}: {error:#}", change.summary))?;
             }
         }
     }
@@ -217,7 +222,7 @@ fn apply(plan: &Plan, kubectl: &Kubectl) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Unlike `println!`, this does not panic at a closed pipe.
-fn say(text: &str) -> anyhow::Result<()> {
+/// Prints a line to standard output. Unlike `println!`, this does not panic if the pipe is closed.
+fn print_line(text: &str) -> anyhow::Result<()> {
     Ok(writeln!(io::stdout(), "{text}")?)
 }

@@ -10,8 +10,8 @@ use super::object::{ApiObject, ObjectKey, ObjectKind, image_name};
 
 /// The label of a ConfigMap that stores a PV while `move-volumes` deletes and recreates that PV.
 pub(super) const MOVE_LABEL: &str = "csi-identity/moving-volume";
-/// The key of the PV in that ConfigMap.
-pub(super) const MOVE_DATA: &str = "volume.json";
+/// The key under which `move-volumes` stores the JSON of a PV in a ConfigMap.
+pub(super) const MOVE_DATA_KEY: &str = "volume.json";
 
 /// The API objects of a cluster and the images on its nodes, from which a command computes its
 /// plan.
@@ -44,8 +44,8 @@ pub(super) struct DriverPod {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) container: String,
-    /// Its arguments `--data-dir` and `--pool`.
-    pub(super) pools: Vec<String>,
+    /// The `--data-dir` and `--pool` arguments of the driver's container.
+    pub(super) pool_flags: Vec<String>,
 }
 
 /// The images and missing disks of one node, as `csi-driver-loop list -o json` prints them.
@@ -76,8 +76,9 @@ pub(super) struct ListedImage {
     pub(super) mount_options: Option<Vec<String>>,
     /// The creation time of the image, in seconds since 1970.
     pub(super) created: Option<u64>,
-    /// The PVC or VolumeSnapshot, as `namespace/name`.
-    pub(super) claim: Option<String>,
+    /// The PVC or VolumeSnapshot of the image, as `namespace/name`.
+    #[serde(rename = "claim")]
+    pub(super) created_for: Option<String>,
 }
 
 /// A disk that has images according to a node's records, but that no pool of the node can use.
@@ -96,6 +97,13 @@ pub(super) struct LocatedImage<'a> {
     pub(super) image: &'a ListedImage,
 }
 
+/// A PV that an interrupted `move-volumes` has saved in a ConfigMap.
+pub(super) struct InterruptedMove<'a> {
+    pub(super) config_map: &'a ApiObject,
+    /// The PV as it was before the move began.
+    pub(super) pv: ApiObject,
+}
+
 impl ClusterState {
     pub(super) fn get(&self, key: &ObjectKey) -> Option<&ApiObject> {
         self.objects.get(key)
@@ -103,8 +111,8 @@ impl ClusterState {
 
     /// Returns all API objects of one kind, sorted by namespace and name.
     pub(super) fn all(&self, kind: ObjectKind) -> impl Iterator<Item = &ApiObject> {
-        let rest = self.objects.range(kind.key("", "")..).map(|(_, object)| object);
-        rest.take_while(move |object| object.kind == kind)
+        let from_first = self.objects.range(kind.key("", "")..).map(|(_, object)| object);
+        from_first.take_while(move |object| object.kind == kind)
     }
 
     /// Returns the PVs, VolumeSnapshotContents or classes that belong to the selected CSI driver.
@@ -118,11 +126,14 @@ impl ClusterState {
 
     /// Returns the pod and the image list of the selected CSI driver on a node.
     pub(super) fn driver_on(&self, node: &str) -> Option<&NodeDriver> {
-        self.drivers.iter().find(|it| it.pod.node == node && it.pod.driver == self.driver)
+        self.drivers
+            .iter()
+            .find(|driver| driver.pod.node == node && driver.pod.driver == self.driver)
     }
 
-    /// All images by their names. A name has several images if somebody has copied the files.
-    pub(super) fn images(&self) -> BTreeMap<&str, Vec<LocatedImage<'_>>> {
+    /// Returns the images of all nodes, grouped by image name. A name has several images if
+    /// somebody has copied the files.
+    pub(super) fn images_by_name(&self) -> BTreeMap<&str, Vec<LocatedImage<'_>>> {
         let mut images = BTreeMap::<_, Vec<_>>::new();
         for NodeDriver { pod, listing } in &self.drivers {
             for image in &listing.images {
@@ -132,18 +143,20 @@ impl ClusterState {
         images
     }
 
-    /// The PVC or VolumeSnapshot of a PV or VolumeSnapshotContent, but not a newer one of that name.
-    pub(super) fn bound_object(&self, object: &ApiObject) -> Option<&ApiObject> {
-        let (key, uid) = object.user();
-        self.get(&key).filter(|user| match uid {
-            "" => ["/spec/volumeName", "/spec/source/volumeSnapshotContentName"]
-                .iter()
-                .any(|pointer| user.text(pointer) == object.name()),
+    /// Returns the PVC that is bound to a PV, or the VolumeSnapshot that is bound to a
+    /// VolumeSnapshotContent. A newer object with the same name does not count.
+    pub(super) fn bound_object(&self, pv_or_content: &ApiObject) -> Option<&ApiObject> {
+        let binding = pv_or_content.binding();
+        let bound = self.get(&binding.key)?;
+        let name = pv_or_content.name();
+        let volume_name = bound.string_at("/spec/volumeName");
+        let is_bound = if binding.uid.is_empty() {
+            volume_name == name || bound.string_at("/spec/source/volumeSnapshotContentName") == name
+        } else {
             // A surplus PV keeps the UID of a PVC that is bound to another PV.
-            uid => {
-                user.uid() == uid && ["", object.name()].contains(&user.text("/spec/volumeName"))
-            }
-        })
+            bound.uid() == binding.uid && (volume_name.is_empty() || volume_name == name)
+        };
+        is_bound.then_some(bound)
     }
 
     /// Returns the pods that use a PVC and are assigned to a node.
@@ -151,40 +164,36 @@ impl ClusterState {
         &'a self,
         pvc: &'a ApiObject,
     ) -> impl Iterator<Item = &'a ApiObject> {
-        let namespace = pvc.text("/metadata/namespace");
-        let rest = self.objects.range(ObjectKind::Pod.key(namespace, "")..);
-        let pods = rest
-            .take_while(move |(key, _)| key.kind == ObjectKind::Pod && key.namespace == namespace);
-        pods.map(|(_, pod)| pod).filter(|pod| {
-            let is_pvc = |volume: &Value| match volume["name"].as_str() {
-                Some(name) if volume["ephemeral"].is_object() => {
-                    pvc.name() == format!("{}-{name}", pod.name())
-                }
-                _ => volume["persistentVolumeClaim"]["claimName"] == pvc.name(),
-            };
-            !pod.text("/spec/nodeName").is_empty() && pod.items("/spec/volumes").iter().any(is_pvc)
+        let namespace = pvc.string_at("/metadata/namespace");
+        let pods_in_namespace = self
+            .objects
+            .range(ObjectKind::Pod.key(namespace, "")..)
+            .take_while(move |(key, _)| key.kind == ObjectKind::Pod && key.namespace == namespace)
+            .map(|(_, pod)| pod);
+        pods_in_namespace
+            .filter(|pod| !pod.string_at("/spec/nodeName").is_empty() && uses_pvc(pod, pvc.name()))
+    }
+
+    /// Returns the PVs of the selected CSI driver that an interrupted `move-volumes` has saved in
+    /// ConfigMaps.
+    pub(super) fn interrupted_moves(&self) -> impl Iterator<Item = InterruptedMove<'_>> {
+        self.all(ObjectKind::ConfigMap).filter_map(|config_map| {
+            let text = config_map.json["data"][MOVE_DATA_KEY].as_str()?;
+            let pv = ApiObject { kind: ObjectKind::Pv, json: serde_json::from_str(text).ok()? };
+            (pv.driver() == self.driver).then_some(InterruptedMove { config_map, pv })
         })
     }
 
-    /// The ConfigMaps of interrupted moves, each with the PV as it was before the move.
-    pub(super) fn interrupted_moves(&self) -> impl Iterator<Item = (&ApiObject, ApiObject)> {
-        self.all(ObjectKind::ConfigMap).filter_map(|record| {
-            let json = serde_json::from_str(record.json["data"][MOVE_DATA].as_str()?).ok()?;
-            let pv = ApiObject { kind: ObjectKind::Pv, json };
-            (pv.driver() == self.driver).then_some((record, pv))
-        })
-    }
-
-    /// The PVs and VolumeSnapshotContents of all drivers, by the names of their images.
-    pub(super) fn owners(&self) -> HashMap<String, &ApiObject> {
+    /// Returns the PVs and VolumeSnapshotContents of all CSI drivers, by the names of their images.
+    pub(super) fn owners_by_image_name(&self) -> HashMap<String, &ApiObject> {
         let objects = self.all(ObjectKind::Pv).chain(self.all(ObjectKind::SnapshotContent));
         objects.map(|object| (object.image_name(), object)).collect()
     }
 
-    /// Fails if one of the chosen nodes did not respond.
-    pub(super) fn check_reachable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    /// Fails if the driver on a node that `is_chosen` selects could not list its images.
+    fn check_reachable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         let nodes = self.unreachable.iter().filter(|(node, _)| is_chosen(node));
-        let lines = String::from_iter(nodes.map(|(node, why)| format!("\n  {node}: {why}")));
+        let lines = String::from_iter(nodes.map(|(node, reason)| format!("\n  {node}: {reason}")));
         ensure!(
             lines.is_empty(),
             "cannot list the images of these nodes:{lines}\nwait for their drivers; if a node is \
@@ -193,14 +202,19 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Fails if one of the chosen nodes may have images that it did not list.
-    pub(super) fn check_readable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    /// Fails if a node that `is_chosen` selects may have unlisted images, because its driver is
+    /// unreachable or one of its pools cannot be read.
+    pub(super) fn check_all_images_listed(
+        &self,
+        is_chosen: impl Fn(&str) -> bool,
+    ) -> anyhow::Result<()> {
         self.check_reachable(&is_chosen)?;
         let mut lines = String::new();
-        for NodeDriver { pod, listing } in self.drivers.iter().filter(|it| is_chosen(&it.pod.node))
-        {
-            let pools = listing.unreadable_pools.iter();
-            lines.extend(pools.map(|pool| format!("\n  {}: pool {pool}", pod.node)));
+        for NodeDriver { pod, listing } in &self.drivers {
+            if is_chosen(&pod.node) {
+                let pools = listing.unreadable_pools.iter();
+                lines.extend(pools.map(|pool| format!("\n  {}: pool {pool}", pod.node)));
+            }
         }
         ensure!(
             lines.is_empty(),
@@ -222,33 +236,49 @@ impl ClusterState {
 }
 
 impl MissingDisk {
-    pub(super) fn may_have(&self, name: &str) -> bool {
+    /// Returns whether the missing disk may contain an image with the given name.
+    pub(super) fn may_have_image(&self, name: &str) -> bool {
         self.images.as_ref().is_none_or(|ids| ids.iter().any(|id| image_name(id) == name))
     }
 }
 
 impl LocatedImage<'_> {
-    pub(super) fn place(&self) -> String {
+    /// Returns a text that names the pool and the node of the image, for messages.
+    pub(super) fn describe_location(&self) -> String {
         format!("pool {} of {}", self.image.pool, self.pod.node)
     }
 
-    /// The one image that an object can point to, or why there is none.
-    pub(super) fn only(copies: &[Self], driver: &str) -> Result<Self, String> {
-        match copies {
-            [one] if one.pod.driver != driver => Err(format!(
+    /// Returns the image if it has exactly one copy, and that copy is undamaged and belongs to
+    /// `driver`. Otherwise, the error explains why no PV or snapshot can point to the image.
+    pub(super) fn single_usable_copy(copies: &[Self], driver: &str) -> Result<Self, String> {
+        let [copy] = copies else {
+            let locations = Vec::from_iter(copies.iter().map(Self::describe_location));
+            let locations = locations.join(" and in ");
+            return Err(format!("its image is in {locations}; remove the outdated copy first"));
+        };
+        if copy.pod.driver != driver {
+            return Err(format!(
                 "its image in {} belongs to the driver {}",
-                one.place(),
-                one.pod.driver
-            )),
-            [one] if one.image.damaged => Err(format!(
-                "the .json file of its image in {} is missing or damaged; repair the file first",
-                one.place()
-            )),
-            [one] => Ok(*one),
-            _ => {
-                let places = Vec::from_iter(copies.iter().map(Self::place)).join(" and in ");
-                Err(format!("its image is in {places}; remove the outdated copy first"))
-            }
+                copy.describe_location(),
+                copy.pod.driver
+            ));
         }
+        if copy.image.damaged {
+            return Err(format!(
+                "the .json file of its image in {} is missing or damaged; repair the file first",
+                copy.describe_location()
+            ));
+        }
+        Ok(*copy)
     }
+}
+
+/// Returns whether a pod uses the PVC with the given name, directly or as an ephemeral volume.
+fn uses_pvc(pod: &ApiObject, pvc_name: &str) -> bool {
+    pod.array_at("/spec/volumes").iter().any(|volume| match volume["name"].as_str() {
+        Some(name) if volume["ephemeral"].is_object() => {
+            pvc_name == format!("{}-{name}", pod.name())
+        }
+        _ => volume["persistentVolumeClaim"]["claimName"] == pvc_name,
+    })
 }

@@ -13,10 +13,16 @@ use super::cluster_state::{ClusterState, DriverPod, Listing, MOVE_LABEL, NodeDri
 use super::kubectl::Kubectl;
 use super::object::{ApiObject, ObjectKind, SNAPSHOT_API};
 
-/// How many kubectl processes run at once.
-const PARALLEL: usize = 8;
+/// How many kubectl processes run at once to list the images of the nodes.
+const PARALLEL_LISTINGS: usize = 8;
 
-pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<ClusterState> {
+/// Reads the relevant API objects, and the images that each pod of csi-driver-loop reports.
+///
+/// `driver` is the name of the installation whose objects the command may change.
+pub(super) fn collect_cluster_state(
+    kubectl: &Kubectl,
+    driver: &str,
+) -> anyhow::Result<ClusterState> {
     let mut cluster = ClusterState { driver: driver.to_owned(), ..ClusterState::default() };
     cluster.has_snapshot_api = kubectl.api_versions()?.lines().any(|line| line == SNAPSHOT_API);
     let mut kinds = vec![ObjectKind::Pv, ObjectKind::Pvc, ObjectKind::StorageClass];
@@ -32,33 +38,34 @@ pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<Cluster
     cluster.objects.extend(objects.into_iter().map(|object| (object.key(), object)));
 
     let pods = driver_pods(&cluster);
-    let own = pods.iter().find(|pod| pod.driver == driver).with_context(|| {
-        let others = BTreeSet::from_iter(pods.iter().map(|pod| &pod.driver));
-        match others.is_empty() {
-            true => "the cluster has no pod of csi-driver-loop; install the chart first".to_owned(),
-            false => format!("--name: expected one of {others:?}, got {driver:?}"),
+    let own_pod = pods.iter().find(|pod| pod.driver == driver).with_context(|| {
+        let other_drivers = BTreeSet::from_iter(pods.iter().map(|pod| &pod.driver));
+        if other_drivers.is_empty() {
+            "the cluster has no pod of csi-driver-loop; install the chart first".to_owned()
+        } else {
+            format!("--name: expected one of {other_drivers:?}, got {driver:?}")
         }
     })?;
-    // Only from the driver's namespace, because these ConfigMaps become PVs.
-    let scope = ["--namespace", &own.namespace, "--selector", MOVE_LABEL];
-    let records = kubectl.list(&[ObjectKind::ConfigMap], &scope)?;
-    cluster.objects.extend(records.into_iter().map(|object| (object.key(), object)));
+    // Only the driver's namespace is trusted, because these ConfigMaps become PVs.
+    let scope = ["--namespace", &own_pod.namespace, "--selector", MOVE_LABEL];
+    let config_maps = kubectl.list(&[ObjectKind::ConfigMap], &scope)?;
+    cluster.objects.extend(config_maps.into_iter().map(|object| (object.key(), object)));
 
     for node in nodes_without_pod(&cluster, &pods) {
         cluster.unreachable.insert(node, "it has no pod of the driver".to_owned());
     }
-    for pods in pods.chunks(PARALLEL) {
-        let listings = thread::scope(|scope| {
+    for batch in pods.chunks(PARALLEL_LISTINGS) {
+        let results = thread::scope(|scope| {
             let cluster = &cluster;
-            let start = |pod| scope.spawn(move || list_images(kubectl, cluster, pod));
-            let threads = Vec::from_iter(pods.iter().map(start));
+            let start_listing = |pod| scope.spawn(move || list_images(kubectl, cluster, pod));
+            let threads = Vec::from_iter(batch.iter().map(start_listing));
             Vec::from_iter(threads.into_iter().map(|thread| thread.join()))
         });
-        for (pod, listing) in pods.iter().zip(listings) {
-            match listing.map_err(|_| anyhow!("a thread panicked"))? {
+        for (pod, result) in batch.iter().zip(results) {
+            match result.map_err(|_| anyhow!("a thread panicked"))? {
                 Ok(listing) => cluster.drivers.push(NodeDriver { pod: pod.clone(), listing }),
                 Err(error) => {
-                    _ = cluster.unreachable.insert(pod.node.clone(), format!("{error:#}"));
+                    cluster.unreachable.insert(pod.node.clone(), format!("{error:#}"));
                 }
             }
         }
@@ -69,30 +76,37 @@ pub(super) fn collect(kubectl: &Kubectl, driver: &str) -> anyhow::Result<Cluster
 /// Returns one pod of csi-driver-loop for each installation and node, and prefers running pods.
 fn driver_pods(cluster: &ClusterState) -> Vec<DriverPod> {
     let mut pods = Vec::from_iter(cluster.all(ObjectKind::Pod));
-    pods.sort_by_key(|pod| (pod.text("/status/phase") != "Running", pod.is_terminating()));
-    let mut pods = Vec::from_iter(pods.into_iter().filter_map(as_driver));
+    pods.sort_by_key(|pod| (pod.string_at("/status/phase") != "Running", pod.is_terminating()));
+    let mut pods = Vec::from_iter(pods.into_iter().filter_map(parse_driver_pod));
     // The pods of a deleted Node remain for a minute.
     pods.retain(|pod| cluster.has_node(&pod.node));
-    pods.sort_by(|a, b| (&a.node, &a.driver).cmp(&(&b.node, &b.driver)));
-    pods.dedup_by(|a, b| (&a.node, &a.driver) == (&b.node, &b.driver));
+    pods.sort_by(|left, right| (&left.node, &left.driver).cmp(&(&right.node, &right.driver)));
+    pods.dedup_by(|left, right| left.node == right.node && left.driver == right.driver);
     pods
 }
 
+/// Returns the driver's settings if a pod runs csi-driver-loop, and `None` for any other pod.
+///
 /// Only a privileged container counts, so that an ordinary user's pod cannot pose as the driver.
-fn as_driver(pod: &ApiObject) -> Option<DriverPod> {
-    pod.items("/spec/containers").iter().find_map(|container| {
-        let args = container["args"].as_array()?;
-        let value = |flag| args.iter().find_map(|arg| arg.as_str()?.strip_prefix(flag));
-        value("--data-dir=").and(value("--node-id=")).and(value("--endpoint=unix:"))?;
-        let is_pool = |arg: &&str| arg.starts_with("--data-dir=") || arg.starts_with("--pool=");
-        let pools = args.iter().filter_map(Value::as_str).filter(is_pool).map(str::to_owned);
-        (container["securityContext"]["privileged"] == true).then_some(DriverPod {
-            driver: value("--name=")?.to_owned(),
-            node: pod.text("/spec/nodeName").to_owned(),
-            namespace: pod.text("/metadata/namespace").to_owned(),
+fn parse_driver_pod(pod: &ApiObject) -> Option<DriverPod> {
+    pod.array_at("/spec/containers").iter().find_map(|container| {
+        let args = Vec::from_iter(container["args"].as_array()?.iter().filter_map(Value::as_str));
+        let flag_value = |flag| args.iter().find_map(|arg| arg.strip_prefix(flag));
+        let driver_flags = ["--data-dir=", "--node-id=", "--endpoint=unix:"];
+        let has_driver_flags = driver_flags.into_iter().all(|flag| flag_value(flag).is_some());
+        let is_privileged = container["securityContext"]["privileged"] == true;
+        if !has_driver_flags || !is_privileged {
+            return None;
+        }
+        let is_pool_flag =
+            |arg: &&str| arg.starts_with("--data-dir=") || arg.starts_with("--pool=");
+        Some(DriverPod {
+            driver: flag_value("--name=")?.to_owned(),
+            node: pod.string_at("/spec/nodeName").to_owned(),
+            namespace: pod.string_at("/metadata/namespace").to_owned(),
             name: pod.name().to_owned(),
             container: container["name"].as_str()?.to_owned(),
-            pools: pools.collect(),
+            pool_flags: args.iter().copied().filter(is_pool_flag).map(str::to_owned).collect(),
         })
     })
 }
@@ -102,17 +116,26 @@ fn as_driver(pod: &ApiObject) -> Option<DriverPod> {
 /// A node should have a pod if it has volumes or snapshots of the installation, or if its CSINode
 /// lists the installation.
 fn nodes_without_pod(cluster: &ClusterState, pods: &[DriverPod]) -> BTreeSet<String> {
-    let objects = cluster.all(ObjectKind::Pv).chain(cluster.all(ObjectKind::SnapshotContent));
-    let mut expected = BTreeSet::from_iter(objects.map(|it| (it.driver(), it.node())));
-    for node in cluster.all(ObjectKind::CsiNode) {
-        let drivers = node.items("/spec/drivers").iter().filter_map(|it| it["name"].as_str());
-        expected.extend(drivers.map(|driver| (driver, node.name())));
+    let mut drivers_and_nodes = BTreeSet::new();
+    for object in cluster.all(ObjectKind::Pv).chain(cluster.all(ObjectKind::SnapshotContent)) {
+        drivers_and_nodes.insert((object.driver(), object.node()));
     }
-    expected.retain(|(driver, node)| {
-        let mut own = pods.iter().filter(|pod| pod.driver == *driver).peekable();
-        own.peek().is_some() && cluster.has_node(node) && own.all(|pod| pod.node != *node)
-    });
-    expected.into_iter().map(|(_, node)| node.to_owned()).collect()
+    for csi_node in cluster.all(ObjectKind::CsiNode) {
+        for driver in csi_node.array_at("/spec/drivers") {
+            if let Some(driver_name) = driver["name"].as_str() {
+                drivers_and_nodes.insert((driver_name, csi_node.name()));
+            }
+        }
+    }
+    let mut nodes = BTreeSet::new();
+    for (driver, node) in drivers_and_nodes {
+        let is_loop_driver = pods.iter().any(|pod| pod.driver == driver);
+        let has_pod = pods.iter().any(|pod| pod.driver == driver && pod.node == node);
+        if is_loop_driver && cluster.has_node(node) && !has_pod {
+            nodes.insert(node.to_owned());
+        }
+    }
+    nodes
 }
 
 /// Runs `csi-driver-loop list` in a driver pod, and returns the parsed output.
@@ -123,17 +146,17 @@ fn list_images(
 ) -> anyhow::Result<Listing> {
     // Without this check, kubectl would wait for a kubelet that does not respond.
     let node = cluster.get(&ObjectKind::Node.key("", &pod.node));
-    let is_silent =
+    let is_unresponsive =
         |condition: &Value| condition["type"] == "Ready" && condition["status"] == "Unknown";
     ensure!(
-        !node.is_some_and(|node| node.items("/status/conditions").iter().any(is_silent)),
+        !node.is_some_and(|node| node.array_at("/status/conditions").iter().any(is_unresponsive)),
         "its kubelet does not report to the cluster"
     );
     // The command gets the pod's pools as flags, because a pool may have no disk record yet, for
     // example while the kubelet's disk is full.
     let node_id = format!("--node-id={}", pod.node);
     let mut args = vec!["list", "--output=json", "--all", &node_id];
-    args.extend(pod.pools.iter().map(String::as_str));
+    args.extend(pod.pool_flags.iter().map(String::as_str));
     // The exit code is ignored, because `list` exits with 1 for a missing disk, and still prints
     // the JSON.
     let output = kubectl.exec(pod, &args)?;
@@ -161,7 +184,14 @@ mod tests {
     use super::*;
     use crate::recovery::test_cluster::{DRIVER, cluster_with_nodes};
 
-    fn pod(name: &str, driver: &str, node: &str, phase: &str, is_privileged: bool) -> Value {
+    /// Returns the JSON of a pod that runs csi-driver-loop in its second container.
+    fn driver_pod_json(
+        name: &str,
+        driver: &str,
+        node: &str,
+        phase: &str,
+        is_privileged: bool,
+    ) -> Value {
         let name_flag = format!("--name={driver}");
         let args = [&name_flag, "--node-id=$(NODE_NAME)", "--data-dir=/d", "--endpoint=unix:///s"];
         let security = json!({"privileged": is_privileged});
@@ -177,11 +207,11 @@ mod tests {
     fn discovery_finds_the_driver_pods_and_reports_nodes_that_lack_a_driver_pod() {
         let mut cluster = cluster_with_nodes(&["node-1", "node-2", "node-3", "node-4"]);
         for pod in [
-            pod("a-evicted", DRIVER, "node-1", "Failed", true),
-            pod("running", DRIVER, "node-1", "Running", true),
-            pod("second", "second.example", "node-1", "Running", true),
-            pod("unprivileged", DRIVER, "node-2", "Running", false),
-            pod("on-deleted-node", DRIVER, "node-9", "Running", true),
+            driver_pod_json("a-evicted", DRIVER, "node-1", "Failed", true),
+            driver_pod_json("running", DRIVER, "node-1", "Running", true),
+            driver_pod_json("second", "second.example", "node-1", "Running", true),
+            driver_pod_json("unprivileged", DRIVER, "node-2", "Running", false),
+            driver_pod_json("on-deleted-node", DRIVER, "node-9", "Running", true),
         ] {
             cluster.add(ObjectKind::Pod, pod);
         }
@@ -193,7 +223,7 @@ mod tests {
         }
         let pods = driver_pods(&cluster);
         assert_eq!(Vec::from_iter(pods.iter().map(|pod| &pod.name)), ["running", "second"]);
-        assert_eq!(pods[0].pools, ["--data-dir=/d"]);
+        assert_eq!(pods[0].pool_flags, ["--data-dir=/d"]);
         assert_eq!(Vec::from_iter(nodes_without_pod(&cluster, &pods)), ["node-2", "node-3"]);
     }
 }

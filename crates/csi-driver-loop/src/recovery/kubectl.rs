@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::cluster_state::DriverPod;
-use super::object::{ApiObject, ObjectKey, ObjectKind};
+use super::object::{ApiNames, ApiObject, ObjectKey, ObjectKind};
 use super::plan::Step;
 
 const CANNOT_RUN: &str = "cannot run kubectl";
@@ -29,8 +29,9 @@ impl Kubectl {
         let kubeconfig = kubeconfig.map(OsString::from);
         let mut kubectl = Self { kubeconfig, context: context.map(str::to_owned) };
         if context.is_none() {
-            // There is none with the credentials of a pod.
-            let current = kubectl.run(&["config", "current-context"], None).and_then(stdout);
+            // An error is ignored, because the credentials of a pod have no context.
+            let current =
+                kubectl.run(&["config", "current-context"], None).and_then(checked_stdout);
             kubectl.context = current.ok().map(|name| name.trim().to_owned());
         }
         kubectl
@@ -49,7 +50,7 @@ impl Kubectl {
         let output = command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output();
         let output = output.context(CANNOT_RUN)?;
         ensure!(output.status.success(), "kubectl cannot reach the cluster");
-        stdout(output)
+        checked_stdout(output)
     }
 
     /// Lists the API objects of the given kinds. `scope` has further arguments for `kubectl get`,
@@ -59,17 +60,17 @@ impl Kubectl {
         kinds: &[ObjectKind],
         scope: &[&str],
     ) -> anyhow::Result<Vec<ApiObject>> {
-        let resources = Vec::from_iter(kinds.iter().copied().map(resource)).join(",");
+        let resources = Vec::from_iter(kinds.iter().copied().map(resource_name)).join(",");
         let args = [&["get", &resources, "--output=json"], scope].concat();
-        let mut list: Value = serde_json::from_str(&stdout(self.run(&args, None)?)?)?;
+        let mut list: Value = serde_json::from_str(&checked_stdout(self.run(&args, None)?)?)?;
         let items: Vec<Value> = serde_json::from_value(list["items"].take())?;
-        let as_object = |json: Value| {
-            let kind = kinds.iter().find(|kind| json["kind"] == kind.api().1);
+        let to_object = |json: Value| {
+            let kind = kinds.iter().find(|kind| json["kind"] == kind.api_names().kind);
             let kind =
                 *kind.with_context(|| format!("expected {resources}, got {}", json["kind"]))?;
             Ok(ApiObject { kind, json })
         };
-        items.into_iter().map(as_object).collect()
+        items.into_iter().map(to_object).collect()
     }
 
     /// Runs `csi-driver-loop` with the given arguments in the container of a driver pod.
@@ -84,12 +85,13 @@ impl Kubectl {
         let output = match step {
             Step::Create(object) => self.run(&["create", "--filename=-"], Some(&object.json))?,
             Step::Patch { key, patch } | Step::PatchStatus { key, patch } => {
-                let (resource, patch) = (resource(key.kind), patch.to_string());
+                let resource = resource_name(key.kind);
+                let patch = patch.to_string();
                 let mut args = vec!["patch", &resource, &key.name, "--type=merge"];
                 args.extend(["--namespace", &key.namespace, "--patch", &patch]);
-                args.extend(
-                    matches!(step, Step::PatchStatus { .. }).then_some("--subresource=status"),
-                );
+                if matches!(step, Step::PatchStatus { .. }) {
+                    args.push("--subresource=status");
+                }
                 self.run(&args, None)?
             }
             // The request uses `--raw`, because a plain `kubectl delete` has no preconditions.
@@ -99,11 +101,11 @@ impl Kubectl {
                     "kind": "DeleteOptions",
                     "preconditions": preconditions,
                 });
-                self.run(&["delete", "--raw", &url(key), "--filename=-"], Some(&options))?
+                self.run(&["delete", "--raw", &api_path(key), "--filename=-"], Some(&options))?
             }
             Step::ForgetDisk { pod, disk } => self.exec(pod, &["forget-disk", "--yes", disk])?,
         };
-        match stdout(output) {
+        match checked_stdout(output) {
             Err(error) if step.is_removal() && error.to_string().contains("(NotFound)") => Ok(()),
             result => result.map(drop),
         }
@@ -115,7 +117,9 @@ impl Kubectl {
         let mut command = self.command(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().context(CANNOT_RUN)?;
-        if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
+        if let Some(mut stdin) = child.stdin.take()
+            && let Some(input) = input
+        {
             // If kubectl has exited already, its own message says more than a broken pipe.
             _ = stdin.write_all(input.to_string().as_bytes());
         }
@@ -135,23 +139,32 @@ impl Kubectl {
     }
 }
 
-fn stdout(output: Output) -> anyhow::Result<String> {
+/// Returns the standard output of kubectl, or fails with its error message if kubectl has failed.
+fn checked_stdout(output: Output) -> anyhow::Result<String> {
     let message = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "kubectl: {} ({})", message.trim(), output.status);
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// With the API group, because other projects have resources named `volumesnapshots` too.
-fn resource(kind: ObjectKind) -> String {
-    let (version, _, resource) = kind.api();
-    version.split_once('/').map_or(resource.to_owned(), |(group, _)| format!("{resource}.{group}"))
+/// Returns the resource name that kubectl needs for a kind of object, including its API group.
+///
+/// The group is necessary, because other projects also have resources named `volumesnapshots`.
+fn resource_name(kind: ObjectKind) -> String {
+    let ApiNames { api_version, plural, .. } = kind.api_names();
+    match api_version.split_once('/') {
+        Some((group, _)) => format!("{plural}.{group}"),
+        None => plural.to_owned(),
+    }
 }
 
-fn url(ObjectKey { kind, namespace, name }: &ObjectKey) -> String {
-    let (version, _, resource) = kind.api();
-    let root = if version.contains('/') { "apis" } else { "api" };
-    match namespace.is_empty() {
-        true => format!("/{root}/{version}/{resource}/{name}"),
-        false => format!("/{root}/{version}/namespaces/{namespace}/{resource}/{name}"),
+/// Returns the URL path of an object on the API server.
+fn api_path(key: &ObjectKey) -> String {
+    let ObjectKey { kind, namespace, name } = key;
+    let ApiNames { api_version, plural, .. } = kind.api_names();
+    let root = if api_version.contains('/') { "apis" } else { "api" };
+    if namespace.is_empty() {
+        format!("/{root}/{api_version}/{plural}/{name}")
+    } else {
+        format!("/{root}/{api_version}/namespaces/{namespace}/{plural}/{name}")
     }
 }

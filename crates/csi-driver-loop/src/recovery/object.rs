@@ -28,6 +28,14 @@ pub(super) enum ObjectKind {
     StorageClass,
 }
 
+/// The names by which the Kubernetes API identifies a kind of object.
+pub(super) struct ApiNames {
+    pub(super) api_version: &'static str,
+    pub(super) kind: &'static str,
+    /// The name of the resource in URLs, such as `persistentvolumes`.
+    pub(super) plural: &'static str,
+}
+
 /// The kind, namespace and name that identify a Kubernetes object. The namespace is empty for a
 /// cluster-scoped object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,10 +52,18 @@ pub(super) struct ApiObject {
     pub(super) json: Value,
 }
 
+/// The reference from a PV to its PVC, or from a VolumeSnapshotContent to its VolumeSnapshot.
+pub(super) struct Binding<'a> {
+    pub(super) key: ObjectKey,
+    /// The UID of the PVC or VolumeSnapshot. The UID is empty until Kubernetes has bound the
+    /// objects.
+    pub(super) uid: &'a str,
+}
+
 impl ObjectKind {
-    /// The API version, the kind, and the resource in URLs.
-    pub(super) fn api(self) -> (&'static str, &'static str, &'static str) {
-        match self {
+    /// Returns the API version, the kind name and the resource name of this kind of object.
+    pub(super) fn api_names(self) -> ApiNames {
+        let (api_version, kind, plural) = match self {
             Self::ConfigMap => ("v1", "ConfigMap", "configmaps"),
             Self::CsiNode => ("storage.k8s.io/v1", "CSINode", "csinodes"),
             Self::Namespace => ("v1", "Namespace", "namespaces"),
@@ -61,7 +77,8 @@ impl ObjectKind {
                 (SNAPSHOT_API, "VolumeSnapshotContent", "volumesnapshotcontents")
             }
             Self::StorageClass => ("storage.k8s.io/v1", "StorageClass", "storageclasses"),
-        }
+        };
+        ApiNames { api_version, kind, plural }
     }
 
     /// Returns the key of the object that has this kind and the given namespace and name.
@@ -71,33 +88,33 @@ impl ObjectKind {
 }
 
 impl fmt::Display for ObjectKey {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
             ObjectKind::Pv => "PV",
             ObjectKind::Pvc => "PVC",
-            kind => kind.api().1,
+            kind => kind.api_names().kind,
         };
         let slash = if self.namespace.is_empty() { "" } else { "/" };
-        write!(out, "{kind} {}{slash}{}", self.namespace, self.name)
+        write!(formatter, "{kind} {}{slash}{}", self.namespace, self.name)
     }
 }
 
 impl ApiObject {
     /// Creates an object from its JSON, and adds the fields `apiVersion` and `kind`.
     pub(super) fn new(kind: ObjectKind, mut json: Value) -> Self {
-        let (version, name, _) = kind.api();
-        json["apiVersion"] = version.into();
-        json["kind"] = name.into();
+        let names = kind.api_names();
+        json["apiVersion"] = names.api_version.into();
+        json["kind"] = names.kind.into();
         Self { kind, json }
     }
 
-    /// The string at a JSON pointer. Empty if there is none.
-    pub(super) fn text(&self, pointer: &str) -> &str {
+    /// Returns the string at a JSON pointer in the object, or an empty string if there is none.
+    pub(super) fn string_at(&self, pointer: &str) -> &str {
         self.json.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// The array at a JSON pointer. Empty if there is none.
-    pub(super) fn items(&self, pointer: &str) -> &[Value] {
+    /// Returns the array at a JSON pointer in the object, or an empty array if there is none.
+    pub(super) fn array_at(&self, pointer: &str) -> &[Value] {
         self.json.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
@@ -106,25 +123,25 @@ impl ApiObject {
     }
 
     pub(super) fn name(&self) -> &str {
-        self.text("/metadata/name")
+        self.string_at("/metadata/name")
     }
 
     pub(super) fn uid(&self) -> &str {
-        self.text("/metadata/uid")
+        self.string_at("/metadata/uid")
     }
 
     pub(super) fn key(&self) -> ObjectKey {
-        self.kind.key(self.text("/metadata/namespace"), self.name())
+        self.kind.key(self.string_at("/metadata/namespace"), self.name())
     }
 
     pub(super) fn is_terminating(&self) -> bool {
-        !self.text("/metadata/deletionTimestamp").is_empty()
+        !self.string_at("/metadata/deletionTimestamp").is_empty()
     }
 
     /// Returns the name of the CSI driver in a PV, a VolumeSnapshotContent, a StorageClass or a
     /// VolumeSnapshotClass.
     pub(super) fn driver(&self) -> &str {
-        self.text(match self.kind {
+        self.string_at(match self.kind {
             ObjectKind::Pv => "/spec/csi/driver",
             ObjectKind::StorageClass => "/provisioner",
             ObjectKind::SnapshotClass => "/driver",
@@ -137,7 +154,7 @@ impl ApiObject {
     pub(super) fn handle(&self) -> &str {
         ["/spec/csi/volumeHandle", "/status/snapshotHandle", "/spec/source/snapshotHandle"]
             .into_iter()
-            .map(|pointer| self.text(pointer))
+            .map(|pointer| self.string_at(pointer))
             .find(|handle| !handle.is_empty())
             .unwrap_or_default()
     }
@@ -145,8 +162,10 @@ impl ApiObject {
     /// Returns the node name in the CSI ID of a PV or VolumeSnapshotContent. For a snapshot that
     /// has no ID yet, the node comes from the ID of its source volume.
     pub(super) fn node(&self) -> &str {
-        let handle = Some(self.handle()).filter(|handle| !handle.is_empty());
-        let handle = handle.unwrap_or(self.text("/spec/source/volumeHandle"));
+        let handle = match self.handle() {
+            "" => self.string_at("/spec/source/volumeHandle"),
+            handle => handle,
+        };
         handle.split('/').next().unwrap_or_default()
     }
 
@@ -154,19 +173,19 @@ impl ApiObject {
     /// same on every node and disk.
     pub(super) fn image_name(&self) -> String {
         match self.handle() {
-            "" => format!("snapshot-{}", self.user().1),
+            "" => format!("snapshot-{}", self.binding().uid),
             handle => image_name(handle).to_owned(),
         }
     }
 
-    /// The PVC of a PV, or the VolumeSnapshot of a VolumeSnapshotContent, and its UID once it is bound.
-    pub(super) fn user(&self) -> (ObjectKey, &str) {
+    /// Returns the `claimRef` of a PV, or the `volumeSnapshotRef` of a VolumeSnapshotContent.
+    pub(super) fn binding(&self) -> Binding<'_> {
         let (kind, reference) = match self.kind {
             ObjectKind::Pv => (ObjectKind::Pvc, "claimRef"),
             _ => (ObjectKind::Snapshot, "volumeSnapshotRef"),
         };
-        let field = |name| self.text(&format!("/spec/{reference}/{name}"));
-        (kind.key(field("namespace"), field("name")), field("uid"))
+        let field = |name| self.string_at(&format!("/spec/{reference}/{name}"));
+        Binding { key: kind.key(field("namespace"), field("name")), uid: field("uid") }
     }
 }
 

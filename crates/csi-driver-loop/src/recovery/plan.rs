@@ -65,14 +65,16 @@ impl Plan {
 }
 
 impl fmt::Display for Plan {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lines = Vec::from_iter(self.changes.iter().map(|change| change.summary.clone()));
-        lines.extend(self.changes.is_empty().then(|| "nothing to change".to_owned()));
+        if self.changes.is_empty() {
+            lines.push("nothing to change".to_owned());
+        }
         lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
         lines.extend(self.skipped.iter().map(|skipped| format!("skip {skipped}")));
         // Names from a disk could contain escape sequences.
-        let printable = |line: &String| format!("  {}", crate::prompt::printable(line));
-        out.write_str(&Vec::from_iter(lines.iter().map(printable)).join("\n"))
+        let indent_safely = |line: &String| format!("  {}", crate::prompt::printable(line));
+        formatter.write_str(&Vec::from_iter(lines.iter().map(indent_safely)).join("\n"))
     }
 }
 
@@ -102,20 +104,20 @@ impl Change {
 
     /// Adds a step that patches an object, unless the object has changed since it was read.
     pub(super) fn patch(&mut self, object: &ApiObject, patch: Value) {
-        let patch = self.guard(object, patch);
+        let patch = self.add_preconditions(object, patch);
         self.steps.push(Step::Patch { key: object.key(), patch });
     }
 
     /// Adds a step that patches the status of an object, unless the object has changed since it was
     /// read.
     pub(super) fn patch_status(&mut self, object: &ApiObject, status: Value) {
-        let patch = self.guard(object, json!({"status": status}));
+        let patch = self.add_preconditions(object, json!({"status": status}));
         self.steps.push(Step::PatchStatus { key: object.key(), patch });
     }
 
     /// Adds a step that deletes an object, unless the object has changed since it was read.
     pub(super) fn delete(&mut self, object: &ApiObject) {
-        let preconditions = self.guard(object, json!({}))["metadata"].take();
+        let preconditions = self.add_preconditions(object, json!({}))["metadata"].take();
         self.steps.push(Step::Delete { key: object.key(), preconditions });
     }
 
@@ -133,12 +135,16 @@ impl Change {
         self.patch(object, json!({"metadata": {"finalizers": null}}));
     }
 
-    /// The first write requires the version that is saved. Controllers react to that write, so later
-    /// writes require only the UID.
-    fn guard(&mut self, object: &ApiObject, mut patch: Value) -> Value {
+    /// Adds the preconditions for a write to a patch, and adds the object to the backup before its
+    /// first write.
+    ///
+    /// The first write requires the resourceVersion that is in the backup. Controllers react to
+    /// that write, so later writes require only the UID.
+    fn add_preconditions(&mut self, object: &ApiObject, mut patch: Value) -> Value {
         patch["metadata"]["uid"] = object.uid().into();
         if !self.backup.iter().any(|saved| saved.key() == object.key()) {
-            patch["metadata"]["resourceVersion"] = object.text("/metadata/resourceVersion").into();
+            patch["metadata"]["resourceVersion"] =
+                object.string_at("/metadata/resourceVersion").into();
             self.backup.push(object.clone());
         }
         patch

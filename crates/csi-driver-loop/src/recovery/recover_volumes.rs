@@ -13,7 +13,9 @@ use anyhow::ensure;
 use serde_json::json;
 
 use super::cluster_state::{ClusterState, ListedImage, LocatedImage};
-use super::object::{ApiObject, MANAGED_BY, ObjectKey, ObjectKind, SELECTED_NODE, image_name};
+use super::object::{
+    ApiObject, Binding, MANAGED_BY, ObjectKey, ObjectKind, SELECTED_NODE, image_name,
+};
 use super::plan::{Change, Plan};
 use crate::image_id::{DEFAULT_POOL, is_label};
 
@@ -22,8 +24,8 @@ use crate::image_id::{DEFAULT_POOL, is_label};
 #[derive(Clone)]
 pub(crate) struct Assignment {
     image: String,
-    /// `namespace/name`
-    user: String,
+    /// The PVC or VolumeSnapshot that gets the image, as `namespace/name`.
+    target: String,
 }
 
 /// An image that could be recovered for a certain PVC or VolumeSnapshot.
@@ -41,9 +43,12 @@ impl FromStr for Assignment {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parts = text.split_once('=').filter(|(_, user)| split_user(user).is_some());
-        let (image, user) = parts.ok_or("expected IMAGE=NAMESPACE/NAME")?;
-        Ok(Self { image: image_name(image).to_owned(), user: user.to_owned() })
+        match text.split_once('=') {
+            Some((image, target)) if split_namespaced_name(target).is_some() => {
+                Ok(Self { image: image_name(image).to_owned(), target: target.to_owned() })
+            }
+            _ => Err("expected IMAGE=NAMESPACE/NAME"),
+        }
     }
 }
 
@@ -54,39 +59,16 @@ pub(super) fn plan(
     assign: &[Assignment],
     except: &[String],
 ) -> anyhow::Result<Plan> {
-    // Otherwise an old, retained image could get the PVC of a newer image on a silent node.
-    cluster.check_readable(|_| true)?;
+    // Without this check, an old, retained image could get the PVC of a newer image that is on an
+    // unreachable node.
+    cluster.check_all_images_listed(|_| true)?;
     let mut plan = Plan::default();
     let mut changes = Vec::new();
     let mut namespaces = BTreeSet::new();
-    for (key, mut rivals) in candidates(cluster, assign, except, &mut plan)? {
-        // A name is free again only after its object was deleted, so the newest image had it last.
-        let rank =
-            |rival: &CandidateImage<'_>| Reverse((rival.is_chosen, rival.located.image.created));
-        rivals.sort_by_key(rank);
-        let is_tie = rivals
-            .get(1)
-            .is_some_and(|second| second.is_chosen || rank(second) == rank(&rivals[0]));
-        for (index, CandidateImage { located, problem, .. }) in rivals.iter().enumerate() {
-            if let Some(problem) = problem {
-                plan.skip(&located.image.id, problem);
-                continue;
-            }
-            let change = match key.kind {
-                _ if is_tie => Err(format!("cannot choose between several images for {key}")),
-                _ if index > 0 => Err(format!("{key} belongs to {}", rivals[0].located.image.id)),
-                ObjectKind::Pvc => recover_volume(cluster, &key, *located),
-                _ => recover_snapshot(cluster, &key, *located),
-            };
-            match change {
-                Ok(change) => {
-                    changes.push(change);
-                    namespaces.insert(key.namespace.clone());
-                }
-                Err(reason) => {
-                    plan.skip(&located.image.id, format!("{reason}; use --assign or --except"));
-                }
-            }
+    for (key, candidates) in find_candidates(cluster, assign, except, &mut plan)? {
+        if let Some(change) = recover_best_candidate(cluster, &key, candidates, &mut plan) {
+            changes.push(change);
+            namespaces.insert(key.namespace);
         }
     }
     namespaces.retain(|name| cluster.get(&ObjectKind::Namespace.key("", name)).is_none());
@@ -97,8 +79,8 @@ pub(super) fn plan(
     }
     plan.changes.extend(changes);
     for driver in cluster.drivers.iter().filter(|driver| driver.pod.driver == cluster.driver) {
-        let missing = driver.listing.missing_disks.iter().map(|disk| &disk.pool);
-        for pool in BTreeSet::from_iter(missing) {
+        let pools = driver.listing.missing_disks.iter().map(|disk| &disk.pool);
+        for pool in BTreeSet::from_iter(pools) {
             let reason = "a disk is missing, and may have more or newer images";
             plan.skip(format!("pool {pool} of {}", driver.pod.node), reason);
         }
@@ -106,120 +88,190 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// The images that lack objects, by the PVC or VolumeSnapshot that they should get.
-fn candidates<'a>(
+/// Returns the steps that recover the best of the candidate images for one PVC or VolumeSnapshot.
+/// Adds a "skip" message to the plan for each image that is not recovered.
+fn recover_best_candidate(
+    cluster: &ClusterState,
+    key: &ObjectKey,
+    mut candidates: Vec<CandidateImage<'_>>,
+    plan: &mut Plan,
+) -> Option<Change> {
+    // A chosen image comes first, and then the newest image. A PVC name can be used again only
+    // after the PVC was deleted, so the newest image had the name last.
+    let rank = |candidate: &CandidateImage<'_>| {
+        Reverse((candidate.is_chosen, candidate.located.image.created))
+    };
+    candidates.sort_by_key(rank);
+    let is_tie = match &candidates[..] {
+        [first, second, ..] => second.is_chosen || rank(second) == rank(first),
+        _ => false,
+    };
+    let mut recovery = None;
+    for (index, CandidateImage { located, problem, .. }) in candidates.iter().enumerate() {
+        if let Some(problem) = problem {
+            plan.skip(&located.image.id, problem);
+            continue;
+        }
+        let result = if is_tie {
+            Err(format!("cannot choose between several images for {key}"))
+        } else if index > 0 {
+            Err(format!("{key} belongs to {}", candidates[0].located.image.id))
+        } else if key.kind == ObjectKind::Pvc {
+            recover_volume(cluster, key, *located)
+        } else {
+            recover_snapshot(cluster, key, *located)
+        };
+        match result {
+            Ok(change) => recovery = Some(change),
+            Err(reason) => {
+                plan.skip(&located.image.id, format!("{reason}; use --assign or --except"));
+            }
+        }
+    }
+    recovery
+}
+
+/// Returns the images that lack objects in the cluster, grouped by the PVC or VolumeSnapshot that
+/// they should get. Adds messages to the plan for images that are left out.
+fn find_candidates<'a>(
     cluster: &'a ClusterState,
     assign: &[Assignment],
     except: &[String],
     plan: &mut Plan,
 ) -> anyhow::Result<BTreeMap<ObjectKey, Vec<CandidateImage<'a>>>> {
-    let mut images = cluster.images();
+    let images = select_images(cluster, assign, except)?;
+    let owners = cluster.owners_by_image_name();
+    let moving_pvs: HashMap<_, _> =
+        cluster.interrupted_moves().map(|saved| (saved.pv.image_name(), saved.pv)).collect();
+    let pvcs_by_volume = pvcs_by_volume_name(cluster);
+
+    let mut candidates = BTreeMap::<_, Vec<_>>::new();
+    for (name, copies) in images {
+        let located = copies[0];
+        let id = &located.image.id;
+        let assignment = assign.iter().rfind(|assignment| assignment.image == name);
+        let kind =
+            if located.image.kind == "snapshot" { ObjectKind::Snapshot } else { ObjectKind::Pvc };
+        let to_key = |text: &String| {
+            split_namespaced_name(text).map(|(namespace, name)| kind.key(namespace, name))
+        };
+        let recorded_key = copies.iter().find_map(|copy| to_key(copy.image.created_for.as_ref()?));
+
+        let chosen_key = if let Some(owner) = owners.get(name).copied().or(moving_pvs.get(name)) {
+            let Some(key) = check_existing_owner(cluster, owner, &copies, assignment, plan) else {
+                continue;
+            };
+            Some(key)
+        } else {
+            let pvcs = pvcs_by_volume.get(name).map(Vec::as_slice).unwrap_or_default();
+            if let Some(pvc) = pvcs.iter().find(|pvc| pvc.string_at("/spec/volumeName").is_empty())
+            {
+                plan.notes.push(format!("{id} is being provisioned for {}", pvc.key()));
+                continue;
+            }
+            if let Some(assignment) = assignment {
+                to_key(&assignment.target)
+            } else if pvcs.is_empty() {
+                None
+            } else if pvcs.iter().any(|pvc| Some(pvc.key()) == recorded_key) {
+                recorded_key.clone()
+            } else {
+                // A user in any namespace can write the name of a PV into a PVC.
+                let key = pvcs[0].key();
+                let reason =
+                    format!("{key} requests this image, but is not its recorded PVC; use --assign");
+                plan.skip(id, reason);
+                continue;
+            }
+        };
+
+        let is_chosen = chosen_key.is_some();
+        let problem = LocatedImage::single_usable_copy(&copies, &cluster.driver).err();
+        if let Some(key) = chosen_key.or(recorded_key) {
+            candidates.entry(key).or_default().push(CandidateImage { located, is_chosen, problem });
+        } else if let Some(problem) = problem {
+            plan.skip(id, problem);
+        } else {
+            let kind = kind.api_names().kind;
+            plan.skip(id, format!("it does not record its {kind}; use --assign or --except"));
+        }
+    }
+    Ok(candidates)
+}
+
+/// Returns the images of the selected CSI driver by name, without the images in `--except`. Fails
+/// if `--assign` or `--except` names an image that does not exist.
+fn select_images<'a>(
+    cluster: &'a ClusterState,
+    assign: &[Assignment],
+    except: &[String],
+) -> anyhow::Result<BTreeMap<&'a str, Vec<LocatedImage<'a>>>> {
+    let mut images = cluster.images_by_name();
     images.retain(|_, copies| copies.iter().any(|copy| copy.pod.driver == cluster.driver));
     let except = Vec::from_iter(except.iter().map(|image| image_name(image)));
     for name in assign.iter().map(|assignment| &*assignment.image).chain(except.iter().copied()) {
         ensure!(images.contains_key(name), "no node has an image named {name}");
     }
     images.retain(|name, _| !except.contains(name));
-    let owners = cluster.owners();
-    let moving = HashMap::<_, _>::from_iter(
-        cluster.interrupted_moves().map(|(_, pv)| (pv.image_name(), pv)),
-    );
-    // A PVC names its PV, or the provisioner is about to create a PV with the PVC's UID.
+    Ok(images)
+}
+
+/// Groups all PVCs by the name of their PV. For an unbound PVC, the name is the one that the
+/// provisioner would give to its new PV.
+fn pvcs_by_volume_name(cluster: &ClusterState) -> HashMap<String, Vec<&ApiObject>> {
     let mut pvcs = HashMap::<_, Vec<_>>::new();
     for pvc in cluster.all(ObjectKind::Pvc) {
-        let volume = Some(pvc.text("/spec/volumeName")).filter(|name| !name.is_empty());
-        let volume = volume.map_or_else(|| format!("pvc-{}", pvc.uid()), str::to_owned);
-        pvcs.entry(volume).or_default().push(pvc);
+        let volume_name = match pvc.string_at("/spec/volumeName") {
+            "" => format!("pvc-{}", pvc.uid()),
+            name => name.to_owned(),
+        };
+        pvcs.entry(volume_name).or_default().push(pvc);
     }
+    pvcs
+}
 
-    let mut candidates = BTreeMap::<_, Vec<_>>::new();
-    for (name, copies) in images {
-        let id = &copies[0].image.id;
-        let assigned = assign.iter().rfind(|assignment| assignment.image == name);
-        let owner = owners.get(name).copied().or(moving.get(name));
-        let image = copies[0].image;
-        let kind = if image.kind == "snapshot" { ObjectKind::Snapshot } else { ObjectKind::Pvc };
-        let key_of =
-            |user: &String| split_user(user).map(|(namespace, name)| kind.key(namespace, name));
-        let recorded = copies.iter().find_map(|copy| key_of(copy.image.claim.as_ref()?));
-        let mut chosen = None;
-        if let Some(owner) = owner {
-            let (user, uid) = owner.user();
-            if owner.driver() != cluster.driver {
-                plan.skip(
-                    id,
-                    format!("it belongs to {} of the driver {}", owner.key(), owner.driver()),
-                );
-            } else if cluster.get(&owner.key()).is_none()
-                || copies.iter().all(|copy| copy.pod.node != owner.node())
-            {
-                plan.skip(
-                    id,
-                    format!("run `csi-driver-loop move-volumes --from {}`", owner.node()),
-                );
-            } else if user.kind == ObjectKind::Snapshot
-                && uid.is_empty()
-                && cluster.get(&user).is_none()
-            {
-                chosen = Some(user);
-            } else if assigned.is_some_and(|assignment| {
-                split_user(&assignment.user) != Some((&user.namespace, &user.name))
-            }) {
-                plan.skip(id, format!("--assign has no effect while {} exists", owner.key()));
-            } else if uid.is_empty()
-                && user.kind == ObjectKind::Pvc
-                && cluster.get(&user).is_some()
-                && cluster.bound_object(owner).is_none()
-            {
-                let step = "recreate the PVC with the PV's access mode and at most its size";
-                plan.skip(id, format!("{user} is not bound to {}; {step}", owner.key()));
-            } else if cluster.bound_object(owner).is_none() {
-                plan.notes
-                    .push(format!("{} exists and is not bound; it stays as it is", owner.key()));
-            }
-            if chosen.is_none() {
-                continue;
-            }
-        } else if let Some(pvcs) = pvcs.get(name) {
-            if let Some(pvc) = pvcs.iter().find(|pvc| pvc.text("/spec/volumeName").is_empty()) {
-                plan.notes.push(format!("{id} is being provisioned for {}", pvc.key()));
-                continue;
-            }
-            // A user in any namespace can write the name of a PV into a PVC.
-            if assigned.is_none() {
-                chosen =
-                    pvcs.iter().map(|pvc| pvc.key()).find(|key| Some(key) == recorded.as_ref());
-                if chosen.is_none() {
-                    let key = pvcs[0].key();
-                    plan.skip(
-                        id,
-                        format!(
-                            "{key} requests this image, but is not its recorded PVC; use --assign"
-                        ),
-                    );
-                    continue;
-                }
-            }
-        }
-        let (located, problem) = (copies[0], LocatedImage::only(&copies, &cluster.driver).err());
-        let chosen = chosen.or_else(|| key_of(&assigned?.user));
-        let is_chosen = chosen.is_some();
-        match chosen.or(recorded) {
-            Some(key) => {
-                candidates.entry(key).or_default().push(CandidateImage {
-                    located,
-                    is_chosen,
-                    problem,
-                });
-            }
-            None if problem.is_some() => plan.skip(id, problem.unwrap_or_default()),
-            None => plan.skip(
-                id,
-                format!("it does not record its {}; use --assign or --except", kind.api().1),
-            ),
-        }
+/// Handles an image that already has a PV or VolumeSnapshotContent, which is `owner`.
+///
+/// Returns the key of the VolumeSnapshot that an interrupted run has yet to create. In all other
+/// cases there is nothing to create: the function returns `None`, and reports any problem in the
+/// plan.
+fn check_existing_owner(
+    cluster: &ClusterState,
+    owner: &ApiObject,
+    copies: &[LocatedImage<'_>],
+    assignment: Option<&Assignment>,
+    plan: &mut Plan,
+) -> Option<ObjectKey> {
+    let id = &copies[0].image.id;
+    let owner_key = owner.key();
+    if owner.driver() != cluster.driver {
+        plan.skip(id, format!("it belongs to {owner_key} of the driver {}", owner.driver()));
+        return None;
     }
-    Ok(candidates)
+    let is_being_moved = cluster.get(&owner_key).is_none();
+    let is_on_other_node = copies.iter().all(|copy| copy.pod.node != owner.node());
+    if is_being_moved || is_on_other_node {
+        plan.skip(id, format!("run `csi-driver-loop move-volumes --from {}`", owner.node()));
+        return None;
+    }
+    let Binding { key, uid } = owner.binding();
+    let target_exists = cluster.get(&key).is_some();
+    if key.kind == ObjectKind::Snapshot && uid.is_empty() && !target_exists {
+        return Some(key);
+    }
+    let is_assigned_elsewhere = assignment.is_some_and(|assignment| {
+        split_namespaced_name(&assignment.target) != Some((&key.namespace, &key.name))
+    });
+    let is_bound = cluster.bound_object(owner).is_some();
+    if is_assigned_elsewhere {
+        plan.skip(id, format!("--assign has no effect while {owner_key} exists"));
+    } else if key.kind == ObjectKind::Pvc && uid.is_empty() && target_exists && !is_bound {
+        let advice = "recreate the PVC with the PV's access mode and at most its size";
+        plan.skip(id, format!("{key} is not bound to {owner_key}; {advice}"));
+    } else if !is_bound {
+        plan.notes.push(format!("{owner_key} exists and is not bound; it stays as it is"));
+    }
+    None
 }
 
 /// Returns the steps that create a PV for an image, reserved for the PVC `key`.
@@ -230,16 +282,16 @@ fn candidates<'a>(
 fn recover_volume(
     cluster: &ClusterState,
     key: &ObjectKey,
-    from: LocatedImage<'_>,
+    located: LocatedImage<'_>,
 ) -> Result<Change, String> {
-    let LocatedImage { pod, image } = from;
+    let LocatedImage { pod, image } = located;
     let name = image_name(&image.id);
     let pvc = cluster.get(key);
     if cluster.get(&ObjectKind::Pv.key("", name)).is_some() {
         return Err(format!("the PV {name} already exists for another volume"));
     }
-    check_pvc(cluster, key, image)?;
-    let class_name = choose_class(cluster, pvc, image)?;
+    check_pvc_can_use_image(cluster, key, image)?;
+    let class_name = choose_storage_class(cluster, pvc, image)?;
     let options = match image.mount_options.as_deref() {
         Some([]) => String::new(),
         Some(options) => format!(", mount options {}", options.join(",")),
@@ -254,22 +306,28 @@ fn recover_volume(
         image.fs.as_deref().unwrap_or("raw block"),
     ));
 
-    let mut claim_ref = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": key.namespace, "name": key.name});
-    let mut modes = json!([if image.single_pod { "ReadWriteOncePod" } else { "ReadWriteOnce" }]);
+    let mut claim_ref = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "namespace": key.namespace,
+        "name": key.name,
+    });
+    let mut access_modes =
+        json!([if image.single_pod { "ReadWriteOncePod" } else { "ReadWriteOnce" }]);
     let size = json!({"storage": quantity(image.size)});
     if let Some(pvc) = pvc {
         let metadata = json!({"annotations": {SELECTED_NODE: pod.node}});
         change.patch(pvc, json!({"metadata": metadata, "spec": {"volumeName": name}}));
         // A PVC that is Lost accepts only a PV with its UID.
         claim_ref["uid"] = pvc.uid().into();
-        modes = pvc.json["spec"]["accessModes"].clone();
+        access_modes = pvc.json["spec"]["accessModes"].clone();
     }
     // Without this annotation, Kubernetes would not let the driver delete the volume.
     let annotations = json!({"pv.kubernetes.io/provisioned-by": cluster.driver});
     let pv = json!({
         "metadata": {"name": name, "annotations": annotations},
         "spec": {
-            "accessModes": modes,
+            "accessModes": access_modes,
             "capacity": size,
             "claimRef": claim_ref,
             "csi": {"driver": cluster.driver, "volumeHandle": image.id, "fsType": image.fs},
@@ -284,61 +342,80 @@ fn recover_volume(
     Ok(change)
 }
 
-/// Fails unless the PVC, which need not exist yet, can get this image.
-fn check_pvc(cluster: &ClusterState, key: &ObjectKey, image: &ListedImage) -> Result<(), String> {
+/// Fails if the PVC `key` cannot get the given image: if it has another PV, is being deleted, or
+/// has another volume mode. The PVC need not exist yet.
+fn check_pvc_can_use_image(
+    cluster: &ClusterState,
+    key: &ObjectKey,
+    image: &ListedImage,
+) -> Result<(), String> {
     let pvc = cluster.get(key);
-    let is_reserved = |pv: &&ApiObject| {
-        let (user, uid) = pv.user();
-        user == *key && (uid.is_empty() || Some(uid) == pvc.map(ApiObject::uid))
+    let is_reserved_for_pvc = |pv: &&ApiObject| {
+        let binding = pv.binding();
+        binding.key == *key
+            && (binding.uid.is_empty() || Some(binding.uid) == pvc.map(ApiObject::uid))
     };
-    let volume = match pvc.map_or("", |pvc| pvc.text("/spec/volumeName")) {
-        "" => cluster.all(ObjectKind::Pv).find(is_reserved).map(ApiObject::name),
+    let current_pv = match pvc.map_or("", |pvc| pvc.string_at("/spec/volumeName")) {
+        "" => cluster.all(ObjectKind::Pv).find(is_reserved_for_pvc).map(ApiObject::name),
         name => Some(name),
     };
-    if let Some(other) = volume.filter(|name| *name != image_name(&image.id)) {
-        return Err(format!("{key} already has the PV {other}"));
+    if let Some(current_pv) = current_pv
+        && current_pv != image_name(&image.id)
+    {
+        return Err(format!("{key} already has the PV {current_pv}"));
     }
     let Some(pvc) = pvc else { return Ok(()) };
     if pvc.is_terminating() {
         return Err(format!("{key} is being deleted"));
     }
-    match (volume_mode(image), pvc.text("/spec/volumeMode")) {
-        (expected, got) if expected == got => Ok(()),
-        (expected, got) => Err(format!("{key}: expected volumeMode {expected}, got {got}")),
+    let expected = volume_mode(image);
+    let actual = pvc.string_at("/spec/volumeMode");
+    if expected != actual {
+        return Err(format!("{key}: expected volumeMode {expected}, got {actual}"));
     }
+    Ok(())
 }
 
-fn choose_class<'a>(
+/// Returns the name of the StorageClass for a recovered PV. That is the StorageClass of the PVC if
+/// the PVC exists, and otherwise the StorageClass that best matches the image.
+fn choose_storage_class<'a>(
     cluster: &'a ClusterState,
     pvc: Option<&'a ApiObject>,
     image: &ListedImage,
 ) -> Result<&'a str, String> {
-    let fit = |class: &ApiObject| {
-        let pool = Some(class.text("/parameters/pool")).filter(|pool| !pool.is_empty());
-        let is_thin = class.text("/parameters/thin") == "true";
-        [
-            pool.unwrap_or(DEFAULT_POOL) == image.pool,
-            has_file_system(class, image),
-            is_thin == image.thin,
-            image.mount_options.as_ref().is_none_or(|options| *options == mount_options(class)),
-        ]
-    };
     let Some(pvc) = pvc else {
-        let is_default = |class: &ApiObject| {
-            class.annotation("storageclass.kubernetes.io/is-default-class") == Some("true")
-        };
         let classes = cluster.of_this_driver(ObjectKind::StorageClass);
-        let best = classes.min_by_key(|class| Reverse((fit(class), is_default(class))));
+        // Unlike `max_by_key`, `min_by_key` returns the first of several equally good classes.
+        let best = classes.min_by_key(|class| Reverse(storage_class_rank(class, image)));
         let best = best.ok_or_else(|| format!("{} has no StorageClass", cluster.driver))?;
         return Ok(best.name());
     };
-    let name = pvc.text("/spec/storageClassName");
+    let name = pvc.string_at("/spec/storageClassName");
     match cluster.get(&ObjectKind::StorageClass.key("", name)) {
         Some(class) if class.driver() != cluster.driver => {
             Err(format!("{} has the StorageClass {name} of another driver", pvc.key()))
         }
         _ => Ok(name),
     }
+}
+
+/// Returns how well a StorageClass matches an image. The array has one value for each criterion,
+/// with the most important criterion first, so a greater array is a better match.
+fn storage_class_rank(class: &ApiObject, image: &ListedImage) -> [bool; 5] {
+    let pool = match class.string_at("/parameters/pool") {
+        "" => DEFAULT_POOL,
+        pool => pool,
+    };
+    let is_thin = class.string_at("/parameters/thin") == "true";
+    let is_default =
+        class.annotation("storageclass.kubernetes.io/is-default-class") == Some("true");
+    [
+        pool == image.pool,
+        allows_filesystem_of(class, image),
+        is_thin == image.thin,
+        image.mount_options.as_ref().is_none_or(|options| *options == mount_options(class)),
+        is_default,
+    ]
 }
 
 /// Returns the steps that create the VolumeSnapshot `key` and its VolumeSnapshotContent for an
@@ -349,29 +426,30 @@ fn choose_class<'a>(
 fn recover_snapshot(
     cluster: &ClusterState,
     key: &ObjectKey,
-    from: LocatedImage<'_>,
+    located: LocatedImage<'_>,
 ) -> Result<Change, String> {
-    let LocatedImage { pod, image } = from;
+    let LocatedImage { pod, image } = located;
     if !cluster.has_snapshot_api {
         return Err("the cluster lacks the CRDs for snapshots".to_owned());
     }
     let name = image_name(&image.id);
-    let existing = cluster
+    let existing_content = cluster
         .of_this_driver(ObjectKind::SnapshotContent)
         .find(|content| content.handle() == image.id);
     let new_name = format!("snapcontent-{}", name.strip_prefix("snapshot-").unwrap_or(name));
-    let content_name = existing.map_or(&*new_name, ApiObject::name);
+    let content_name = existing_content.map_or(&*new_name, ApiObject::name);
     let snapshot = cluster.get(key);
     if snapshot.is_some_and(|snapshot| {
-        snapshot.text("/spec/source/volumeSnapshotContentName") != content_name
+        snapshot.string_at("/spec/source/volumeSnapshotContentName") != content_name
     }) {
         return Err(format!("{key} exists with another source"));
     }
-    let policy = existing.map_or("Retain", |content| content.text("/spec/deletionPolicy"));
+    let policy =
+        existing_content.map_or("Retain", |content| content.string_at("/spec/deletionPolicy"));
     let mut change =
         Change::new(format!("create {key} with {} (deletion policy {policy})", image.id));
-    let user = json!({"namespace": key.namespace, "name": key.name});
-    if existing.is_none() {
+    let reference = json!({"namespace": key.namespace, "name": key.name});
+    if existing_content.is_none() {
         let content = json!({
             "metadata": {"name": content_name, "labels": {MANAGED_BY: pod.node}},
             "spec": {
@@ -379,15 +457,17 @@ fn recover_snapshot(
                 "driver": cluster.driver,
                 "source": {"snapshotHandle": image.id},
                 "sourceVolumeMode": volume_mode(image),
-                "volumeSnapshotRef": user,
+                "volumeSnapshotRef": reference,
             },
         });
         change.create(ApiObject::new(ObjectKind::SnapshotContent, content));
     }
     if snapshot.is_none() {
         let spec = json!({"source": {"volumeSnapshotContentName": content_name}});
-        change
-            .create(ApiObject::new(ObjectKind::Snapshot, json!({"metadata": user, "spec": spec})));
+        change.create(ApiObject::new(
+            ObjectKind::Snapshot,
+            json!({"metadata": reference, "spec": spec}),
+        ));
     }
     Ok(change)
 }
@@ -396,9 +476,14 @@ fn mount_options(class: &ApiObject) -> Vec<String> {
     serde_json::from_value(class.json["mountOptions"].clone()).unwrap_or_default()
 }
 
-fn has_file_system(class: &ApiObject, image: &ListedImage) -> bool {
-    let wanted = class.json["parameters"]["csi.storage.k8s.io/fstype"].as_str();
-    wanted.zip(image.fs.as_deref()).is_none_or(|(wanted, actual)| wanted == actual)
+/// Returns whether a StorageClass can have an image's filesystem. That is true if the filesystems
+/// are equal, if the class specifies none, or if the image is a raw block volume.
+fn allows_filesystem_of(class: &ApiObject, image: &ListedImage) -> bool {
+    let requested = class.json["parameters"]["csi.storage.k8s.io/fstype"].as_str();
+    match (requested, image.fs.as_deref()) {
+        (Some(requested), Some(actual)) => requested == actual,
+        _ => true,
+    }
 }
 
 fn volume_mode(image: &ListedImage) -> &'static str {
@@ -411,11 +496,12 @@ fn quantity(bytes: u64) -> String {
     format!("{}{}", bytes >> (10 * power), ["", "Ki", "Mi", "Gi", "Ti"][power as usize])
 }
 
-fn split_user(text: &str) -> Option<(&str, &str)> {
-    let is_allowed = |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-' | '.');
+/// Splits `namespace/name` into its two parts, or returns `None` if either part is invalid.
+fn split_namespaced_name(text: &str) -> Option<(&str, &str)> {
+    let is_allowed = |character| matches!(character, 'a'..='z' | '0'..='9' | '-' | '.');
     let (namespace, name) = text.split_once('/')?;
-    (is_label(namespace) && !name.is_empty() && name.chars().all(is_allowed))
-        .then_some((namespace, name))
+    let is_valid = is_label(namespace) && !name.is_empty() && name.chars().all(is_allowed);
+    is_valid.then_some((namespace, name))
 }
 
 #[cfg(test)]
@@ -427,18 +513,24 @@ mod tests {
         DRIVER, StateEdit, check_interruptions, cluster_with_nodes, plan_lines,
     };
 
-    const CREATE: &str = "create a PV for PVC default/data with node-1/pvc-1 (16Mi, ext4, ";
-    const NOTHING: &str = "nothing to change";
+    const CREATE_LINE: &str = "create a PV for PVC default/data with node-1/pvc-1 (16Mi, ext4, ";
+    const NOTHING_LINE: &str = "nothing to change";
 
-    /// A new cluster with the StorageClass `loop`, and the image of the PVC `data`.
-    fn example() -> ClusterState {
+    /// Returns a cluster that has the StorageClass `loop` and the image of the PVC `data`, but no
+    /// PV or PVC.
+    fn rebuilt_cluster() -> ClusterState {
         let mut cluster = cluster_with_nodes(&["node-1", "node-2"]);
-        add_class(&mut cluster, "loop", "Delete", json!({"csi.storage.k8s.io/fstype": "ext4"}));
+        add_storage_class(
+            &mut cluster,
+            "loop",
+            "Delete",
+            json!({"csi.storage.k8s.io/fstype": "ext4"}),
+        );
         cluster.add_image("node-1/pvc-1", "default/data");
         cluster
     }
 
-    fn add_class(cluster: &mut ClusterState, name: &str, policy: &str, parameters: Value) {
+    fn add_storage_class(cluster: &mut ClusterState, name: &str, policy: &str, parameters: Value) {
         let class = json!({
             "metadata": {"name": name},
             "provisioner": DRIVER,
@@ -449,8 +541,13 @@ mod tests {
         cluster.add(ObjectKind::StorageClass, class);
     }
 
-    fn add_pending<'a>(cluster: &'a mut ClusterState, class: &str) -> &'a mut Value {
-        let spec = json!({"storageClassName": class, "volumeMode": "Filesystem", "accessModes": ["ReadWriteOncePod"]});
+    /// Adds the unbound PVC `default/data` with the given StorageClass, and returns its JSON.
+    fn add_pending_pvc<'a>(cluster: &'a mut ClusterState, class: &str) -> &'a mut Value {
+        let spec = json!({
+            "storageClassName": class,
+            "volumeMode": "Filesystem",
+            "accessModes": ["ReadWriteOncePod"],
+        });
         cluster.add(
             ObjectKind::Pvc,
             json!({"metadata": {"namespace": "default", "name": "data"}, "spec": spec}),
@@ -458,15 +555,16 @@ mod tests {
         cluster.edit(ObjectKind::Pvc, "data")
     }
 
-    fn image(cluster: &mut ClusterState) -> &mut ListedImage {
+    fn first_image(cluster: &mut ClusterState) -> &mut ListedImage {
         &mut cluster.drivers[0].listing.images[0]
     }
 
-    fn recover(cluster: &ClusterState) -> anyhow::Result<Plan> {
+    fn plan_without_flags(cluster: &ClusterState) -> anyhow::Result<Plan> {
         plan(cluster, &[], &[])
     }
 
-    fn check(lines: &[String], expected: &[&str]) {
+    /// Asserts that a plan has as many lines as `expected`, and that each line contains its text.
+    fn assert_lines_contain(lines: &[String], expected: &[&str]) {
         let matches = lines.iter().zip(expected).all(|(line, part)| line.contains(part));
         assert!(matches && lines.len() == expected.len(), "{lines:#?}\nexpected {expected:#?}");
     }
@@ -474,99 +572,108 @@ mod tests {
     #[test]
     fn an_image_is_recovered_for_its_recorded_pvc_or_skipped_with_a_reason() {
         let cases: [(StateEdit, &[&str]); 22] = [
-            (|_| {}, &[CREATE]),
+            (|_| {}, &[CREATE_LINE]),
             (
-                |cluster| image(cluster).claim = Some("shop/db".into()),
+                |cluster| first_image(cluster).created_for = Some("shop/db".into()),
                 &["create Namespace shop", "PVC shop/db"],
             ),
             (
-                |cluster| image(cluster).claim = None,
-                &[NOTHING, "does not record its PersistentVolumeClaim"],
+                |cluster| first_image(cluster).created_for = None,
+                &[NOTHING_LINE, "does not record its PersistentVolumeClaim"],
             ),
-            (|cluster| image(cluster).damaged = true, &[NOTHING, "is missing or damaged"]),
+            (
+                |cluster| first_image(cluster).damaged = true,
+                &[NOTHING_LINE, "is missing or damaged"],
+            ),
             (
                 |cluster| _ = cluster.add_image("node-2/pvc-1", "default/data"),
-                &[NOTHING, "outdated copy"],
+                &[NOTHING_LINE, "outdated copy"],
             ),
             (
                 |cluster| cluster.add_image("node-2/pvc-0", "default/data").created = Some(1),
-                &[CREATE, "skip node-2/pvc-0: PVC default/data belongs to node-1/pvc-1"],
+                &[CREATE_LINE, "skip node-2/pvc-0: PVC default/data belongs to node-1/pvc-1"],
             ),
             (
                 |cluster| _ = cluster.add_image("node-2/pvc-0", "default/data"),
-                &[NOTHING, "several", "several"],
+                &[NOTHING_LINE, "several", "several"],
             ),
             (
                 |cluster| {
                     cluster.add_image("node-2/pvc-1", "default/data");
                     cluster.add_image("node-2/pvc-0", "default/data").created = Some(1);
                 },
-                &[NOTHING, "outdated copy", "belongs to node-1/pvc-1"],
+                &[NOTHING_LINE, "outdated copy", "belongs to node-1/pvc-1"],
             ),
             (
                 |cluster| {
-                    add_pending(cluster, "loop")["spec"]["volumeName"] = "pvc-1".into();
-                    image(cluster).claim = Some("prod/db".into());
+                    add_pending_pvc(cluster, "loop")["spec"]["volumeName"] = "pvc-1".into();
+                    first_image(cluster).created_for = Some("prod/db".into());
                 },
-                &[NOTHING, "PVC default/data requests this image, but is not its recorded PVC"],
+                &[
+                    NOTHING_LINE,
+                    "PVC default/data requests this image, but is not its recorded PVC",
+                ],
             ),
             (
                 |cluster| cluster.drivers[1].listing.unreadable_pools.push("fast".into()),
                 &["cannot be read", "node-2: pool fast", "unmount it first"],
             ),
-            (|cluster| cluster.drivers[0].pod.driver = "second.example".into(), &[NOTHING]),
-            (|cluster| cluster.add_bound_pvc("node-1/pvc-1", "data"), &[NOTHING]),
+            (|cluster| cluster.drivers[0].pod.driver = "second.example".into(), &[NOTHING_LINE]),
+            (|cluster| cluster.add_bound_pvc("node-1/pvc-1", "data"), &[NOTHING_LINE]),
             (
                 |cluster| cluster.add_bound_pvc("old/pvc-1", "data"),
-                &[NOTHING, "move-volumes --from old"],
+                &[NOTHING_LINE, "move-volumes --from old"],
             ),
             (
                 |cluster| cluster.add_bound_pvc("node-2/pvc-2", "data"),
-                &[NOTHING, "already has the PV pvc-2"],
+                &[NOTHING_LINE, "already has the PV pvc-2"],
             ),
             (
                 |cluster| {
                     cluster.add_bound_pvc("node-1/pvc-1", "data");
                     cluster.objects.remove(&ObjectKind::Pvc.key("default", "data"));
                 },
-                &[NOTHING, "note: PV pvc-1 exists and is not bound"],
+                &[NOTHING_LINE, "note: PV pvc-1 exists and is not bound"],
             ),
-            (|cluster| _ = add_pending(cluster, "loop"), &["bind the existing PVC default/data"]),
+            (
+                |cluster| _ = add_pending_pvc(cluster, "loop"),
+                &["bind the existing PVC default/data"],
+            ),
             (
                 |cluster| {
                     cluster.add_bound_pvc("node-2/pvc-2", "data");
                     cluster.edit(ObjectKind::Pvc, "data")["spec"]["volumeName"].take();
                 },
-                &[NOTHING, "already has the PV pvc-2"],
+                &[NOTHING_LINE, "already has the PV pvc-2"],
             ),
             (
-                |cluster| add_pending(cluster, "loop")["metadata"]["uid"] = "1".into(),
-                &[NOTHING, "being provisioned"],
+                |cluster| add_pending_pvc(cluster, "loop")["metadata"]["uid"] = "1".into(),
+                &[NOTHING_LINE, "being provisioned"],
             ),
             (
-                |cluster| add_pending(cluster, "loop")["spec"]["volumeMode"] = "Block".into(),
-                &[NOTHING, "expected volumeMode Filesystem, got Block"],
+                |cluster| add_pending_pvc(cluster, "loop")["spec"]["volumeMode"] = "Block".into(),
+                &[NOTHING_LINE, "expected volumeMode Filesystem, got Block"],
             ),
             (
                 |cluster| cluster.add_missing_disk("node-2", "fast-1", None),
-                &[CREATE, "skip pool fast of node-2"],
+                &[CREATE_LINE, "skip pool fast of node-2"],
             ),
             (
                 |cluster| {
                     cluster.has_snapshot_api = false;
                     cluster.add_image("node-1/snapshot-1", "default/monday");
                 },
-                &[CREATE, "lacks the CRDs"],
+                &[CREATE_LINE, "lacks the CRDs"],
             ),
             (
                 |cluster| _ = cluster.unreachable.insert("node-3".into(), "timeout".into()),
                 &["cannot list", "node-3: timeout", "wait for"],
             ),
         ];
-        for (change, expected) in cases {
-            let mut cluster = example();
-            change(&mut cluster);
-            check(&plan_lines(recover(&cluster)), expected);
+        for (edit, expected) in cases {
+            let mut cluster = rebuilt_cluster();
+            edit(&mut cluster);
+            assert_lines_contain(&plan_lines(plan_without_flags(&cluster)), expected);
         }
     }
 
@@ -575,52 +682,58 @@ mod tests {
         let cases: [(StateEdit, &str); 9] = [
             (|_| {}, r#""loop", reclaim policy Retain"#),
             (
-                |cluster| add_class(cluster, "safe", "Retain", json!({})),
+                |cluster| add_storage_class(cluster, "safe", "Retain", json!({})),
                 r#""loop", reclaim policy Retain"#,
             ),
             (
-                |cluster| add_class(cluster, "a", "Retain", json!({"thin": "true"})),
+                |cluster| add_storage_class(cluster, "a", "Retain", json!({"thin": "true"})),
                 r#""loop", reclaim policy Retain"#,
             ),
             (
                 |cluster| cluster.add_image("node-2/pvc-0", "default/data").created = Some(1),
                 r#""loop", reclaim policy Retain"#,
             ),
-            (|cluster| image(cluster).pool = "renamed".into(), r#""loop", reclaim policy Retain"#),
+            (
+                |cluster| first_image(cluster).pool = "renamed".into(),
+                r#""loop", reclaim policy Retain"#,
+            ),
             (
                 |cluster| {
-                    add_class(cluster, "ssd", "Delete", json!({"pool": "fast"}));
-                    image(cluster).pool = "fast".into();
+                    add_storage_class(cluster, "ssd", "Delete", json!({"pool": "fast"}));
+                    first_image(cluster).pool = "fast".into();
                 },
                 r#""ssd", reclaim policy Retain"#,
             ),
-            (|cluster| _ = add_pending(cluster, "absent"), r#""absent", reclaim policy Retain"#),
+            (
+                |cluster| _ = add_pending_pvc(cluster, "absent"),
+                r#""absent", reclaim policy Retain"#,
+            ),
             (
                 |cluster| cluster.objects.retain(|key, _| key.kind != ObjectKind::StorageClass),
                 "has no StorageClass",
             ),
             (
                 |cluster| {
-                    add_pending(cluster, "loop");
+                    add_pending_pvc(cluster, "loop");
                     cluster.edit(ObjectKind::StorageClass, "loop")["provisioner"] =
                         "disk.acme.io".into();
                 },
                 "of another driver",
             ),
         ];
-        for (change, expected) in cases {
-            let mut cluster = example();
-            change(&mut cluster);
-            let lines = plan_lines(recover(&cluster));
+        for (edit, expected) in cases {
+            let mut cluster = rebuilt_cluster();
+            edit(&mut cluster);
+            let lines = plan_lines(plan_without_flags(&cluster));
             assert!(lines.iter().any(|line| line.contains(expected)), "{lines:?}");
         }
     }
 
     #[test]
     fn the_assign_flag_chooses_the_pvc_and_the_except_flag_skips_an_image() {
-        let mut cluster = example();
+        let mut cluster = rebuilt_cluster();
         cluster.add_image("node-2/pvc-0", "default/data").created = Some(1);
-        let choose = |assign: &[&str], except: &[&str]| {
+        let plan_with_flags = |assign: &[&str], except: &[&str]| {
             let assign = Vec::from_iter(assign.iter().map(|text| text.parse().unwrap()));
             plan_lines(plan(
                 &cluster,
@@ -628,14 +741,23 @@ mod tests {
                 &Vec::from_iter(except.iter().map(ToString::to_string)),
             ))
         };
-        check(&choose(&["pvc-0=default/old"], &[]), &[CREATE, "PVC default/old with node-2/pvc-0"]);
-        check(
-            &choose(&["node-2/pvc-0=default/data"], &[]),
+        assert_lines_contain(
+            &plan_with_flags(&["pvc-0=default/old"], &[]),
+            &[CREATE_LINE, "PVC default/old with node-2/pvc-0"],
+        );
+        assert_lines_contain(
+            &plan_with_flags(&["node-2/pvc-0=default/data"], &[]),
             &["with node-2/pvc-0", "skip node-1/pvc-1"],
         );
-        check(&choose(&[], &["pvc-0"]), &[CREATE]);
-        check(&choose(&["pvc-0=a/b", "pvc-1=a/b"], &[]), &[NOTHING, "several", "several"]);
-        check(&choose(&[], &["pvc-9"]), &["no node has an image named pvc-9"]);
+        assert_lines_contain(&plan_with_flags(&[], &["pvc-0"]), &[CREATE_LINE]);
+        assert_lines_contain(
+            &plan_with_flags(&["pvc-0=a/b", "pvc-1=a/b"], &[]),
+            &[NOTHING_LINE, "several", "several"],
+        );
+        assert_lines_contain(
+            &plan_with_flags(&[], &["pvc-9"]),
+            &["no node has an image named pvc-9"],
+        );
         for text in ["pvc-0", "pvc-0=data", "pvc-0=/data", "pvc-0=a/", "pvc-0=a/b/c", "pvc-0=A/b"] {
             assert!(text.parse::<Assignment>().is_err(), "{text}");
         }
@@ -643,21 +765,26 @@ mod tests {
 
     #[test]
     fn recovery_creates_no_pvc_but_reserves_the_pv_for_the_recorded_pvc() {
-        let mut cluster = example();
-        image(&mut cluster).single_pod = true;
+        let mut cluster = rebuilt_cluster();
+        first_image(&mut cluster).single_pod = true;
         cluster.add_image("node-2/pvc-0", "default/data").created = Some(1);
-        recover(&cluster).unwrap().changes[0].steps.iter().for_each(|step| cluster.apply(step));
+        for step in &plan_without_flags(&cluster).unwrap().changes[0].steps {
+            cluster.apply(step);
+        }
         assert_eq!(cluster.all(ObjectKind::Pvc).count(), 0);
         assert_eq!(
             cluster.edit(ObjectKind::Pv, "pvc-1")["spec"]["accessModes"],
             json!(["ReadWriteOncePod"])
         );
-        check(
-            &plan_lines(recover(&cluster)),
-            &[NOTHING, "is not bound", "already has the PV pvc-1"],
+        assert_lines_contain(
+            &plan_lines(plan_without_flags(&cluster)),
+            &[NOTHING_LINE, "is not bound", "already has the PV pvc-1"],
         );
-        add_pending(&mut cluster, "loop");
-        check(&plan_lines(recover(&cluster)), &[NOTHING, "recreate the PVC", "already has the PV"]);
+        add_pending_pvc(&mut cluster, "loop");
+        assert_lines_contain(
+            &plan_lines(plan_without_flags(&cluster)),
+            &[NOTHING_LINE, "recreate the PVC", "already has the PV"],
+        );
     }
 
     #[test]
@@ -666,13 +793,13 @@ mod tests {
             [(Some(vec![]), "plain"), (Some(vec!["noatime"]), "loop"), (None, "loop")]
         {
             let mut cluster = cluster_with_nodes(&["node-1"]);
-            add_class(&mut cluster, "loop", "Delete", json!({}));
-            add_class(&mut cluster, "plain", "Delete", json!({}));
+            add_storage_class(&mut cluster, "loop", "Delete", json!({}));
+            add_storage_class(&mut cluster, "plain", "Delete", json!({}));
             cluster.edit(ObjectKind::StorageClass, "plain")["mountOptions"] = Value::Null;
             cluster.add_image("node-1/pvc-1", "default/data").mount_options =
                 serde_json::from_value(json!(recorded)).unwrap();
-            let end = check_interruptions(&cluster, recover);
-            let spec = &end.get(&ObjectKind::Pv.key("", "pvc-1")).unwrap().json["spec"];
+            let result = check_interruptions(&cluster, plan_without_flags);
+            let spec = &result.get(&ObjectKind::Pv.key("", "pvc-1")).unwrap().json["spec"];
             assert_eq!(
                 [&spec["mountOptions"], &spec["storageClassName"]],
                 [&json!(recorded), &json!(class)]
@@ -682,19 +809,19 @@ mod tests {
 
     #[test]
     fn rerunning_an_interrupted_recovery_creates_the_remaining_objects() {
-        let mut cluster = example();
-        add_class(&mut cluster, "safe", "Retain", json!({}));
-        add_pending(&mut cluster, "loop");
+        let mut cluster = rebuilt_cluster();
+        add_storage_class(&mut cluster, "safe", "Retain", json!({}));
+        add_pending_pvc(&mut cluster, "loop");
         cluster.add_image("node-2/pvc-2", "shop/raw").fs = None;
         cluster.add_image("node-2/snapshot-1", "shop/monday");
-        let end = check_interruptions(&cluster, recover);
-        let pv = |name| &end.get(&ObjectKind::Pv.key("", name)).unwrap().json["spec"];
-        assert_eq!(pv("pvc-1")["accessModes"], json!(["ReadWriteOncePod"]));
-        assert_eq!(pv("pvc-1")["persistentVolumeReclaimPolicy"], "Retain");
-        assert_eq!(pv("pvc-2")["persistentVolumeReclaimPolicy"], "Retain");
-        assert_eq!(pv("pvc-2")["volumeMode"], "Block");
-        let objects = end.all(ObjectKind::Pv).chain(end.all(ObjectKind::SnapshotContent));
-        let users = Vec::from_iter(objects.map(|object| object.user().0.to_string()));
-        assert_eq!(users, ["PVC default/data", "PVC shop/raw", "VolumeSnapshot shop/monday"]);
+        let result = check_interruptions(&cluster, plan_without_flags);
+        let pv_spec = |name| &result.get(&ObjectKind::Pv.key("", name)).unwrap().json["spec"];
+        assert_eq!(pv_spec("pvc-1")["accessModes"], json!(["ReadWriteOncePod"]));
+        assert_eq!(pv_spec("pvc-1")["persistentVolumeReclaimPolicy"], "Retain");
+        assert_eq!(pv_spec("pvc-2")["persistentVolumeReclaimPolicy"], "Retain");
+        assert_eq!(pv_spec("pvc-2")["volumeMode"], "Block");
+        let objects = result.all(ObjectKind::Pv).chain(result.all(ObjectKind::SnapshotContent));
+        let bound_keys = Vec::from_iter(objects.map(|object| object.binding().key.to_string()));
+        assert_eq!(bound_keys, ["PVC default/data", "PVC shop/raw", "VolumeSnapshot shop/monday"]);
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn cluster_with_nodes(nodes: &[&str]) -> ClusterState {
             namespace: "kube-system".into(),
             name: format!("loop-{node}"),
             container: "driver".into(),
-            pools: Vec::new(),
+            pool_flags: Vec::new(),
         };
         cluster.drivers.push(NodeDriver { pod, listing: Listing::default() });
     }
@@ -43,39 +43,47 @@ pub(super) fn plan_lines(plan: anyhow::Result<Plan>) -> Vec<String> {
 /// the same objects as an uninterrupted run. Returns the cluster after an uninterrupted run.
 pub(super) fn check_interruptions(
     cluster: &ClusterState,
-    plan: fn(&ClusterState) -> anyhow::Result<Plan>,
+    make_plan: fn(&ClusterState) -> anyhow::Result<Plan>,
 ) -> ClusterState {
-    let steps = |cluster: &ClusterState| {
-        let plan = plan(cluster).unwrap();
+    let planned_steps = |cluster: &ClusterState| {
+        let plan = make_plan(cluster).unwrap();
         assert_eq!(plan.skipped, [""; 0]);
         Vec::from_iter(plan.changes.into_iter().flat_map(|change| change.steps))
     };
-    let interrupt_after = |count| {
+    let interrupt_and_rerun = |count| {
         let mut cluster = cluster.clone();
-        steps(&cluster).iter().take(count).for_each(|step| cluster.apply(step));
-        steps(&cluster).iter().for_each(|step| cluster.apply(step));
-        assert!(steps(&cluster).is_empty(), "a third run has steps after {count}");
+        for step in planned_steps(&cluster).iter().take(count) {
+            cluster.apply(step);
+        }
+        for step in &planned_steps(&cluster) {
+            cluster.apply(step);
+        }
+        assert!(planned_steps(&cluster).is_empty(), "a third run has steps after {count}");
         for object in cluster.objects.values_mut() {
             object.json["metadata"]["resourceVersion"].take();
-            // Kubernetes adds the UID when it binds the PV.
-            if object.kind == ObjectKind::Pv && object.user().1.is_empty() {
-                object.json["spec"]["claimRef"]["uid"] = uid(&object.user().0).into();
+            // Kubernetes adds the UID of the PVC when it binds the PV.
+            if object.kind == ObjectKind::Pv && object.binding().uid.is_empty() {
+                object.json["spec"]["claimRef"]["uid"] = fake_uid(&object.binding().key).into();
             }
         }
         cluster
     };
-    let end = interrupt_after(0);
-    for count in 1..=steps(cluster).len() {
-        assert_eq!(interrupt_after(count).objects, end.objects, "after {count} steps");
+    let uninterrupted = interrupt_and_rerun(0);
+    for count in 1..=planned_steps(cluster).len() {
+        assert_eq!(
+            interrupt_and_rerun(count).objects,
+            uninterrupted.objects,
+            "after {count} steps"
+        );
     }
-    end
+    uninterrupted
 }
 
 impl ClusterState {
     /// Adds an API object, and gives it a UID and a resourceVersion as the API server does.
     pub(super) fn add(&mut self, kind: ObjectKind, json: Value) {
         let mut object = ApiObject::new(kind, json);
-        object.json["metadata"]["uid"] = uid(&object.key()).into();
+        object.json["metadata"]["uid"] = fake_uid(&object.key()).into();
         object.json["metadata"]["resourceVersion"] = "1".into();
         assert_eq!(self.objects.insert(object.key(), object), None);
     }
@@ -88,13 +96,13 @@ impl ClusterState {
 
     /// Adds a PV with the volume ID `id`, and a PVC that is bound to the PV, but no image.
     pub(super) fn add_bound_pvc(&mut self, id: &str, pvc: &str) {
-        let user = reference(ObjectKind::Pvc, pvc);
+        let pvc_reference = object_reference(ObjectKind::Pvc, pvc);
         let spec = json!({"volumeName": image_name(id), "volumeMode": "Filesystem"});
-        self.add(ObjectKind::Pvc, json!({"metadata": user, "spec": spec}));
+        self.add(ObjectKind::Pvc, json!({"metadata": pvc_reference, "spec": spec}));
         let metadata =
             json!({"name": image_name(id), "finalizers": ["kubernetes.io/pv-protection"]});
         let spec = json!({
-            "claimRef": user,
+            "claimRef": pvc_reference,
             "csi": {"driver": DRIVER, "volumeHandle": id},
             "persistentVolumeReclaimPolicy": "Delete",
         });
@@ -103,12 +111,12 @@ impl ClusterState {
 
     /// Adds a VolumeSnapshotContent and its VolumeSnapshot, but no image.
     pub(super) fn add_snapshot(&mut self, id: &str, name: &str) {
-        let user = reference(ObjectKind::Snapshot, name);
-        self.add(ObjectKind::Snapshot, json!({"metadata": user}));
-        let name = image_name(id).replace("snapshot", "snapcontent");
+        let reference = object_reference(ObjectKind::Snapshot, name);
+        self.add(ObjectKind::Snapshot, json!({"metadata": reference}));
+        let content_name = image_name(id).replace("snapshot", "snapcontent");
         let content = json!({
-            "metadata": {"name": name, "finalizers": ["example.org/protection"]},
-            "spec": {"driver": DRIVER, "deletionPolicy": "Delete", "volumeSnapshotRef": user},
+            "metadata": {"name": content_name, "finalizers": ["example.org/protection"]},
+            "spec": {"driver": DRIVER, "deletionPolicy": "Delete", "volumeSnapshotRef": reference},
             "status": {"snapshotHandle": id},
         });
         self.add(ObjectKind::SnapshotContent, content);
@@ -118,14 +126,13 @@ impl ClusterState {
     pub(super) fn add_pod(&mut self, name: &str, node: &str, pvc: &str) {
         let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": pvc}});
         let spec = json!({"nodeName": node, "volumes": [volume]});
-        self.add(
-            ObjectKind::Pod,
-            json!({"metadata": reference(ObjectKind::Pod, name), "spec": spec}),
-        );
+        let metadata = object_reference(ObjectKind::Pod, name);
+        self.add(ObjectKind::Pod, json!({"metadata": metadata, "spec": spec}));
     }
 
-    /// Adds an image to the node that its ID names.
-    pub(super) fn add_image(&mut self, id: &str, user: &str) -> &mut ListedImage {
+    /// Adds an image to the node that the image's ID names. `created_for` is the `namespace/name`
+    /// of the image's PVC or VolumeSnapshot, or is empty.
+    pub(super) fn add_image(&mut self, id: &str, created_for: &str) -> &mut ListedImage {
         let images = &mut self.listing(id.split('/').next().unwrap()).images;
         images.push(ListedImage {
             id: id.into(),
@@ -138,7 +145,7 @@ impl ClusterState {
             single_pod: false,
             mount_options: Some(Vec::new()),
             created: Some(100),
-            claim: Some(user.to_owned()).filter(|user| !user.is_empty()),
+            created_for: (!created_for.is_empty()).then(|| created_for.to_owned()),
         });
         images.last_mut().unwrap()
     }
@@ -159,34 +166,49 @@ impl ClusterState {
     /// Applies one step of a plan as the API server would. Panics if the step would make Kubernetes
     /// delete an image, or if a precondition of the step fails.
     pub(super) fn apply(&mut self, step: &Step) {
-        let (key, patch) = match step {
-            Step::Create(object) => return self.add(object.kind, object.json.clone()),
+        match step {
+            Step::Create(object) => self.add(object.kind, object.json.clone()),
             Step::ForgetDisk { pod, disk } => {
-                return self.listing(&pod.node).missing_disks.retain(|it| it.id != *disk);
+                self.listing(&pod.node).missing_disks.retain(|missing| missing.id != *disk);
             }
-            Step::Patch { key, patch } | Step::PatchStatus { key, patch } => (key, patch.clone()),
+            Step::Patch { key, patch } | Step::PatchStatus { key, patch } => {
+                self.apply_patch(step, key, patch);
+            }
             Step::Delete { key, preconditions } => {
-                let mut objects =
-                    self.all(ObjectKind::Pv).chain(self.all(ObjectKind::SnapshotContent));
-                if let Some(object) = objects.find(|it| it.key() == *key || it.user().0 == *key) {
+                let pv_or_content = self
+                    .all(ObjectKind::Pv)
+                    .chain(self.all(ObjectKind::SnapshotContent))
+                    .find(|object| object.key() == *key || object.binding().key == *key);
+                if let Some(object) = pv_or_content {
                     assert!(!object.json["spec"].to_string().contains("Delete"), "{step:?}");
                 }
                 let mut patch = json!({"metadata": preconditions});
                 patch["metadata"]["deletionTimestamp"] = "now".into();
-                (key, patch)
+                self.apply_patch(step, key, &patch);
             }
-        };
-        let Some(object) = self.objects.get_mut(key) else { return assert!(step.is_removal()) };
-        for field in ["/metadata/uid", "/metadata/resourceVersion"] {
-            assert!(patch.pointer(field).is_none_or(|it| it == object.text(field)), "{step:?}");
         }
-        merge(&mut object.json, &patch);
-        let version = format!("{}1", object.text("/metadata/resourceVersion"));
+    }
+
+    /// Checks the preconditions of a patch, and merges the patch into an object. Then removes each
+    /// terminating object that no finalizer or pod protects.
+    fn apply_patch(&mut self, step: &Step, key: &ObjectKey, patch: &Value) {
+        let Some(object) = self.objects.get_mut(key) else {
+            assert!(step.is_removal());
+            return;
+        };
+        for field in ["/metadata/uid", "/metadata/resourceVersion"] {
+            let precondition = patch.pointer(field);
+            assert!(precondition.is_none_or(|value| value == object.string_at(field)), "{step:?}");
+        }
+        merge_json(&mut object.json, patch);
+        let version = format!("{}1", object.string_at("/metadata/resourceVersion"));
         object.json["metadata"]["resourceVersion"] = version.into();
         let is_gone = |object: &&ApiObject| {
             let is_in_use =
                 object.kind == ObjectKind::Pvc && self.pods_using(object).next().is_some();
-            object.is_terminating() && object.items("/metadata/finalizers").is_empty() && !is_in_use
+            object.is_terminating()
+                && object.array_at("/metadata/finalizers").is_empty()
+                && !is_in_use
         };
         for key in Vec::from_iter(self.objects.values().filter(is_gone).map(ApiObject::key)) {
             self.objects.remove(&key);
@@ -199,17 +221,23 @@ impl ClusterState {
     }
 }
 
-fn uid(key: &ObjectKey) -> String {
+fn fake_uid(key: &ObjectKey) -> String {
     format!("uid of {key}")
 }
 
-fn reference(kind: ObjectKind, name: &str) -> Value {
-    json!({"namespace": "default", "name": name, "uid": uid(&kind.key("default", name))})
+/// Returns the namespace, name and UID of an object in the namespace `default`, as JSON.
+fn object_reference(kind: ObjectKind, name: &str) -> Value {
+    json!({"namespace": "default", "name": name, "uid": fake_uid(&kind.key("default", name))})
 }
 
-fn merge(target: &mut Value, patch: &Value) {
+/// Merges a JSON patch into a value. Unlike a real merge patch, `null` does not remove a field.
+fn merge_json(target: &mut Value, patch: &Value) {
     match patch {
-        Value::Object(fields) => fields.iter().for_each(|(key, it)| merge(&mut target[key], it)),
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                merge_json(&mut target[key], value);
+            }
+        }
         value => *target = value.clone(),
     }
 }
