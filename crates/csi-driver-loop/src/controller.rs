@@ -21,6 +21,7 @@ use crate::images::metadata::{ImageMetadata, ImageSource};
 use crate::images::{Image, ImageKind};
 use crate::open_pool::FoundImage;
 use crate::open_pool::creation::NewImage;
+use crate::pool_set::ImageLocation;
 use crate::space::MAX_FILE_SIZE;
 
 /// The parameters of a StorageClass, and the PVC's name, which the provisioner adds to them.
@@ -31,9 +32,9 @@ pub(crate) struct StorageClassParameters {
     #[serde(default)]
     pool: String,
     #[serde(rename = "csi.storage.k8s.io/pvc/namespace")]
-    namespace: Option<String>,
+    pvc_namespace: Option<String>,
     #[serde(rename = "csi.storage.k8s.io/pvc/name")]
-    claim: Option<String>,
+    pvc_name: Option<String>,
 }
 
 type NewLoopVolume = NewVolume<StorageClassParameters>;
@@ -43,7 +44,7 @@ impl Volumes for Driver {
     type Parameters = StorageClassParameters;
 
     async fn volume_id(&self, name: &str, _: &Call) -> Result<Option<String>, Status> {
-        self.pools.id(ImageKind::Volume, name)
+        self.pools.id_for_name(ImageKind::Volume, name)
     }
 
     async fn find_volume(&self, id: &str, _: &Call) -> Result<Option<Volume>, Status> {
@@ -51,16 +52,18 @@ impl Volumes for Driver {
     }
 
     async fn create_volume(&self, new: &NewLoopVolume, call: &Call) -> Result<Volume, Status> {
-        self.create(new, None, call).await
+        self.create_uninterrupted(new, None, call).await
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let Some((store, name)) = self.pools.locate(ImageKind::Volume, id)? else { return Ok(()) };
-        // Kubernetes may delete the volume of a killed pod before it is unmounted.
-        if store.device(name)?.is_some() {
+        let Some(ImageLocation { pool, name }) = self.pools.locate(ImageKind::Volume, id)? else {
+            return Ok(());
+        };
+        // Kubernetes may delete the volume of a killed pod before the volume is unmounted.
+        if pool.loop_device(name)?.is_some() {
             return Err(Status::failed_precondition(format!("{id} is in use")));
         }
-        store.delete(ImageKind::Volume, name)
+        pool.delete(ImageKind::Volume, name)
     }
 
     async fn check_access(
@@ -74,12 +77,12 @@ impl Volumes for Driver {
         }
         let Some(volume) = volume else { return Ok(()) };
         let Image { metadata, path, .. } =
-            self.pools.existing(ImageKind::Volume, &volume.id)?.image;
+            self.pools.get_complete(ImageKind::Volume, &volume.id)?.image;
         let reason = match metadata.fs {
             Some(_) if access.is_block && !metadata.was_raw => {
                 "was created for another access type"
             }
-            None if !access.is_block && FsType::of_image(&path).is_err() => {
+            None if !access.is_block && FsType::detect(&path).is_err() => {
                 "is a raw block volume without ext4 or xfs"
             }
             _ => return Ok(()),
@@ -93,12 +96,11 @@ impl Clones for Driver {
     async fn clone_volume(
         &self,
         new: &NewLoopVolume,
-        from: &Volume,
+        source: &Volume,
         call: &Call,
     ) -> Result<Volume, Status> {
-        let source = ImageSource::Volume(from.id.clone());
-        self.create(new, Some((self.pools.existing(ImageKind::Volume, &from.id)?, source)), call)
-            .await
+        let source = self.pools.get_complete(ImageKind::Volume, &source.id)?;
+        self.create_uninterrupted(new, Some(source), call).await
     }
 }
 
@@ -109,7 +111,7 @@ impl Snapshots for Driver {
     type SnapshotParameters = HashMap<String, String>;
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
-        self.pools.id(ImageKind::Snapshot, name)
+        self.pools.id_for_name(ImageKind::Snapshot, name)
     }
 
     async fn find_snapshot(&self, id: &str, _: &Call) -> Result<Option<Snapshot>, Status> {
@@ -119,42 +121,47 @@ impl Snapshots for Driver {
     async fn create_snapshot(
         &self,
         new: &NewSnapshot<Self::SnapshotParameters>,
-        of: &Volume,
+        volume: &Volume,
         call: &Call,
     ) -> Result<Snapshot, Status> {
         for key in new.parameters.keys().filter(|key| !key.starts_with("csi.storage.k8s.io/")) {
             tracing::warn!(key, "the parameter of the VolumeSnapshotClass has no effect");
         }
         self.pools.wait_for_ledgers();
-        let from = self.pools.existing(ImageKind::Volume, &of.id)?;
-        // It is never written again, so it can be thin.
-        let mut metadata = ImageMetadata::new(
-            from.image.metadata.fs,
-            true,
-            Some(ImageSource::Volume(of.id.clone())),
-        );
+        let source = self.pools.get_complete(ImageKind::Volume, &volume.id)?;
+        // A snapshot is never written again, so it can be thin.
+        let is_thin = true;
+        let source_id = ImageSource::Volume(volume.id.clone());
+        let mut metadata = ImageMetadata::new(source.image.metadata.fs, is_thin, Some(source_id));
         let parameter =
             |key| new.parameters.get(&format!("csi.storage.k8s.io/volumesnapshot/{key}"));
-        metadata.claim = full_name(parameter("namespace"), parameter("name"));
-        let (name, size) = (&*new.name, from.image.size);
-        let image = NewImage { kind: ImageKind::Snapshot, name, size, metadata, from: Some(&from) };
-        Ok(call.uninterrupted(async { from.store.create(image, |_| Ok(())) }).await?.into())
+        metadata.created_for = namespaced_name(parameter("namespace"), parameter("name"));
+        let new_image = NewImage {
+            kind: ImageKind::Snapshot,
+            name: &new.name,
+            size: source.image.size,
+            metadata,
+            source: Some(&source),
+        };
+        let image = call.uninterrupted(async { source.pool.create(new_image, |_| Ok(())) }).await?;
+        Ok(image.into())
     }
 
     async fn delete_snapshot(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let found = self.pools.locate(ImageKind::Snapshot, id)?;
-        found.map_or(Ok(()), |(store, name)| store.delete(ImageKind::Snapshot, name))
+        let Some(ImageLocation { pool, name }) = self.pools.locate(ImageKind::Snapshot, id)? else {
+            return Ok(());
+        };
+        pool.delete(ImageKind::Snapshot, name)
     }
 
     async fn restore_snapshot(
         &self,
         new: &NewLoopVolume,
-        from: &Snapshot,
+        snapshot: &Snapshot,
         call: &Call,
     ) -> Result<Volume, Status> {
-        let source = ImageSource::Snapshot(from.id.clone());
-        self.create(new, Some((self.pools.existing(ImageKind::Snapshot, &from.id)?, source)), call)
-            .await
+        let source = self.pools.get_complete(ImageKind::Snapshot, &snapshot.id)?;
+        self.create_uninterrupted(new, Some(source), call).await
     }
 }
 
@@ -162,28 +169,29 @@ impl Snapshots for Driver {
 impl Capacity for Driver {
     async fn capacity(
         &self,
-        class: Option<&StorageClassParameters>,
+        parameters: Option<&StorageClassParameters>,
         _: Option<&Topology>,
         _: &Call,
     ) -> Result<Space, Status> {
-        let stores = match class {
-            Some(class) => {
-                vec![self.pools.pool_for_new_volume(class.pool()).map_err(Status::not_found)?]
+        let pools = match parameters {
+            Some(parameters) => {
+                let pool = self.pools.pool_for_new_volume(parameters.pool_name());
+                vec![pool.map_err(Status::not_found)?]
             }
-            None => self.pools.all().filter_map(|pool| pool.writable().ok()).collect(),
+            None => self.pools.all().filter_map(|pool| pool.writable_pool().ok()).collect(),
         };
-        let (mut free, mut largest) = (0, 0);
-        for store in stores {
-            let available = store.space.free_space()?.capacity();
-            free = free.max(available);
-            largest = largest.max(available.min(store.space.largest_file()));
+        let mut free = 0;
+        let mut largest_volume = 0;
+        for pool in pools {
+            let capacity = pool.space.free_space()?.capacity();
+            free = free.max(capacity);
+            largest_volume = largest_volume.max(capacity.min(pool.space.max_file_size()));
         }
-        let is_thin = class.is_some_and(|class| class.thin);
-        Ok(Space::new(free).largest_volume(if is_thin && free > 0 {
-            MAX_FILE_SIZE
-        } else {
-            largest
-        }))
+        let is_thin = parameters.is_some_and(|parameters| parameters.thin);
+        if is_thin && free > 0 {
+            largest_volume = MAX_FILE_SIZE;
+        }
+        Ok(Space::new(free).largest_volume(largest_volume))
     }
 }
 
@@ -202,80 +210,95 @@ impl SnapshotList for Driver {
 }
 
 impl Driver {
-    /// Copying or preallocating a large image can take longer than a call that counts as stuck.
-    async fn create(
+    /// Creates a volume, and keeps csi-volumes from cancelling the work or reporting it as stuck.
+    /// Copying or preallocating a large image can take a long time.
+    async fn create_uninterrupted(
         &self,
         new: &NewLoopVolume,
-        from: Option<(FoundImage, ImageSource)>,
+        source: Option<FoundImage>,
         call: &Call,
     ) -> Result<Volume, Status> {
-        call.uninterrupted(async { self.create_image(new, from) }).await
+        call.uninterrupted(async { self.create_in_pool(new, source) }).await
     }
 
-    fn create_image(
+    /// Creates a volume in the pool of its StorageClass, either empty or as a copy of `source`.
+    fn create_in_pool(
         &self,
         new: &NewLoopVolume,
-        from: Option<(FoundImage, ImageSource)>,
+        source: Option<FoundImage>,
     ) -> Result<Volume, Status> {
-        let (StorageClassParameters { thin, namespace, claim, .. }, (from, source)) =
-            (&new.parameters, from.unzip());
-        let pool = new.parameters.pool();
-        let store = self.pools.pool_for_new_volume(pool).map_err(|reason| {
-            match self.pools.may_have_unlisted_images(pool) {
-                true => Status::unavailable(reason),
-                // With this code, the PVC gets another node.
-                false => Status::resource_exhausted(reason),
+        let StorageClassParameters { thin, pvc_namespace, pvc_name, .. } = &new.parameters;
+        let pool_name = new.parameters.pool_name();
+        let pool = self.pools.pool_for_new_volume(pool_name).map_err(|reason| {
+            if self.pools.may_have_unlisted_images(pool_name) {
+                Status::unavailable(reason)
+            } else {
+                // With this code, the scheduler chooses another node for the PVC.
+                Status::resource_exhausted(reason)
             }
         })?;
-        let wanted = new.fs_type.as_deref().and_then(FsType::named);
-        let fs =
-            wanted.map(|fs| from.as_ref().and_then(|from| from.image.metadata.fs).unwrap_or(fs));
-        let mut metadata = ImageMetadata::new(fs, *thin, source);
-        metadata.claim = full_name(namespace.as_ref(), claim.as_ref());
+        let requested_fs_type = new.fs_type.as_deref().and_then(FsType::from_name);
+        let source_fs_type = source.as_ref().and_then(|source| source.image.metadata.fs);
+        // A filesystem volume keeps the filesystem of its source. A raw block volume has none.
+        let fs_type = requested_fs_type.map(|requested| source_fs_type.unwrap_or(requested));
+        let mut metadata = ImageMetadata::new(fs_type, *thin, source.as_ref().map(source_id));
+        metadata.created_for = namespaced_name(pvc_namespace.as_ref(), pvc_name.as_ref());
         metadata.mount_options = new.access.first().map(|access| access.mount_options.clone());
         metadata.single_pod =
             new.access.iter().any(|access| access.mode == Mode::SingleNodeSingleWriter);
-        let (name, size) = (&*new.name, new.size);
-        let image = NewImage { kind: ImageKind::Volume, name, size, metadata, from: from.as_ref() };
-        let created = store.create(image, |reservation| {
-            let volumes = store.images(ImageKind::Volume);
-            let check =
-                |fs| self.tried_options.check(volumes, reservation, name, fs, *thin, &new.access);
-            fs.map_or(Ok(()), check)
-        });
-        Ok(created?.into())
+        let new_image = NewImage {
+            kind: ImageKind::Volume,
+            name: &new.name,
+            size: new.size,
+            metadata,
+            source: source.as_ref(),
+        };
+        let image = pool.create(new_image, |reservation| {
+            let Some(fs_type) = fs_type else { return Ok(()) };
+            let volumes = pool.images(ImageKind::Volume);
+            let tester = &self.mount_option_tester;
+            tester.check(volumes, reservation, &new.name, fs_type, *thin, &new.access)
+        })?;
+        Ok(image.into())
     }
 }
 
 impl StorageClassParameters {
-    fn pool(&self) -> &str {
+    fn pool_name(&self) -> &str {
         if self.pool.is_empty() { DEFAULT_POOL } else { &self.pool }
     }
 }
 
-/// An image gets its name when it is complete.
 impl From<Image> for Volume {
     fn from(image: Image) -> Self {
-        Self::finished(image.id, image.size).origin(match image.metadata.source {
+        let origin = match image.metadata.source {
             None => Origin::Empty,
             Some(ImageSource::Volume(id)) => Origin::Volume(id),
             Some(ImageSource::Snapshot(id)) => Origin::Snapshot(id),
-        })
+        };
+        // Every volume is finished, because an image file gets its name only when it is complete.
+        Self::finished(image.id, image.size).origin(origin)
     }
 }
 
 impl From<Image> for Snapshot {
     fn from(image: Image) -> Self {
-        let volume = image.metadata.source.as_ref().map_or("", ImageSource::id);
-        Self::finished(
-            &image.id,
-            volume,
-            image.size,
-            image.metadata.created.unwrap_or_else(SystemTime::now),
-        )
+        let volume_id = image.metadata.source.as_ref().map_or("", ImageSource::id);
+        let created = image.metadata.created.unwrap_or_else(SystemTime::now);
+        Self::finished(&image.id, volume_id, image.size, created)
     }
 }
 
-fn full_name(namespace: Option<&String>, name: Option<&String>) -> Option<String> {
+/// Returns the ID of the source of a clone or restore, in the form that metadata files store.
+fn source_id(source: &FoundImage) -> ImageSource {
+    let id = source.image.id.clone();
+    match source.kind {
+        ImageKind::Volume => ImageSource::Volume(id),
+        ImageKind::Snapshot => ImageSource::Snapshot(id),
+    }
+}
+
+/// Returns `namespace/name`, or `None` if either part is unknown.
+fn namespaced_name(namespace: Option<&String>, name: Option<&String>) -> Option<String> {
     Some(format!("{}/{}", namespace?, name?))
 }

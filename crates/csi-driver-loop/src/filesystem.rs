@@ -12,14 +12,16 @@ use tonic::{Code, Status};
 
 use crate::host_mounts::PinnedPath;
 
-/// The protofile with which `mkfs.xfs` creates a root directory that everybody can write to.
-const XFS_ROOT: &str = "unused\n0 0\nd--777 0 0\n$\n";
-/// The commands with which `debugfs` does the same for ext4. PostgreSQL refuses a directory with `lost+found`.
+/// The protofile with which `mkfs.xfs` creates a root directory that all users can write to.
+const XFS_PROTOFILE: &str = "unused\n0 0\nd--777 0 0\n$\n";
+
+/// The `debugfs` commands that make the root directory of a new ext4 empty and writable for all
+/// users. PostgreSQL refuses a directory that contains `lost+found`.
 ///
-/// Without `lost+found`, `resize2fs` and `e2fsck` can leave fewer used inodes than the kernel expects when it
-/// zeroes the first inode table. It then turns the filesystem read-only. A new image has only zeros there, so
-/// that table gets the flag ITABLE_ZEROED.
-const EXT4_ROOT: &str =
+/// Without `lost+found`, `resize2fs` and `e2fsck` can leave fewer used inodes than the kernel
+/// expects when it zeroes the first inode table. The kernel then turns the filesystem read-only. In
+/// a new image that table needs no zeroing, so the commands give it the flag ITABLE_ZEROED.
+const EXT4_ROOT_COMMANDS: &str =
     "set_inode_field / mode 040777\nrmdir lost+found\nset_bg 0 flags 4\nset_bg 0 checksum calc\n";
 
 /// A type of filesystem that volumes can have.
@@ -31,17 +33,19 @@ pub(crate) enum FsType {
 }
 
 impl FsType {
-    /// What the user of a raw block volume has put on it. Other content is a FAILED_PRECONDITION.
-    pub(crate) fn of_image(image: &PinnedPath) -> Result<Self, Status> {
+    /// Detects the filesystem that a user has created on a raw block volume.
+    ///
+    /// Fails with FAILED_PRECONDITION if the image contains neither ext4 nor XFS.
+    pub(crate) fn detect(image: &PinnedPath) -> Result<Self, Status> {
         sector_size(image).map_err(|error| image.rewrite_error(&error))?;
         let mut magic = [0; 4];
-        File::open(image)
-            .and_then(|mut file| file.read_exact(&mut magic))
-            .at(image.display_path())?;
+        let mut file = File::open(image).at(image.display_path())?;
+        file.read_exact(&mut magic).at(image.display_path())?;
         Ok(if &magic == b"XFSB" { Self::Xfs } else { Self::Ext4 })
     }
 
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    /// Parses a filesystem name such as `ext4`, in any letter case.
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::from_str(name, true).ok()
     }
 
@@ -57,9 +61,9 @@ impl FsType {
         csi_volumes::smallest_size(self.name()).unwrap_or_default()
     }
 
-    /// The most bytes that [`make`](Self::make) writes to a thin image: the journal, and the headers of
-    /// the block groups.
-    pub(crate) fn overhead(self, size: u64) -> u64 {
+    /// Returns the maximum number of bytes that formatting writes to a thin image of this size.
+    /// These bytes are the journal and the headers of the block groups.
+    pub(crate) fn format_overhead(self, size: u64) -> u64 {
         let journal = match self {
             Self::Ext4 if size < 512 << 20 => (size / 8).clamp(4 << 20, 16 << 20),
             Self::Ext4 => (size >> 6).min(128 << 20),
@@ -68,50 +72,64 @@ impl FsType {
         journal + (1 << 20) + (size >> 14)
     }
 
-    /// Creates the file system in an image, without giving its free space back to the disk. Its root
-    /// directory is empty, and all users can write to it, as with local-path-provisioner.
-    pub(crate) fn make(self, image: &PinnedPath, size: u64, thin: bool) -> Result<(), Status> {
-        let mut mkfs;
-        let protofile;
+    /// Creates the filesystem in an image, without discarding the image's allocated blocks.
+    ///
+    /// The root directory is empty, and all users can write to it, as with local-path-provisioner.
+    pub(crate) fn format(self, image: &PinnedPath, size: u64, thin: bool) -> Result<(), Status> {
         match self {
             Self::Ext4 => {
-                mkfs = Command::new("mkfs.ext4");
-                // It would ask each mounted loop device whether it has this new file, and hang with one
-                // whose disk does. With this it takes the file for mounted, and the second -F goes on.
-                mkfs.env("EXT2FS_PRETEND_RO_MOUNT", "1");
-                mkfs.args(["-q", "-F", "-F", "-m0", "-b4096"]);
-                // The kernel would turn the unused inode tables into holes after the first mount.
-                mkfs.arg(format!("-Enodiscard,lazy_itable_init={}", u8::from(thin)));
-                if size >= 512 << 20 {
-                    // Without this, the journal takes 3 to 6 % of a small volume.
-                    mkfs.arg(format!("-Jsize={}", (size >> 26).min(128)));
-                }
+                format_ext4(image, size, thin)?;
+                prepare_ext4_root(image)
             }
-            Self::Xfs => {
-                mkfs = Command::new("mkfs.xfs");
-                protofile = file_in_memory(XFS_ROOT)?;
-                mkfs.args(["-q", "-f", "-ssize=4096", "-K", "-p"]).arg(&*protofile);
-            }
+            Self::Xfs => format_xfs(image),
         }
-        run(mkfs.arg(&**image)).map_err(|error| {
-            let noise = " is mounted; mke2fs forced anyway. Hope /etc/mtab is incorrect.";
-            image.rewrite_error(&Status::new(error.code(), error.message().replace(noise, ":")))
-        })?;
-        if self == Self::Ext4 {
-            let mut debugfs = Command::new("debugfs");
-            debugfs.args(["-w", "-f", "-"]).arg(&**image);
-            match Tool::new(&mut debugfs).input(EXT4_ROOT.as_bytes()).run() {
-                // Container images that were built for earlier versions may lack it.
-                Err(error) if error.code() == Code::NotFound => {
-                    tracing::warn!(
-                        error = error.message(),
-                        "only root can write to the new volume"
-                    );
-                }
-                result => drop(result.map_err(|error| image.rewrite_error(&error))?),
-            }
+    }
+}
+
+fn format_ext4(image: &PinnedPath, size: u64, thin: bool) -> Result<(), Status> {
+    let mut mkfs = Command::new("mkfs.ext4");
+    // mkfs.ext4 would query each mounted loop device to see whether the image is mounted, and would
+    // hang if the disk of any device hangs. With this variable, mkfs.ext4 assumes that the image is
+    // mounted, and the second -F makes it continue anyway.
+    mkfs.env("EXT2FS_PRETEND_RO_MOUNT", "1");
+    mkfs.args(["-q", "-F", "-F", "-m0", "-b4096"]);
+    // With lazy initialization, the kernel turns the unused inode tables into holes after the first
+    // mount. A thick image must not get holes.
+    mkfs.arg(format!("-Enodiscard,lazy_itable_init={}", u8::from(thin)));
+    if size >= 512 << 20 {
+        // Without this option, the journal takes 3 to 6 % of a small volume.
+        mkfs.arg(format!("-Jsize={}", (size >> 26).min(128)));
+    }
+    run_mkfs(&mut mkfs, image)
+}
+
+fn format_xfs(image: &PinnedPath) -> Result<(), Status> {
+    let mut mkfs = Command::new("mkfs.xfs");
+    let protofile = file_in_memory(XFS_PROTOFILE)?;
+    mkfs.args(["-q", "-f", "-ssize=4096", "-K", "-p"]).arg(&*protofile);
+    run_mkfs(&mut mkfs, image)
+}
+
+/// Runs a `mkfs` command on an image, and removes a misleading warning from its error message.
+fn run_mkfs(mkfs: &mut Command, image: &PinnedPath) -> Result<(), Status> {
+    let Err(error) = run(mkfs.arg(&**image)) else { return Ok(()) };
+    let warning = " is mounted; mke2fs forced anyway. Hope /etc/mtab is incorrect.";
+    let error = Status::new(error.code(), error.message().replace(warning, ":"));
+    Err(image.rewrite_error(&error))
+}
+
+/// Makes the root directory of a new ext4 filesystem empty and writable for all users.
+fn prepare_ext4_root(image: &PinnedPath) -> Result<(), Status> {
+    let mut debugfs = Command::new("debugfs");
+    debugfs.args(["-w", "-f", "-"]).arg(&**image);
+    match Tool::new(&mut debugfs).input(EXT4_ROOT_COMMANDS.as_bytes()).run() {
+        Ok(_) => Ok(()),
+        // Container images that were built for earlier versions may lack `debugfs`.
+        Err(error) if error.code() == Code::NotFound => {
+            tracing::warn!(error = error.message(), "only root can write to the new volume");
+            Ok(())
         }
-        Ok(())
+        Err(error) => Err(image.rewrite_error(&error)),
     }
 }
 

@@ -14,57 +14,65 @@ use crate::metrics;
 use crate::pool::{PoolHealth, PoolState, PoolStatus};
 use crate::pool_set::PoolSet;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Copies the health of the pools to the plugin's readiness, and logs each change.
 struct HealthReporter {
     pools: PoolSet,
     readiness: ReadinessHandle,
-    /// By the name of each pool, or the ID of a lost disk.
-    last: Mutex<BTreeMap<String, PoolHealth>>,
+    /// The health that was last reported. The key is the name of a pool or the ID of a lost disk.
+    reported: Mutex<BTreeMap<String, PoolHealth>>,
 }
 
 /// Reports the health of the pools once, and returns a future that updates the report every second.
 pub(crate) fn start(pools: PoolSet, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
-    let last = Mutex::default();
-    let report = Arc::new(HealthReporter { pools, readiness: plugin.readiness(), last });
-    report.update();
-    let shown = Arc::clone(&report);
-    plugin.metrics().add_text(move |text| metrics::write(text, shown.all()));
+    let reported = Mutex::default();
+    let reporter = Arc::new(HealthReporter { pools, readiness: plugin.readiness(), reported });
+    reporter.update();
+    let metrics_source = Arc::clone(&reporter);
+    plugin.metrics().add_text(move |text| metrics::write(text, metrics_source.statuses()));
     async move {
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            // It reads the records, and has to wait while a call writes one.
-            let report = Arc::clone(&report);
-            _ = tokio::task::spawn_blocking(move || report.update()).await;
+            tokio::time::sleep(UPDATE_INTERVAL).await;
+            // The update can block: it reads the disk records, and waits while a call writes one.
+            let reporter = Arc::clone(&reporter);
+            _ = tokio::task::spawn_blocking(move || reporter.update()).await;
         }
     }
 }
 
 impl HealthReporter {
-    /// Each pool as it is now, and each lost disk as one that is missing.
-    fn all(&self) -> Vec<(String, PoolStatus)> {
-        let status = |(name, health): (&String, &PoolHealth)| {
-            let pool = self.pools.all().find(|pool| pool.name == *name);
-            (
-                name.clone(),
-                pool.map_or_else(|| PoolStatus::closed(health.clone()), |pool| pool.status()),
-            )
-        };
-        self.last.lock().iter().map(status).collect()
+    /// Returns the current status of each pool by name. Each lost disk appears as a missing pool.
+    fn statuses(&self) -> BTreeMap<String, PoolStatus> {
+        let mut statuses = BTreeMap::new();
+        for (name, health) in self.reported.lock().iter() {
+            let status = match self.pools.all().find(|pool| pool.name == *name) {
+                Some(pool) => pool.status(),
+                None => PoolStatus::closed(health.clone()),
+            };
+            statuses.insert(name.clone(), status);
+        }
+        statuses
     }
 
     /// Reports each pool whose health has changed, and updates the readiness of the driver.
     fn update(&self) {
         self.pools.record_faulty_pools();
-        let lost = self.pools.lost_disks().into_iter();
-        let lost = lost.map(|(disk, reason)| (disk, PoolState::Missing.because(reason)));
-        let pools = self.pools.all().map(|pool| (pool.name.clone(), pool.health()));
-        let (new, mut last) = (BTreeMap::from_iter(lost.chain(pools)), self.last.lock());
-        for name in last.keys().filter(|name| !new.contains_key(*name)) {
+        let mut current = BTreeMap::new();
+        for (disk_id, reason) in self.pools.lost_disks() {
+            current.insert(disk_id, PoolState::Missing.because(reason));
+        }
+        for pool in self.pools.all() {
+            current.insert(pool.name.clone(), pool.health());
+        }
+        let mut reported = self.reported.lock();
+        for name in reported.keys().filter(|name| !current.contains_key(*name)) {
             self.readiness.set_fault(&format!("pool {name}"), None);
         }
-        for (pool, health) in new.iter().filter(|(name, health)| last.get(*name) != Some(health)) {
+        for (pool, health) in &current {
+            if reported.get(pool) == Some(health) {
+                continue;
+            }
             let reason = &health.reason;
             match health.state {
                 PoolState::Ready => tracing::info!(pool, "pool is ready"),
@@ -73,9 +81,9 @@ impl HealthReporter {
             }
             self.readiness.set_fault(&format!("pool {pool}"), health.fault());
         }
-        *last = new;
-        // A full or read-only pool still counts: it can serve and delete its volumes.
-        let readiness = match self.pools.stores().next() {
+        *reported = current;
+        // A full or read-only pool still counts, because it can serve and delete its volumes.
+        let readiness = match self.pools.open_pools().next() {
             Some(_) => Readiness::Ready,
             None => Readiness::waiting("no pool can be read"),
         };

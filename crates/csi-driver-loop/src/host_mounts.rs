@@ -54,8 +54,8 @@ pub(crate) struct HostMounts {
 pub(crate) struct DirLocation {
     /// The path of the directory relative to the root of its filesystem: `/` for a whole disk.
     pub(crate) path_on_disk: PathBuf,
-    /// As `statvfs` identifies it.
-    pub(crate) file_system: u64,
+    /// The ID of the filesystem, as `statvfs` reports it.
+    pub(crate) filesystem_id: u64,
     /// The directory and its parents, up to but excluding their mount point. Nothing is mounted on
     /// these directories. The value is `None` if the driver cannot see the node's mounts.
     pub(crate) dirs_below_mount_point: Option<Vec<PathBuf>>,
@@ -68,32 +68,30 @@ pub(crate) struct ResolvedDir {
     /// Whether the directory looks like the mount point of a disk that is not mounted yet. This is
     /// true if the directory, or its nearest existing parent, is empty and has nothing mounted.
     pub(crate) may_be_mount_point: bool,
-    /// The directory or its nearest existing parent, and the rest of the path.
-    existing: (PinnedPath, PathBuf),
+    /// The directory itself if it exists, and otherwise its nearest existing parent.
+    nearest_existing: PinnedPath,
+    /// The path from `nearest_existing` to the directory. The path is empty if the directory
+    /// exists.
+    missing_part: PathBuf,
 }
 
 impl HostArgs {
-    pub(crate) fn find(&self) -> anyhow::Result<HostMounts> {
-        let usual = Some(Path::new("/host/proc")).filter(|dir| is_present(&dir.join("self")));
-        let Some(proc) = self.host_proc.as_deref().or(usual) else {
-            return Ok(HostMounts::of(Path::new("/proc/self"), false)?);
+    /// Finds the node's mount namespace, or falls back to the mount namespace of this process.
+    pub(crate) fn find_mounts(&self) -> anyhow::Result<HostMounts> {
+        let default_proc = Path::new("/host/proc");
+        let default_proc = is_present(&default_proc.join("self")).then_some(default_proc);
+        let Some(proc) = self.host_proc.as_deref().or(default_proc) else {
+            return Ok(HostMounts::of_process(Path::new("/proc/self"), false)?);
         };
-        let find = || match ancestor_outside(proc)? {
-            Some(process) => HostMounts::of(&process, true),
-            None => {
-                let proc = proc.display();
-                tracing::warn!(%proc, "cannot find the node's mounts; using the driver's own mounts");
-                HostMounts::of(Path::new("/proc/self"), false)
-            }
-        };
-        // `runc exec` ends right after it has started a process, which then gets another parent.
-        let mut host = find();
+        // The search can fail once, because `runc exec` exits right after it has started a process.
+        // That process then gets another parent.
+        let mut host = HostMounts::of_container_runtime(proc);
         for _ in 0..10 {
             if host.is_ok() {
                 break;
             }
             sleep(Duration::from_millis(20));
-            host = find();
+            host = HostMounts::of_container_runtime(proc);
         }
         host.with_context(|| format!("cannot reach the node's mounts through {}", proc.display()))
     }
@@ -132,44 +130,48 @@ impl HostMounts {
         }
     }
 
-    /// A symbolic link with an absolute target means a path on the node.
-    pub(crate) fn follow(&self, path: PinnedPath) -> PinnedPath {
-        let target = self.sees_node_mounts.then(|| fs::read_link(&path).ok()).flatten();
-        match target.as_ref().and_then(|target| target.strip_prefix("/").ok()) {
-            Some(target) => self.root.join(target).with_display_path(path.display_path()),
-            None => path,
+    /// Resolves a symlink with an absolute target in the node's root directory instead of the
+    /// container's. Returns any other path unchanged.
+    pub(crate) fn follow_symlink(&self, path: PinnedPath) -> PinnedPath {
+        if self.sees_node_mounts
+            && let Ok(target) = fs::read_link(&path)
+            && let Ok(target_below_root) = target.strip_prefix("/")
+        {
+            return self.root.join(target_below_root).with_display_path(path.display_path());
         }
+        path
     }
 
     /// Returns the path of an open directory on the node, with all symlinks resolved.
     pub(crate) fn real_path(&self, dir: &PinnedPath) -> io::Result<PathBuf> {
-        let (root, path) = (fs::read_link(&self.root)?, fs::read_link(dir)?);
+        let root = fs::read_link(&self.root)?;
+        let path = fs::read_link(dir)?;
         Ok(Path::new("/").join(path.strip_prefix(root).unwrap_or(&path)))
     }
 
     /// Finds the mount and the filesystem that contain a directory. The directory need not exist.
     pub(crate) fn resolve(&self, dir: &Path) -> Result<ResolvedDir, Status> {
         let absolute = path::absolute(dir).at(dir)?;
-        let (existing, rest) = self.nearest(&absolute).at(dir)?;
-        let path = self.real_path(&existing).at(dir)?.join(rest);
-        let mounts = self.mounts().at("the node's mount table")?;
+        let (nearest_existing, missing_part) = self.open_nearest_existing(&absolute).at(dir)?;
+        let path = self.real_path(&nearest_existing).at(dir)?.join(missing_part);
+        let mounts = self.read_mounts().at("the node's mount table")?;
         let no_mount =
             || Status::internal(format!("cannot find the mount that contains {}", path.display()));
         let mount = mounts.above(&path).ok_or_else(no_mount)?.clone();
-        let path_on_disk =
-            mount.root.join(path.strip_prefix(&mount.point).map_err(|_| no_mount())?);
-        let is_empty = existing.read_dir().at(dir)?.next().is_none();
-        let may_be_mount_point = is_empty && !existing.is_mount_point().at(dir)?;
-        let file_system = fstatvfs(existing.dir()).at(dir)?.f_fsid;
-        let dirs_below_mount_point =
-            path.ancestors().take_while(|dir| *dir != mount.point).map(Path::to_owned);
-        let dirs_below_mount_point =
-            self.sees_node_mounts.then(|| dirs_below_mount_point.collect());
+        let path_in_mount = path.strip_prefix(&mount.point).map_err(|_| no_mount())?;
+        let path_on_disk = mount.root.join(path_in_mount);
+        let is_empty = nearest_existing.read_dir().at(dir)?.next().is_none();
+        let may_be_mount_point = is_empty && !nearest_existing.is_mount_point().at(dir)?;
+        let filesystem_id = fstatvfs(nearest_existing.handle()).at(dir)?.f_fsid;
+        let dirs_below_mount_point = self.sees_node_mounts.then(|| {
+            path.ancestors().take_while(|dir| *dir != mount.point).map(Path::to_owned).collect()
+        });
         Ok(ResolvedDir {
-            location: DirLocation { path_on_disk, file_system, dirs_below_mount_point },
+            location: DirLocation { path_on_disk, filesystem_id, dirs_below_mount_point },
             mount,
             may_be_mount_point,
-            existing: (existing, rest.to_owned()),
+            nearest_existing,
+            missing_part: missing_part.to_owned(),
         })
     }
 
@@ -177,24 +179,43 @@ impl HostMounts {
     ///
     /// Entries above the mount that currently contains the directory do not count.
     pub(crate) fn unmounted_fstab_entry(&self, dir: &Path) -> Option<PathBuf> {
-        let text = io::read_to_string(self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?);
-        let points = Vec::from_iter(fstab::mount_points(&text.ok()?));
-        let is_plain =
-            |dir: &&Path| !self.open_dir(dir).and_then(|dir| dir.is_mount_point()).unwrap_or(false);
-        let target = self.open_dir(dir).and_then(|dir| self.real_path(&dir)).unwrap_or_default();
-        let mut candidates =
-            [dir, &target].into_iter().flat_map(|dir| dir.ancestors().take_while(is_plain));
-        candidates.find(|dir| points.iter().any(|point| point == dir)).map(Path::to_owned)
+        let fstab_file = self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?;
+        let text = io::read_to_string(fstab_file).ok()?;
+        let fstab_points = Vec::from_iter(fstab::mount_points(&text));
+        let has_mount =
+            |dir: &Path| self.open_dir(dir).and_then(|dir| dir.is_mount_point()).unwrap_or(false);
+        let real_dir = self.open_dir(dir).and_then(|dir| self.real_path(&dir)).unwrap_or_default();
+        for start in [dir, &real_dir] {
+            for ancestor in start.ancestors().take_while(|ancestor| !has_mount(ancestor)) {
+                if fstab_points.iter().any(|point| point == ancestor) {
+                    return Some(ancestor.to_owned());
+                }
+            }
+        }
+        None
     }
 
-    fn of(process: &Path, sees_node_mounts: bool) -> io::Result<Self> {
-        let root = PinnedPath::new(File::open(process.join("root"))?, Path::new("/"));
-        let mount_table = Mutex::new(File::open(process.join("mountinfo"))?);
+    /// Opens the mount namespace of the container runtime, which it finds in the node's `/proc`.
+    /// Falls back to the mount namespace of this process if no ancestor has another namespace.
+    fn of_container_runtime(proc: &Path) -> io::Result<Self> {
+        if let Some(process_dir) = find_ancestor_with_other_mounts(proc)? {
+            return Self::of_process(&process_dir, true);
+        }
+        let proc = proc.display();
+        tracing::warn!(%proc, "cannot find the node's mounts; using the driver's own mounts");
+        Self::of_process(Path::new("/proc/self"), false)
+    }
+
+    /// Opens the mount namespace of the process that has the directory `process_dir` in `/proc`.
+    fn of_process(process_dir: &Path, sees_node_mounts: bool) -> io::Result<Self> {
+        let root = PinnedPath::new(File::open(process_dir.join("root"))?, Path::new("/"));
+        let mount_table = Mutex::new(File::open(process_dir.join("mountinfo"))?);
         Ok(Self { root, sees_node_mounts, mount_table })
     }
 
-    fn mounts(&self) -> io::Result<Mounts> {
-        let (mut table, mut text) = (self.mount_table.lock(), Vec::new());
+    fn read_mounts(&self) -> io::Result<Mounts> {
+        let mut table = self.mount_table.lock();
+        let mut text = Vec::new();
         table.rewind()?;
         table.read_to_end(&mut text)?;
         Ok(Mounts::parse(&text))
@@ -207,7 +228,7 @@ impl HostMounts {
             return Ok(open(path, flags, Mode::empty())?.into());
         }
         loop {
-            match openat2(self.root.dir(), path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
+            match openat2(self.root.handle(), path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
                 // The kernel could not follow `..` safely, because of a rename or a mount.
                 Err(Errno::AGAIN) => sleep(Duration::from_millis(1)),
                 file => return Ok(file?.into()),
@@ -215,12 +236,13 @@ impl HostMounts {
         }
     }
 
-    /// The longest part of an absolute path that exists, and the rest.
-    fn nearest<'a>(&self, dir: &'a Path) -> io::Result<(PinnedPath, &'a Path)> {
-        for part in dir.ancestors() {
-            match self.open_dir(part) {
+    /// Opens the longest prefix of an absolute path that exists. Returns the opened directory and
+    /// the rest of the path.
+    fn open_nearest_existing<'a>(&self, dir: &'a Path) -> io::Result<(PinnedPath, &'a Path)> {
+        for prefix in dir.ancestors() {
+            match self.open_dir(prefix) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                found => return Ok((found?, dir.strip_prefix(part).unwrap_or(dir))),
+                opened => return Ok((opened?, dir.strip_prefix(prefix).unwrap_or(dir))),
             }
         }
         Err(ErrorKind::NotFound.into())
@@ -228,29 +250,34 @@ impl HostMounts {
 }
 
 impl ResolvedDir {
-    /// Creates the directory as a private one, and its parents with the usual mode.
-    pub(crate) fn create_dir(&self, shown: &Path) -> Result<PinnedPath, Status> {
-        let (existing, rest) = &self.existing;
-        fs::create_dir_all(existing.join(rest.parent().unwrap_or(rest))).at(shown)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(existing.join(rest)).at(shown)?;
-        Ok(PinnedPath::new(File::open(existing.join(rest)).at(shown)?, shown))
+    /// Creates the directory with mode 0700 and opens it. Missing parents get the default mode.
+    pub(crate) fn create_dir(&self, display_path: &Path) -> Result<PinnedPath, Status> {
+        let Self { nearest_existing, missing_part, .. } = self;
+        let missing_parents = missing_part.parent().unwrap_or(missing_part);
+        fs::create_dir_all(nearest_existing.join(missing_parents)).at(display_path)?;
+        let dir = nearest_existing.join(missing_part);
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir).at(display_path)?;
+        Ok(PinnedPath::new(File::open(&dir).at(display_path)?, display_path))
     }
 }
 
-/// The nearest ancestor of this process that has other mounts. That is the container runtime, which
-/// also resolves the `hostPath` volumes of pods. Process 1 may be in yet another namespace.
-fn ancestor_outside(proc: &Path) -> io::Result<Option<PathBuf>> {
-    let mut process = proc.join("self");
-    let own = fs::read_link(process.join("ns/mnt"))?;
+/// Returns the `/proc` directory of the nearest ancestor process that has another mount namespace.
+///
+/// That ancestor is the container runtime, which also resolves the `hostPath` volumes of pods.
+/// Process 1 may be in yet another namespace.
+fn find_ancestor_with_other_mounts(proc: &Path) -> io::Result<Option<PathBuf>> {
+    let mut process_dir = proc.join("self");
+    let own_namespace = fs::read_link(process_dir.join("ns/mnt"))?;
     loop {
-        let status = fs::read(process.join("status"))?;
+        let status = fs::read(process_dir.join("status"))?;
         let status = String::from_utf8_lossy(&status);
-        match status.lines().find_map(|line| line.strip_prefix("PPid:")).map(str::trim) {
+        let parent_pid = status.lines().find_map(|line| line.strip_prefix("PPid:"));
+        match parent_pid.map(str::trim) {
             None | Some("0") => return Ok(None),
-            Some(parent) => process = proc.join(parent),
+            Some(parent_pid) => process_dir = proc.join(parent_pid),
         }
-        if fs::read_link(process.join("ns/mnt"))? != own {
-            return Ok(Some(process));
+        if fs::read_link(process_dir.join("ns/mnt"))? != own_namespace {
+            return Ok(Some(process_dir));
         }
     }
 }

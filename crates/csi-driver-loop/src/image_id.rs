@@ -33,24 +33,31 @@ impl<'a> ImageId<'a> {
     /// RESOURCE_EXHAUSTED if the ID belongs to another node.
     pub(crate) fn parse(text: &'a str, node: &str) -> Result<Option<Self>, Status> {
         let Some(rest) = text.strip_prefix(node).and_then(|rest| rest.strip_prefix('/')) else {
-            let Some((other, _)) = text.split_once('/') else { return Ok(None) };
-            // Lets the provisioner try another node.
-            return Err(Status::resource_exhausted(format!("{text} is on node {other}")));
+            let Some((other_node, _)) = text.split_once('/') else { return Ok(None) };
+            // This code lets the provisioner try another node.
+            return Err(Status::resource_exhausted(format!("{text} is on node {other_node}")));
         };
-        let (disk, name) = rest.split_once('/').map_or((None, rest), |it| (Some(it.0), it.1));
-        Ok((disk.is_none_or(is_disk_id) && is_valid_image_name(name))
-            .then_some(Self { disk, name }))
+        let id = match rest.split_once('/') {
+            Some((disk, name)) => Self { disk: Some(disk), name },
+            None => Self { disk: None, name: rest },
+        };
+        let is_valid = id.disk.is_none_or(is_disk_id) && is_valid_image_name(id.name);
+        Ok(is_valid.then_some(id))
     }
 
     /// Parses an ID like [`parse`](Self::parse), but also accepts the name of another node.
     ///
     /// The driver must be able to unstage a volume after its node was renamed.
     pub(crate) fn parse_for_any_node(text: &'a str, node: &str) -> Option<Self> {
-        let other = |_| Self::parse(text, text.split('/').next().unwrap_or_default());
-        Self::parse(text, node).or_else(other).ok()?
+        if let Ok(id) = Self::parse(text, node) {
+            return id;
+        }
+        let node_in_id = text.split('/').next().unwrap_or_default();
+        Self::parse(text, node_in_id).ok().flatten()
     }
 
-    pub(crate) fn on(self, node: &str) -> String {
+    /// Returns the full CSI ID, which starts with the name of the node.
+    pub(crate) fn to_csi_id(self, node: &str) -> String {
         match self.disk {
             Some(disk) => format!("{node}/{disk}/{}", self.name),
             None => format!("{node}/{}", self.name),
@@ -76,7 +83,9 @@ pub(crate) fn is_valid_image_name(name: &str) -> bool {
 
 /// Returns whether a text consists of 1 to 63 lower-case letters, digits and dashes.
 pub(crate) fn is_label(text: &str) -> bool {
-    let is_allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-';
+    let is_allowed = |character: char| {
+        character.is_ascii_lowercase() || character.is_ascii_digit() || character == '-'
+    };
     (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
 }
 
@@ -110,7 +119,7 @@ mod tests {
         ) {
             let disk = pool.as_deref().map(new_disk_id);
             let id = ImageId { disk: disk.as_deref(), name: &name };
-            let text = id.on(&node);
+            let text = id.to_csi_id(&node);
             prop_assert!(text.len() <= 128);
             prop_assert_eq!(ImageId::parse(&text, &node).unwrap(), Some(id));
         }

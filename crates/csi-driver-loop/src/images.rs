@@ -54,11 +54,11 @@ pub(crate) const SIZE_UNIT: u64 = 4096;
 /// The size of the smallest volume, in bytes.
 pub(crate) const MIN_SIZE: u64 = 1 << 20;
 
-/// A longer metadata file is damaged.
-const MAX_METADATA: u64 = 64 << 10;
+/// The maximum size of a metadata file, in bytes. A longer file counts as damaged.
+const MAX_METADATA_SIZE: u64 = 64 << 10;
 
-/// How much is allocated at once on a disk that is nearly full.
-const PIECE: u64 = 8 << 20;
+/// The number of bytes that one `fallocate` call allocates on a disk that is nearly full.
+const ALLOCATION_STEP: u64 = 8 << 20;
 
 pub(crate) const VOLUMES_DIR: &str = "volumes";
 pub(crate) const SNAPSHOTS_DIR: &str = "snapshots";
@@ -88,8 +88,8 @@ pub(crate) struct Image {
     pub(crate) path: PinnedPath,
     /// The size of the image in bytes, rounded up to a multiple of [`SIZE_UNIT`].
     pub(crate) size: u64,
-    /// Bytes that take no space on the disk.
-    pub(crate) holes: u64,
+    /// The number of bytes of the image that are not allocated on the disk.
+    pub(crate) hole_bytes: u64,
     /// The modification time of the image file, in seconds since 1970.
     pub(crate) modified: i64,
     pub(crate) metadata: ImageMetadata,
@@ -107,10 +107,32 @@ pub(crate) struct ImageEntry {
     pub(crate) allocated: u64,
     /// The number of bytes that the image's metadata file uses on the disk.
     pub(crate) metadata_bytes: u64,
-    /// Seconds and nanoseconds since 1970.
-    pub(crate) modified: (i64, i64),
+    pub(crate) modified: FileTime,
     /// The content of the image's metadata file, or `None` if that file is missing or damaged.
     pub(crate) metadata: Option<ImageMetadata>,
+}
+
+/// The modification time of a file, as the time since 1970.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct FileTime {
+    pub(crate) seconds: i64,
+    nanoseconds: i64,
+}
+
+/// The size and modification time of an image file, which show whether a copy is up to date.
+#[derive(Clone, Copy)]
+pub(crate) struct SizeAndTime {
+    pub(crate) size: u64,
+    /// The modification time, in whole seconds since 1970.
+    pub(crate) modified: i64,
+}
+
+/// A metadata file that has been read from the disk.
+struct MetadataFile {
+    /// The parsed content of the file, or the parse error if the file is damaged.
+    content: serde_json::Result<ImageMetadata>,
+    /// The number of bytes that the file uses on the disk.
+    allocated: u64,
 }
 
 /// The state of an image in a disk record. The driver compares a copy of the image with this state
@@ -141,22 +163,24 @@ impl ImageState {
 impl ImageKind {
     pub(crate) const ALL: [Self; 2] = [Self::Volume, Self::Snapshot];
 
-    pub(crate) fn dir(self) -> &'static str {
+    /// Returns the name of the pool's subdirectory for this kind of image.
+    pub(crate) fn dir_name(self) -> &'static str {
         match self {
             Self::Volume => VOLUMES_DIR,
             Self::Snapshot => SNAPSHOTS_DIR,
         }
     }
 
-    /// The name of an image in records and messages, such as `volumes/pvc-1`.
-    pub(crate) fn key(self, name: &str) -> String {
-        format!("{}/{name}", self.dir())
+    /// Returns the key that names an image in disk records and messages, such as `volumes/pvc-1`.
+    pub(crate) fn record_key(self, name: &str) -> String {
+        format!("{}/{name}", self.dir_name())
     }
 
     /// Splits a key such as `volumes/pvc-1` into the kind and the name of the image.
     pub(crate) fn parse_record_key(key: &str) -> Option<(Self, &str)> {
-        let (dir, name) = key.split_once('/')?;
-        Some((Self::ALL.into_iter().find(|kind| kind.dir() == dir)?, name))
+        let (dir_name, name) = key.split_once('/')?;
+        let kind = Self::ALL.into_iter().find(|kind| kind.dir_name() == dir_name)?;
+        Some((kind, name))
     }
 }
 
@@ -165,39 +189,47 @@ impl ImageDir {
     /// does not exist.
     pub(crate) fn open(
         host: &Arc<HostMounts>,
-        pool: &PinnedPath,
+        pool_dir: &PinnedPath,
         kind: ImageKind,
         node: &str,
     ) -> Result<Option<Self>, Status> {
-        let path = host.follow(pool.join(kind.dir()));
-        let dir = match File::open(path.join(".")) {
+        let path = host.follow_symlink(pool_dir.join(kind.dir_name()));
+        let handle = match File::open(path.join(".")) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            dir => PinnedPath::new(dir.at(path.display_path())?, path.display_path()),
+            result => result.at(path.display_path())?,
         };
-        let (host, node) = (Arc::clone(host), node.to_owned());
-        Ok(Some(Self { dir, kind, host, node, has_failed_sync: AtomicBool::new(false) }))
+        Ok(Some(Self {
+            dir: PinnedPath::new(handle, path.display_path()),
+            kind,
+            host: Arc::clone(host),
+            node: node.to_owned(),
+            has_failed_sync: AtomicBool::new(false),
+        }))
     }
 
-    /// Creates the directory in a pool if necessary, and opens it.
-    pub(crate) fn prepare(
+    /// Opens the `volumes` or `snapshots` directory of a pool, and creates it first if necessary.
+    pub(crate) fn open_or_create(
         host: &Arc<HostMounts>,
-        pool: &PinnedPath,
+        pool_dir: &PinnedPath,
         kind: ImageKind,
         node: &str,
     ) -> Result<Self, Status> {
-        if let Some(images) = Self::open(host, pool, kind, node)? {
+        if let Some(images) = Self::open(host, pool_dir, kind, node)? {
             return Ok(images);
         }
-        let dir = pool.join(kind.dir());
+        let dir = pool_dir.join(kind.dir_name());
         DirBuilder::new().mode(0o700).create(&dir).at(dir.display_path())?;
         let deleted = || Status::unavailable(format!("{dir} has just been deleted"));
-        Self::open(host, pool, kind, node)?.ok_or_else(deleted)
+        Self::open(host, pool_dir, kind, node)?.ok_or_else(deleted)
     }
 
-    /// Whether this is still the directory that a pool has.
-    pub(crate) fn is_in(&self, pool: &PinnedPath) -> Result<bool, Status> {
-        let now = Self::open(&self.host, pool, self.kind, "")?;
-        now.map_or(Ok(false), |now| now.dir.is_same_dir(&self.dir).at(self.dir.display_path()))
+    /// Returns whether this open directory is still the `volumes` or `snapshots` directory of the
+    /// pool, and has not been moved or replaced.
+    pub(crate) fn is_still_in(&self, pool_dir: &PinnedPath) -> Result<bool, Status> {
+        match Self::open(&self.host, pool_dir, self.kind, "")? {
+            Some(current) => current.dir.is_same_dir(&self.dir).at(self.dir.display_path()),
+            None => Ok(false),
+        }
     }
 
     /// Returns whether an `fsync` of this directory has failed. After a failed sync, the kernel's
@@ -213,18 +245,28 @@ impl ImageDir {
 
     /// Returns the time at which a file was last added to the directory or removed from it.
     pub(crate) fn modified(&self) -> Result<SystemTime, Status> {
-        self.dir.dir().metadata().and_then(|dir| dir.modified()).at(self.dir.display_path())
+        let metadata = self.dir.handle().metadata().at(self.dir.display_path())?;
+        metadata.modified().at(self.dir.display_path())
     }
 
-    /// Whether the crash of an earlier version may have interrupted a copy. These made the metadata file
-    /// last. [`recover`](Self::recover) removes the traces.
-    pub(crate) fn was_copying(&self, is_first_start: bool) -> Result<bool, Status> {
-        Ok(self.files()?.iter().any(|file| match (file.strip_suffix(".img"), hidden(file)) {
-            // Version 0.1.0 leaves this. It is never removed, and can have other causes.
-            (Some(name), _) => is_first_start && is_absent(&self.file(name, "json")),
-            (_, Some((name, "img.new"))) => is_absent(&self.hidden(name, "json.new")),
-            _ => false,
-        }))
+    /// Returns whether an earlier driver version may have crashed while it was copying an image.
+    ///
+    /// Earlier versions created the metadata file last, so the sign of a crash is an image file
+    /// without a metadata file. Call this before [`recover`](Self::recover), which removes the
+    /// sign.
+    pub(crate) fn has_unfinished_legacy_copy(&self, is_first_start: bool) -> Result<bool, Status> {
+        let is_unfinished_copy = |file: &String| {
+            if let Some(name) = file.strip_suffix(".img") {
+                // A crash of version 0.1.0 leaves such a file. The driver never removes the file,
+                // and the file can have other causes, so it counts only at the first start.
+                return is_first_start && is_absent(&self.file_path(name, "json"));
+            }
+            match parse_temporary_file_name(file) {
+                Some((name, "img.new")) => is_absent(&self.temporary_path(name, "json.new")),
+                _ => false,
+            }
+        };
+        Ok(self.file_names()?.iter().any(is_unfinished_copy))
     }
 
     /// Finishes or undoes the operations that a crash has interrupted, and logs each unexpected
@@ -234,49 +276,60 @@ impl ImageDir {
     /// all users of the node.
     pub(crate) fn recover(&self) -> Result<(), Status> {
         make_private(&self.dir);
-        let mut files = self.files()?;
+        self.clean_up_temporary_files()?;
+        // A call may have been killed before its sync, and its retry finds nothing left to do. An
+        // error is ignored, because a disk that has turned read-only must still serve its data.
+        _ = self.dir.handle().sync_all();
+        for file in self.file_names()? {
+            let problem = match file.rsplit_once('.') {
+                Some((name, "img")) if is_present(&self.file_path(name, "json")) => {
+                    make_private(&self.image_path(name));
+                    None
+                }
+                Some((name, "img" | "json")) => self.get(name).err(),
+                _ => Some(Status::internal(format!("{}: unknown file", self.dir.join(&file)))),
+            };
+            if let Some(problem) = problem {
+                tracing::warn!(reason = problem.message(), "ignoring a file in the pool");
+            }
+        }
+        Ok(())
+    }
+
+    /// Cleans up each temporary file in the directory. A failure for one file is only logged.
+    fn clean_up_temporary_files(&self) -> Result<(), Status> {
+        let mut files = self.file_names()?;
         // In this order, an unfinished image is removed before its metadata file. After another
         // crash, `has_unfinished_legacy_copy` would otherwise take the image for a legacy copy.
         files.sort();
         for file in files {
-            let Some((name, extension)) = hidden(&file) else { continue };
+            let Some((name, extension)) = parse_temporary_file_name(&file) else { continue };
             tracing::info!(path = %self.dir.join(&file), "cleaning up after an interrupted call");
-            if let Err(error) = self.end_interrupted(name, extension) {
+            if let Err(error) = self.clean_up_temporary_file(name, extension) {
                 tracing::warn!(
                     error = error.message(),
                     "cannot clean up after an interrupted call"
                 );
             }
         }
-        // The retry of a call that was killed before its sync finds nothing left to do. A disk that has
-        // turned read-only refuses this, and still has to give its data.
-        _ = self.dir.dir().sync_all();
-        for file in self.files()? {
-            let odd = match file.rsplit_once('.') {
-                Some((name, "img")) if is_present(&self.file(name, "json")) => {
-                    make_private(&self.path(name));
-                    None
-                }
-                Some((name, "img" | "json")) => self.get(name).err(),
-                _ => Some(Status::internal(format!("{}: unknown file", self.dir.join(&file)))),
-            };
-            if let Some(odd) = odd {
-                tracing::warn!(reason = odd.message(), "ignoring a file in the pool");
-            }
-        }
         Ok(())
     }
 
-    fn end_interrupted(&self, name: &str, extension: &str) -> Result<(), Status> {
-        let (image, json) = (self.file(name, "img"), self.file(name, "json"));
-        let path = self.hidden(name, extension);
+    /// Finishes the creation or deletion that has left a temporary file, or removes that file.
+    fn clean_up_temporary_file(&self, name: &str, extension: &str) -> Result<(), Status> {
+        let image = self.file_path(name, "img");
+        let json = self.file_path(name, "json");
+        let temporary = self.temporary_path(name, extension);
         match extension {
             // The metadata file was already complete when the image file got its final name.
             "json.new" if exists(&image)? && !exists(&json)? => {
-                fs::rename(&path, json).at(path.display_path())
+                fs::rename(&temporary, json).at(temporary.display_path())
             }
-            "img.deleted" if !exists(&image)? => remove(&json).and_then(|()| remove(&path)),
-            _ => remove(&path),
+            "img.deleted" if !exists(&image)? => {
+                remove_if_exists(&json)?;
+                remove_if_exists(&temporary)
+            }
+            _ => remove_if_exists(&temporary),
         }
     }
 
@@ -288,9 +341,10 @@ impl ImageDir {
         if !is_valid_image_name(name) {
             return Ok(None);
         }
-        let (json, path) = (self.file(name, "json"), self.path(name));
+        let json = self.file_path(name, "json");
+        let path = self.image_path(name);
         let metadata = match self.read_metadata(name)? {
-            Some((metadata, _)) => metadata.map_err(|error| {
+            Some(metadata_file) => metadata_file.content.map_err(|error| {
                 Status::failed_precondition(format!(
                     "{json} is damaged: {error}; restore or rewrite it"
                 ))
@@ -301,58 +355,58 @@ impl ImageDir {
             }
             None => return Ok(None),
         };
-        let file = match fs::metadata(&path) {
-            // It may have been deleted since.
-            Err(error) if error.kind() == ErrorKind::NotFound && !exists(&json)? => {
-                return Ok(None);
+        let stat = match fs::metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                // Another call may have deleted the image since its metadata file was read.
+                return if exists(&json)? { Err(self.missing_image_error(name)) } else { Ok(None) };
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(self.missing(name)),
-            file => file.at(path.display_path())?,
+            result => result.at(path.display_path())?,
         };
         Ok(Some(Image {
-            id: ImageId { disk: metadata.disk.as_deref(), name }.on(&self.node),
+            id: ImageId { disk: metadata.disk.as_deref(), name }.to_csi_id(&self.node),
             name: name.to_owned(),
             path,
             // Images of version 0.1 may end in the middle of a sector.
-            size: file.len().next_multiple_of(SIZE_UNIT),
-            holes: holes(&file),
-            modified: file.mtime(),
+            size: stat.len().next_multiple_of(SIZE_UNIT),
+            hole_bytes: hole_bytes(&stat),
+            modified: stat.mtime(),
             metadata,
         }))
     }
 
-    /// The error for an image whose file somebody has removed.
-    pub(crate) fn missing(&self, name: &str) -> Status {
+    /// Returns the error for an image whose file somebody has removed.
+    pub(crate) fn missing_image_error(&self, name: &str) -> Status {
         let owner = if self.kind == ImageKind::Volume { "PVC" } else { "VolumeSnapshot" };
         Status::failed_precondition(format!(
             "{} is missing; restore the image, or delete the {owner}",
-            self.path(name)
+            self.image_path(name)
         ))
     }
 
     /// Reads the size, inode and metadata of an image, even if its metadata file is damaged or
     /// missing. Returns `None` if the image file does not exist.
     pub(crate) fn entry(&self, name: &str) -> Result<Option<ImageEntry>, Status> {
-        let path = self.path(name);
-        let file = match fs::metadata(&path) {
+        let path = self.image_path(name);
+        let stat = match fs::metadata(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.at(path.display_path())?,
+            result => result.at(path.display_path())?,
         };
         // One metadata file that cannot be read must not stop the pool.
-        let (metadata, metadata_bytes) = self.read_metadata(name).ok().flatten().unzip();
+        let metadata_file = self.read_metadata(name).ok().flatten();
         Ok(Some(ImageEntry {
             name: name.to_owned(),
-            size: file.len().next_multiple_of(SIZE_UNIT),
-            inode: file.ino(),
-            allocated: file.blocks() * 512,
-            metadata_bytes: metadata_bytes.unwrap_or(0),
-            modified: (file.mtime(), file.mtime_nsec()),
-            metadata: metadata.and_then(Result::ok),
+            size: stat.len().next_multiple_of(SIZE_UNIT),
+            inode: stat.ino(),
+            allocated: stat.blocks() * 512,
+            metadata_bytes: metadata_file.as_ref().map_or(0, |file| file.allocated),
+            modified: FileTime { seconds: stat.mtime(), nanoseconds: stat.mtime_nsec() },
+            metadata: metadata_file.and_then(|file| file.content.ok()),
         }))
     }
 
-    /// The same, also if the inode of the image is damaged. That must not stop the other volumes.
-    pub(crate) fn entry_or_damaged(&self, name: &str) -> Option<ImageEntry> {
+    /// Reads an image like [`entry`](Self::entry), but returns an entry with only the name if the
+    /// image file cannot be read. One damaged inode must not stop the other volumes.
+    pub(crate) fn entry_or_placeholder(&self, name: &str) -> Option<ImageEntry> {
         self.entry(name)
             .unwrap_or_else(|_| Some(ImageEntry { name: name.to_owned(), ..ImageEntry::default() }))
     }
@@ -360,16 +414,17 @@ impl ImageDir {
     /// Returns all undamaged images in the directory, sorted by name.
     pub(crate) fn list(&self) -> Result<Vec<Image>, Status> {
         let mut images = Vec::new();
-        for file in self.files()? {
-            let name = file.strip_suffix(".json").filter(|name| is_valid_image_name(name));
-            match name.map_or(Ok(None), |name| self.get(name)) {
-                Ok(image) => images.extend(image),
+        for file in self.file_names()? {
+            let Some(name) = file.strip_suffix(".json") else { continue };
+            match self.get(name) {
+                Ok(Some(image)) => images.push(image),
+                Ok(None) => {}
                 Err(error) => {
                     tracing::warn!(reason = error.message(), "omitting an image from the list");
                 }
             }
         }
-        images.sort_by(|a, b| a.name.cmp(&b.name));
+        images.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(images)
     }
 
@@ -382,45 +437,56 @@ impl ImageDir {
         mut metadata: ImageMetadata,
         fill: impl FnOnce(&File, &PinnedPath, &mut ImageMetadata) -> Result<(), Status>,
     ) -> Result<Image, Status> {
-        let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
-        let write = || {
-            let file = self.begin(name)?;
+        let new_image = self.temporary_path(name, "img.new");
+        let new_json = self.temporary_path(name, "json.new");
+        let write_files = || {
+            let file = self.create_temporary_files(name)?;
             fill(&file, &new_image, &mut metadata)?;
             file.sync_all().at(new_image.display_path())?;
-            self.write_metadata(name, &metadata)?;
-            // A crash between the two is made good at the next start.
-            let image = self.file(name, "img");
-            rename_new(&new_image, &image)?;
-            fs::rename(&new_json, self.file(name, "json")).at(new_json.display_path())?;
+            self.write_temporary_metadata(name, &metadata)?;
+            // After a crash between the two renames, `recover` does the second rename.
+            rename_without_replacing(&new_image, &self.file_path(name, "img"))?;
+            fs::rename(&new_json, self.file_path(name, "json")).at(new_json.display_path())?;
             self.sync()
         };
-        if let Err(error) = write() {
-            self.abandon(name);
+        if let Err(error) = write_files() {
+            self.remove_temporary_files(name);
             return Err(error);
         }
         self.get(name)?
             .ok_or_else(|| Status::internal(format!("another process has deleted {name}")))
     }
 
-    /// Gives a function a small, empty file system, in the place where this image is about to be made.
-    pub(crate) fn with_sample<T>(
+    /// Creates a small, empty filesystem in a temporary image, calls `use_sample` with that image,
+    /// and removes the image again.
+    ///
+    /// The sample uses the temporary files of the image `name`, which is about to be created.
+    pub(crate) fn with_sample_filesystem<T>(
         &self,
         name: &str,
-        fs: FsType,
-        function: impl FnOnce(&PinnedPath) -> Result<T, Status>,
+        fs_type: FsType,
+        use_sample: impl FnOnce(&PinnedPath) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let (path, size) = (self.hidden(name, "img.new"), fs.min_size());
-        let made = self.begin(name).and_then(|file| file.set_len(size).at(path.display_path()));
-        let result = made.and_then(|()| fs.make(&path, size, true)).and_then(|()| function(&path));
-        self.abandon(name);
+        let path = self.temporary_path(name, "img.new");
+        let size = fs_type.min_size();
+        let create_and_use = || {
+            self.create_temporary_files(name)?.set_len(size).at(path.display_path())?;
+            fs_type.format(&path, size, true)?;
+            use_sample(&path)
+        };
+        let result = create_and_use();
+        self.remove_temporary_files(name);
         result
     }
 
-    /// Stores the changed metadata of an image.
-    pub(crate) fn update(&self, image: &Image) -> Result<(), Status> {
-        let new_json = self.hidden(&image.name, "json.new");
-        self.write_metadata(&image.name, &image.metadata).inspect_err(|_| _ = remove(&new_json))?;
-        fs::rename(&new_json, self.file(&image.name, "json")).at(new_json.display_path())?;
+    /// Replaces the metadata file of an image atomically with the content of `image.metadata`.
+    pub(crate) fn save_metadata(&self, image: &Image) -> Result<(), Status> {
+        let new_json = self.temporary_path(&image.name, "json.new");
+        if let Err(error) = self.write_temporary_metadata(&image.name, &image.metadata) {
+            _ = remove_if_exists(&new_json);
+            return Err(error);
+        }
+        fs::rename(&new_json, self.file_path(&image.name, "json")).at(new_json.display_path())?;
         self.sync()
     }
 
@@ -431,10 +497,10 @@ impl ImageDir {
     /// driver retries when it next attaches the volume.
     pub(crate) fn record_size(&self, name: &str) {
         if let Ok(Some(mut image)) = self.get(name)
-            && image.metadata.min_size < Some(image.size)
+            && image.metadata.min_size.is_none_or(|min_size| min_size < image.size)
         {
             image.metadata.min_size = Some(image.size);
-            if let Err(error) = self.update(&image) {
+            if let Err(error) = self.save_metadata(&image) {
                 tracing::debug!(name, error = error.message(), "cannot record the image's size");
             }
         }
@@ -442,92 +508,95 @@ impl ImageDir {
 
     /// Deletes both files of an image, even if the image is damaged.
     pub(crate) fn delete(&self, name: &str) -> Result<(), Status> {
-        let (path, deleted) = (self.file(name, "img"), self.hidden(name, "img.deleted"));
-        match fs::rename(&path, &deleted) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(error).at(path.display_path());
-            }
-            _ => remove(&self.file(name, "json"))?,
+        let path = self.file_path(name, "img");
+        let deleted_path = self.temporary_path(name, "img.deleted");
+        if let Err(error) = fs::rename(&path, &deleted_path)
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error).at(path.display_path());
         }
+        remove_if_exists(&self.file_path(name, "json"))?;
         self.sync()?;
-        remove(&deleted)
+        remove_if_exists(&deleted_path)
     }
 
-    /// The name and inode number of each image, also of damaged images.
-    pub(crate) fn names(&self) -> Result<BTreeMap<String, u64>, Status> {
-        let mut names = BTreeMap::new();
+    /// Returns the name and inode number of each image file, including damaged images.
+    pub(crate) fn inodes_by_name(&self) -> Result<BTreeMap<String, u64>, Status> {
+        let mut inodes = BTreeMap::new();
         for file in fs::read_dir(&self.dir).at(self.dir.display_path())? {
             let file = file.at(self.dir.display_path())?;
             if let Some(name) = file.file_name().to_string_lossy().strip_suffix(".img")
                 && is_valid_image_name(name)
             {
-                names.insert(name.to_owned(), file.ino());
+                inodes.insert(name.to_owned(), file.ino());
             }
         }
-        Ok(names)
+        Ok(inodes)
     }
 
-    /// The file of an image. It may be missing.
-    pub(crate) fn path(&self, name: &str) -> PinnedPath {
-        self.follow(format!("{name}.img"))
+    /// Returns the path of an image's `.img` file. The file may not exist.
+    pub(crate) fn image_path(&self, name: &str) -> PinnedPath {
+        self.resolve_file(format!("{name}.img"))
     }
 
-    /// A file in the directory, which may be a symbolic link.
-    pub(crate) fn follow(&self, file: impl AsRef<Path>) -> PinnedPath {
-        self.host.follow(self.dir.join(file))
+    /// Returns the path of a file in this directory. If the file is a symlink with an absolute
+    /// target, the result is that target on the node.
+    pub(crate) fn resolve_file(&self, file_name: impl AsRef<Path>) -> PinnedPath {
+        self.host.follow_symlink(self.dir.join(file_name))
     }
 
-    /// The metadata file of an image and its bytes on the disk, if it has that file.
-    fn read_metadata(
-        &self,
-        name: &str,
-    ) -> Result<Option<(serde_json::Result<ImageMetadata>, u64)>, Status> {
-        let (path, mut text) = (self.follow(format!("{name}.json")), Vec::with_capacity(1024));
+    /// Reads the metadata file of an image, or returns `None` if that file does not exist.
+    fn read_metadata(&self, name: &str) -> Result<Option<MetadataFile>, Status> {
+        let path = self.resolve_file(format!("{name}.json"));
         let file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.at(path.display_path())?,
+            result => result.at(path.display_path())?,
         };
-        (&file).take(MAX_METADATA).read_to_end(&mut text).at(path.display_path())?;
-        Ok(Some((
-            serde_json::from_slice(&text),
-            file.metadata().at(path.display_path())?.blocks() * 512,
-        )))
+        let mut text = Vec::with_capacity(1024);
+        (&file).take(MAX_METADATA_SIZE).read_to_end(&mut text).at(path.display_path())?;
+        let content = serde_json::from_slice(&text);
+        let allocated = file.metadata().at(path.display_path())?.blocks() * 512;
+        Ok(Some(MetadataFile { content, allocated }))
     }
 
-    /// Makes the two files of an unfinished image.
-    fn begin(&self, name: &str) -> Result<File, Status> {
-        let (new_image, new_json) = (self.hidden(name, "img.new"), self.hidden(name, "json.new"));
-        create_private(&new_json)?;
-        create_private(&new_image)
+    /// Creates the two empty temporary files of a new image, and returns the open image file.
+    fn create_temporary_files(&self, name: &str) -> Result<File, Status> {
+        create_private_file(&self.temporary_path(name, "json.new"))?;
+        create_private_file(&self.temporary_path(name, "img.new"))
     }
 
-    /// What cannot be removed now is removed at the next start.
-    fn abandon(&self, name: &str) {
-        // An image that has its name already gets its metadata file then.
-        if remove(&self.hidden(name, "img.new")).is_ok() && is_absent(&self.path(name)) {
-            let _ = remove(&self.hidden(name, "json.new"));
+    /// Removes the temporary files of an unfinished image. If that fails,
+    /// [`recover`](Self::recover) removes them at the next start.
+    fn remove_temporary_files(&self, name: &str) {
+        let is_removed = remove_if_exists(&self.temporary_path(name, "img.new")).is_ok();
+        // If the image file already has its final name, `recover` needs the metadata file to finish
+        // the creation.
+        if is_removed && is_absent(&self.image_path(name)) {
+            let _ = remove_if_exists(&self.temporary_path(name, "json.new"));
         }
     }
 
-    fn write_metadata(&self, name: &str, metadata: &ImageMetadata) -> Result<(), Status> {
-        let path = self.hidden(name, "json.new");
-        let file = create_private(&path)?;
-        (&file)
-            .write_all(&serde_json::to_vec(metadata).at(path.display_path())?)
-            .at(path.display_path())?;
+    /// Writes the metadata of an image to the temporary file `.NAME.json.new`, and syncs that file.
+    fn write_temporary_metadata(&self, name: &str, metadata: &ImageMetadata) -> Result<(), Status> {
+        let path = self.temporary_path(name, "json.new");
+        let mut file = create_private_file(&path)?;
+        let text = serde_json::to_vec(metadata).at(path.display_path())?;
+        file.write_all(&text).at(path.display_path())?;
         file.sync_all().at(path.display_path())
     }
 
-    fn file(&self, name: &str, extension: &str) -> PinnedPath {
+    /// Returns the path of the file `NAME.EXTENSION` in this directory, without following symlinks.
+    fn file_path(&self, name: &str, extension: &str) -> PinnedPath {
         self.dir.join(format!("{name}.{extension}"))
     }
 
-    /// No image has a name that starts with a dot.
-    fn hidden(&self, name: &str, extension: &str) -> PinnedPath {
+    /// Returns the path of the temporary file `.NAME.EXTENSION`. The path cannot collide with an
+    /// image, because no image name starts with a dot.
+    fn temporary_path(&self, name: &str, extension: &str) -> PinnedPath {
         self.dir.join(format!(".{name}.{extension}"))
     }
 
-    fn files(&self) -> Result<Vec<String>, Status> {
+    fn file_names(&self) -> Result<Vec<String>, Status> {
         let files = fs::read_dir(&self.dir).at(self.dir.display_path())?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
         names.collect::<io::Result<_>>().at(self.dir.display_path())
@@ -535,30 +604,31 @@ impl ImageDir {
 
     /// Syncs the directory, so that a crash of the machine cannot undo renames and removals.
     fn sync(&self) -> Result<(), Status> {
-        let synced = self.dir.dir().sync_all().at(self.dir.display_path());
-        self.has_failed_sync.fetch_or(synced.is_err(), Ordering::SeqCst);
-        synced
+        let result = self.dir.handle().sync_all().at(self.dir.display_path());
+        self.has_failed_sync.fetch_or(result.is_err(), Ordering::SeqCst);
+        result
     }
 }
 
 impl ImageEntry {
-    /// Its state while it is not attached.
-    pub(crate) fn state(&self) -> ImageState {
-        if self.metadata.as_ref().is_some_and(|metadata| metadata.min_size <= Some(self.size)) {
-            ImageState::Idle(self.size, self.modified.0)
-        } else {
-            ImageState::Incomplete
+    /// Returns the state of this image for a disk record, assuming that the image is not attached.
+    pub(crate) fn detached_state(&self) -> ImageState {
+        let Some(metadata) = &self.metadata else { return ImageState::Incomplete };
+        if metadata.min_size.is_some_and(|min_size| self.size < min_size) {
+            return ImageState::Incomplete;
         }
+        ImageState::Idle(self.size, self.modified.seconds)
     }
 }
 
 impl Image {
     /// Enlarges the image file. An attached loop device keeps its old size until it is updated.
     pub(crate) fn grow(&mut self, size: u64) -> Result<(), Status> {
-        let file = File::options().write(true).open(&self.path).at(self.path.display_path())?;
-        if let Err(error) = extend(&file, size, self.metadata.thin) {
-            // Frees the blocks that were allocated beyond the end of the file.
-            file.metadata().and_then(|now| file.set_len(now.len())).at(self.path.display_path())?;
+        let file = self.open_for_writing()?;
+        if let Err(error) = extend_file(&file, size, self.metadata.thin) {
+            // Truncating frees the blocks that were allocated beyond the end of the file.
+            let length = file.metadata().at(self.path.display_path())?.len();
+            file.set_len(length).at(self.path.display_path())?;
             return Err(error).at(self.path.display_path());
         }
         file.sync_all().at(self.path.display_path())?;
@@ -569,8 +639,8 @@ impl Image {
     /// Extends an image file that ends in the middle of a sector to the size that the driver
     /// reports.
     pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
-        let file = File::options().write(true).open(&self.path);
-        file.and_then(|file| extend(&file, self.size, true)).at(self.path.display_path())
+        let file = self.open_for_writing()?;
+        extend_file(&file, self.size, true).at(self.path.display_path())
     }
 
     /// Allocates disk space for the holes of a thick image, and fills the last sector of any image.
@@ -578,22 +648,28 @@ impl Image {
     /// Holes come from discards and from restored backups. If the holes need more than `available`
     /// bytes, the function allocates nothing and fails, so that the space stays free for the node.
     pub(crate) fn reallocate_holes(&self, available: u64) -> Result<(), Status> {
-        let is_needed = !self.metadata.thin && self.holes > 0;
-        let fits = self.holes <= available;
-        let file = File::options().write(true).open(&self.path).at(self.path.display_path())?;
-        extend(&file, self.size, !is_needed || !fits).at(self.path.display_path())?;
-        if is_needed && !fits {
-            let Self { holes, id, .. } = self;
-            let reason = format!("{id} needs {holes} more bytes, but only {available} are free");
+        let needs_space = !self.metadata.thin && self.hole_bytes > 0;
+        let fits = self.hole_bytes <= available;
+        let keeps_holes = !needs_space || !fits;
+        let file = self.open_for_writing()?;
+        extend_file(&file, self.size, keeps_holes).at(self.path.display_path())?;
+        if needs_space && !fits {
+            let Self { hole_bytes, id, .. } = self;
+            let reason =
+                format!("{id} needs {hole_bytes} more bytes, but only {available} are free");
             return Err(Status::resource_exhausted(reason));
         }
         Ok(())
     }
+
+    fn open_for_writing(&self) -> Result<File, Status> {
+        File::options().write(true).open(&self.path).at(self.path.display_path())
+    }
 }
 
-/// Bytes of a file that take no space on the disk.
-pub(crate) fn holes(file: &Metadata) -> u64 {
-    file.len().saturating_sub(file.blocks() * 512)
+/// Returns the number of bytes of a file that are not allocated on the disk.
+pub(crate) fn hole_bytes(stat: &Metadata) -> u64 {
+    stat.len().saturating_sub(stat.blocks() * 512)
 }
 
 /// Allocates disk blocks for the first `size` bytes of a file. The length of the file stays the
@@ -601,22 +677,27 @@ pub(crate) fn holes(file: &Metadata) -> u64 {
 pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
     let flags = FallocateFlags::KEEP_SIZE;
     match fallocate(file, flags, 0, size) {
-        // XFS wants as much free space as the range has, also where that is allocated.
-        Err(Errno::NOSPC) => (0..size)
-            .step_by(PIECE as usize)
-            .try_for_each(|start| Ok(fallocate(file, flags, start, PIECE.min(size - start))?)),
+        // XFS needs as much free space as the range is long, even for parts that are allocated.
+        Err(Errno::NOSPC) => {
+            for start in (0..size).step_by(ALLOCATION_STEP as usize) {
+                fallocate(file, flags, start, ALLOCATION_STEP.min(size - start))?;
+            }
+            Ok(())
+        }
         // NFS can allocate only without `KEEP_SIZE`.
         Err(Errno::OPNOTSUPP) => Ok(fallocate(file, FallocateFlags::empty(), 0, size)?),
         result => Ok(result?),
     }
 }
 
-/// The image and the extension of a file that only an interrupted call leaves.
-fn hidden(file: &str) -> Option<(&str, &str)> {
-    let file = file.strip_prefix('.')?;
-    let extension =
-        ["img.new", "json.new", "img.deleted"].into_iter().find(|suffix| file.ends_with(suffix))?;
-    Some((file.strip_suffix(extension)?.strip_suffix('.')?, extension))
+/// Splits the name of a temporary file, such as `.pvc-1.img.new`, into the image name and the
+/// extension. Returns `None` for any other file.
+fn parse_temporary_file_name(file_name: &str) -> Option<(&str, &str)> {
+    let file_name = file_name.strip_prefix('.')?;
+    let extensions = ["img.new", "json.new", "img.deleted"];
+    let extension = extensions.into_iter().find(|extension| file_name.ends_with(extension))?;
+    let name = file_name.strip_suffix(extension)?.strip_suffix('.')?;
+    Some((name, extension))
 }
 
 /// Fails with INVALID_ARGUMENT if a volume or snapshot name is not safe to use as a file name.
@@ -628,20 +709,17 @@ pub(crate) fn check_name(name: &str) -> Result<(), Status> {
     Err(Status::invalid_argument(format!("invalid name {name:?}: expected {expected}")))
 }
 
-fn create_private(path: &PinnedPath) -> Result<File, Status> {
-    File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(path)
-        .at(path.display_path())
+/// Creates or truncates a file. A new file gets mode 0600.
+fn create_private_file(path: &PinnedPath) -> Result<File, Status> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(path).at(path.display_path())
 }
 
 /// Removes the permissions of the group and of other users from a file or directory. Does nothing
 /// on a read-only disk.
 fn make_private(path: &PinnedPath) {
-    let mode = fs::metadata(path).map_or(0, |file| file.mode());
+    let mode = fs::metadata(path).map_or(0, |stat| stat.mode());
     if mode & 0o077 != 0
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & 0o7700))
         && error.kind() != ErrorKind::ReadOnlyFilesystem
@@ -650,7 +728,8 @@ fn make_private(path: &PinnedPath) {
     }
 }
 
-fn remove(path: &PinnedPath) -> Result<(), Status> {
+/// Removes a file, and succeeds if the file does not exist.
+pub(crate) fn remove_if_exists(path: &PinnedPath) -> Result<(), Status> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(path.display_path()),
         _ => Ok(()),
@@ -661,8 +740,8 @@ fn exists(path: &PinnedPath) -> Result<bool, Status> {
     path.try_exists().at(path.display_path())
 }
 
-/// Renames a file, unless the new name is taken.
-fn rename_new(from: &PinnedPath, to: &PinnedPath) -> Result<(), Status> {
+/// Renames a file, and fails if a file with the new name already exists.
+fn rename_without_replacing(from: &PinnedPath, to: &PinnedPath) -> Result<(), Status> {
     match renameat_with(CWD, &**from, CWD, &**to, RenameFlags::NOREPLACE) {
         // Some filesystems, such as ZFS before 2.2, do not support `RENAME_NOREPLACE`.
         Err(Errno::INVAL) if !exists(to)? => fs::rename(from, to).at(to.display_path()),
@@ -670,8 +749,9 @@ fn rename_new(from: &PinnedPath, to: &PinnedPath) -> Result<(), Status> {
     }
 }
 
-/// Grows a file to at least this size, and never shrinks it. Without `thin`, all space is allocated.
-pub(crate) fn extend(file: &File, size: u64, thin: bool) -> io::Result<()> {
+/// Extends a file to at least `size` bytes, and never shrinks the file. Unless `thin` is true, the
+/// function also allocates all blocks of the file.
+pub(crate) fn extend_file(file: &File, size: u64, thin: bool) -> io::Result<()> {
     if !thin {
         allocate(file, size)?;
     }

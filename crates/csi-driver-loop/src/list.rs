@@ -18,14 +18,14 @@ use tonic::Status;
 
 use crate::disk_check::inspector::{COMMAND_TIMEOUT, DiskInspector, DriverArgs};
 use crate::disk_check::observation::DiskObservation;
-use crate::disk_check::probe::read_from_disk;
+use crate::disk_check::probe::check_disk_is_readable;
 use crate::disk_check::records::KnownDisk;
 use crate::filesystem::FsType;
 use crate::host_mounts::{HostMounts, PinnedPath};
 use crate::image_id::{DEFAULT_POOL, ImageId, is_disk_id};
 use crate::images::{ImageDir, ImageKind};
 use crate::loop_device::AttachedDevices;
-use crate::os_util::{absolute, is_present};
+use crate::os_util::{is_present, to_absolute};
 use crate::pool::{PoolHealth, PoolState};
 use crate::pool_set::lost_disk_reason;
 use crate::pool_setting::PoolSetting;
@@ -95,8 +95,11 @@ struct ImageRow {
     known: Option<bool>,
     /// The name of the image's PV or VolumeSnapshotContent.
     object: Option<String>,
-    /// The PVC or VolumeSnapshot of that object. Without an object, the PVC that the image was created for.
-    claim: Option<String>,
+    /// The PVC or VolumeSnapshot that is bound to the image's PV or VolumeSnapshotContent. If the
+    /// cluster has no such object, this is the PVC or VolumeSnapshot that the image was created
+    /// for.
+    #[serde(rename = "claim")]
+    pvc_or_snapshot: Option<String>,
     /// The ID in the image's PV or VolumeSnapshotContent, if it differs from the image's current
     /// ID. The IDs differ after the disk has moved from another node.
     known_as: Option<String>,
@@ -127,46 +130,68 @@ struct Listing {
 
 /// The result of reading the directory of one pool for `list`.
 enum PoolContents {
-    /// With the ID of the disk.
-    Images(Option<String>, Vec<ImageRow>),
-    /// This node does not have the pool. With the reason.
-    Nothing(String),
-    /// With the reason, and whether the directory or an unknown disk may have images.
-    Refused(String, bool),
+    /// The pool is usable, and has these images.
+    Images { disk_id: Option<String>, rows: Vec<ImageRow> },
+    /// This node does not have the pool.
+    Absent { reason: String },
+    /// The pool cannot be read, or the driver would refuse its disk.
+    Refused {
+        reason: String,
+        /// Whether the pool's directory, or a disk that the node has no record of, may have images.
+        may_have_images: bool,
+    },
+}
+
+/// The kind and name of an image. Unlike the CSI ID, these stay the same when a disk moves.
+#[derive(PartialEq, Eq, Hash)]
+struct ImageName {
+    is_snapshot: bool,
+    name: String,
 }
 
 impl ListCommand {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let (survey, endpoint) = (self.driver.survey()?, &self.driver.endpoint);
-        let (node, mut recorded) = survey.pools();
-        let default = self
-            .data_dir
-            .map(|dir| PoolSetting { name: DEFAULT_POOL.to_owned(), dir: absolute(dir) });
-        let mut pools = Vec::from_iter(default.into_iter().chain(self.pool));
-        let is_complete = self.all || pools.is_empty();
-        recorded
-            .retain(|recorded| is_complete && pools.iter().all(|pool| pool.dir != recorded.dir));
-        pools.extend(recorded);
-        let no_driver = || format!("no driver runs at {endpoint}; set --data-dir and --node-id");
-        // A driver without images may have no records.
-        let is_empty = pools.is_empty() && is_present(endpoint.path());
-        let node = self.node_id.or(node).filter(|_| !pools.is_empty());
-        let node = node.or(is_empty.then(String::new)).with_context(no_driver)?;
+        let inspector = self.driver.inspector()?;
+        let endpoint = &self.driver.endpoint;
+        let (recorded_node, mut recorded_pools) = inspector.node_and_pools();
+        let mut pools = self.pool;
+        if let Some(dir) = self.data_dir {
+            pools.insert(0, PoolSetting { name: DEFAULT_POOL.to_owned(), dir: to_absolute(dir) });
+        }
+        let lists_all_pools = self.all || pools.is_empty();
+        if lists_all_pools {
+            recorded_pools.retain(|recorded| pools.iter().all(|pool| pool.dir != recorded.dir));
+            pools.extend(recorded_pools);
+        }
+        let node = if pools.is_empty() {
+            // A running driver without images may have no records.
+            is_present(endpoint.path()).then(String::new)
+        } else {
+            self.node_id.or(recorded_node)
+        };
+        let node = node.with_context(|| {
+            format!("no driver runs at {endpoint}; set --data-dir and --node-id")
+        })?;
 
-        let mut listing = Listing::read(&survey, node, &pools, is_complete);
-        // After the disks, so that a volume that is new in between is not unknown.
-        if let Err(error) = ask_cluster(self.kubeconfig.as_deref(), &mut listing.images).await {
+        let mut listing = Listing::read(&inspector, node, &pools, lists_all_pools);
+        // The cluster is read after the disks, so that a volume that is created in between does not
+        // appear as unknown.
+        if let Err(error) =
+            add_cluster_objects(self.kubeconfig.as_deref(), &mut listing.images).await
+        {
             listing.problems.push(format!("cannot query the cluster: {error}"));
         }
         let text = match self.output {
-            OutputFormat::Text => table(&listing.images),
+            OutputFormat::Text => format_table(&listing.images),
             OutputFormat::Json => serde_json::to_string_pretty(&listing)? + "\n",
         };
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             result => result?,
         }
-        listing.problems.iter().for_each(|problem| eprintln!("error: {}", printable(problem)));
+        for problem in &listing.problems {
+            eprintln!("error: {}", printable(problem));
+        }
         Ok(if listing.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
@@ -176,68 +201,90 @@ impl Listing {
     ///
     /// If `lists_all_pools` is true, the result also has the recorded disks that no pool can use.
     fn read(
-        survey: &DiskInspector,
+        inspector: &DiskInspector,
         node: String,
         pools: &[PoolSetting],
-        is_complete: bool,
+        lists_all_pools: bool,
     ) -> Self {
         let mut listing = Self { node, ..Self::default() };
-        let (mut absent, mut reasons) = (survey.records.all(), HashMap::new());
-        absent.retain(|(_, record)| record.has_images && is_complete);
+        let mut missing_disks = if lists_all_pools { inspector.records.all() } else { Vec::new() };
+        missing_disks.retain(|disk| disk.record.has_images);
+        let mut refusals_by_dir = HashMap::new();
         for pool in pools {
-            let (host, node) = (Arc::clone(&survey.host), listing.node.clone());
-            let contents = survey.with_pool(pool, move |observed, dir| {
-                PoolContents::read(&host, observed, dir, &node)
-            });
-            match contents
-                .unwrap_or_else(|error| PoolContents::Refused(error.message().into(), true))
-            {
-                PoolContents::Images(disk, rows) => {
-                    absent.retain(|(id, record)| match is_disk_id(id) {
-                        true => disk.as_ref() != Some(id),
-                        false => record.dir != pool.dir,
+            let host = Arc::clone(&inspector.host);
+            let node = listing.node.clone();
+            let contents = inspector
+                .inspect_pool(pool, move |observed, dir| {
+                    PoolContents::read(&host, observed, dir, &node)
+                })
+                .unwrap_or_else(|error| PoolContents::Refused {
+                    reason: error.message().into(),
+                    may_have_images: true,
+                });
+            match contents {
+                PoolContents::Images { disk_id, rows } => {
+                    missing_disks.retain(|disk| {
+                        if is_disk_id(&disk.id) {
+                            disk_id.as_ref() != Some(&disk.id)
+                        } else {
+                            disk.record.dir != pool.dir
+                        }
                     });
                     listing.images.extend(rows);
                 }
-                PoolContents::Nothing(reason) => {
-                    listing
-                        .problems
-                        .extend((!is_complete).then(|| format!("pool {}: {reason}", pool.name)));
+                PoolContents::Absent { reason } => {
+                    if !lists_all_pools {
+                        listing.problems.push(format!("pool {}: {reason}", pool.name));
+                    }
                 }
-                PoolContents::Refused(reason, may_have_images) => {
+                PoolContents::Refused { reason, may_have_images } => {
                     listing.problems.push(format!("pool {}: {reason}", pool.name));
-                    listing.unreadable_pools.extend(may_have_images.then(|| pool.name.clone()));
-                    reasons.insert(&pool.dir, reason);
+                    if may_have_images {
+                        listing.unreadable_pools.push(pool.name.clone());
+                    }
+                    refusals_by_dir.insert(&pool.dir, reason);
                 }
             }
         }
-        for recorded in &absent {
-            let reason = reasons.get(&recorded.1.dir).cloned().unwrap_or_else(|| {
-                listing.problems.push(lost_disk_reason(recorded));
-                lost_disk_reason(recorded)
-            });
-            listing.missing_disks.push(MissingDisk::new(recorded, reason, &listing.node));
+        for disk in &missing_disks {
+            let reason = match refusals_by_dir.get(&disk.record.dir) {
+                Some(reason) => reason.clone(),
+                None => {
+                    let reason = lost_disk_reason(disk);
+                    listing.problems.push(reason.clone());
+                    reason
+                }
+            };
+            listing.missing_disks.push(MissingDisk::new(disk, reason, &listing.node));
         }
         listing
     }
 }
 
 impl MissingDisk {
-    /// A record does not say which form of ID each image has, so both forms are listed if it has both.
-    fn new((id, record): &KnownDisk, reason: String, node: &str) -> Self {
-        let disks = [is_disk_id(id).then_some(Some(&**id)), record.has_plain_ids.then_some(None)];
-        let ids = |(_, name)| {
-            disks.into_iter().flatten().map(move |disk| ImageId { disk, name }.on(node))
-        };
-        let images = record.images.as_ref().map(|_| {
-            record
-                .all_images()
-                .filter_map(|(key, _)| ImageKind::parse_record_key(key))
-                .flat_map(ids)
-                .collect()
-        });
+    fn new(disk: &KnownDisk, reason: String, node: &str) -> Self {
+        let KnownDisk { id, record } = disk;
+        let images = record.images.is_some().then(|| possible_image_ids(disk, node));
         Self { id: id.clone(), pool: record.pool.clone(), dir: record.dir.clone(), reason, images }
     }
+}
+
+/// Returns the CSI IDs that the images on a recorded disk may have.
+///
+/// A record does not say which images have the disk ID in their CSI ID. If the disk has both forms
+/// of ID, the result has both forms for each image.
+fn possible_image_ids(disk: &KnownDisk, node: &str) -> Vec<String> {
+    let mut ids = Vec::new();
+    for (key, _) in disk.record.all_images() {
+        let Some((_, name)) = ImageKind::parse_record_key(key) else { continue };
+        if is_disk_id(&disk.id) {
+            ids.push(ImageId { disk: Some(&disk.id), name }.to_csi_id(node));
+        }
+        if disk.record.has_plain_ids {
+            ids.push(ImageId { disk: None, name }.to_csi_id(node));
+        }
+    }
+    ids
 }
 
 impl PoolContents {
@@ -248,127 +295,153 @@ impl PoolContents {
         dir: Option<PinnedPath>,
         node: &str,
     ) -> Result<Self, Status> {
-        if let Some(PoolHealth { state, reason, .. }) = PoolHealth::of(&observed) {
+        if let Some(PoolHealth { state, reason, .. }) = PoolHealth::if_refused(&observed) {
             if state == PoolState::Absent {
-                return Ok(Self::Nothing(reason));
+                return Ok(Self::Absent { reason });
             }
-            let is_new =
+            let awaits_unknown_disk =
                 state == PoolState::Missing && observed.disks_recorded_for_dir().next().is_none();
-            return Ok(Self::Refused(reason, is_new || !observed.is_empty()));
+            let may_have_images = awaits_unknown_disk || !observed.has_no_images();
+            return Ok(Self::Refused { reason, may_have_images });
         }
         let Some(dir) = dir else {
-            return Ok(Self::Nothing(format!("{} does not exist", observed.pool.dir.display())));
+            let reason = format!("{} does not exist", observed.pool.dir.display());
+            return Ok(Self::Absent { reason });
         };
-        read_from_disk(&dir)?;
-        let mut all = Vec::new();
+        check_disk_is_readable(&dir)?;
+        let mut rows = Vec::new();
         for kind in ImageKind::ALL {
             if let Some(images) = ImageDir::open(host, &dir, kind, node)? {
-                all.extend(rows(&images, kind, &observed.pool.name, node)?);
+                rows.extend(read_rows(&images, kind, &observed.pool.name, node)?);
             }
         }
-        Ok(Self::Images(observed.disk, all))
+        Ok(Self::Images { disk_id: observed.disk_id, rows })
     }
 }
 
-fn rows(
+impl ImageName {
+    fn from_id(is_snapshot: bool, id: &str) -> Self {
+        Self { is_snapshot, name: id.rsplit('/').next().unwrap_or_default().to_owned() }
+    }
+
+    fn from_row(row: &ImageRow) -> Self {
+        Self::from_id(row.kind == "snapshot", &row.id)
+    }
+}
+
+/// Returns one output row for each image in a directory. The rows have no data from the cluster
+/// yet.
+fn read_rows(
     images: &ImageDir,
     kind: ImageKind,
     pool: &str,
     node: &str,
 ) -> Result<Vec<ImageRow>, Status> {
-    let (devices, mut rows) = (AttachedDevices::read(), Vec::new());
+    let devices = AttachedDevices::read();
     let kind = if kind == ImageKind::Volume { "volume" } else { "snapshot" };
-    for name in images.names()?.into_keys() {
-        if let Some(entry) = images.entry_or_damaged(&name) {
-            let (path, damaged) = (images.path(&entry.name), entry.metadata.is_none());
-            let metadata = entry.metadata.as_ref();
-            let disk = metadata.and_then(|metadata| metadata.disk.as_deref());
-            let age =
-                metadata.and_then(|metadata| metadata.created?.duration_since(UNIX_EPOCH).ok());
-            rows.push(ImageRow {
-                id: ImageId { disk, name: &entry.name }.on(node),
-                pool: pool.to_owned(),
-                kind,
-                file: path.to_string(),
-                size: entry.size,
-                allocated: entry.allocated,
-                in_use: devices.of(&path).ok().map(|device| device.is_some()),
-                damaged,
-                fs: metadata.and_then(|metadata| metadata.fs),
-                thin: metadata.is_some_and(|metadata| metadata.thin),
-                single_pod: metadata.is_some_and(|metadata| metadata.single_pod),
-                mount_options: metadata.and_then(|metadata| metadata.mount_options.clone()),
-                created: age.map(|age| age.as_secs()),
-                source: metadata
-                    .and_then(|metadata| Some(metadata.source.as_ref()?.id().to_owned())),
-                known: None,
-                object: None,
-                claim: metadata.and_then(|metadata| metadata.claim.clone()),
-                known_as: None,
-            });
-        }
+    let mut rows = Vec::new();
+    for name in images.inodes_by_name()?.into_keys() {
+        let Some(entry) = images.entry_or_placeholder(&name) else { continue };
+        let path = images.image_path(&entry.name);
+        let damaged = entry.metadata.is_none();
+        let metadata = entry.metadata.unwrap_or_default();
+        let created = metadata.created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        rows.push(ImageRow {
+            id: ImageId { disk: metadata.disk.as_deref(), name: &entry.name }.to_csi_id(node),
+            pool: pool.to_owned(),
+            kind,
+            file: path.to_string(),
+            size: entry.size,
+            allocated: entry.allocated,
+            in_use: devices.find_by_image(&path).ok().map(|attachment| attachment.is_some()),
+            damaged,
+            fs: metadata.fs,
+            thin: metadata.thin,
+            single_pod: metadata.single_pod,
+            mount_options: metadata.mount_options,
+            created: created.map(|since_epoch| since_epoch.as_secs()),
+            source: metadata.source.map(|source| source.id().to_owned()),
+            known: None,
+            object: None,
+            pvc_or_snapshot: metadata.created_for,
+            known_as: None,
+        });
     }
     Ok(rows)
 }
 
-async fn ask_cluster(kubeconfig: Option<&Path>, rows: &mut [ImageRow]) -> anyhow::Result<()> {
+/// Reads the PVs and VolumeSnapshotContents of the cluster, and adds the matching object to each
+/// row.
+async fn add_cluster_objects(
+    kubeconfig: Option<&Path>,
+    rows: &mut [ImageRow],
+) -> anyhow::Result<()> {
     let client = log_in(find_cluster(kubeconfig, None)?, COMMAND_TIMEOUT).await?;
-    let key = |is_snapshot: bool, id: &str| (is_snapshot, id.rsplit('/').next().map(str::to_owned));
-    let keys = rows.iter().map(|row| key(row.kind == "snapshot", &row.id));
-    let mut objects: HashMap<_, Vec<ClusterObject>> = keys.map(|key| (key, Vec::new())).collect();
-    let add = |it: ClusterObject| {
-        if let Some(all) = objects.get_mut(&key(it.is_snapshot, &it.handle)) {
-            all.push(it);
+    let mut objects_by_image: HashMap<ImageName, Vec<ClusterObject>> =
+        rows.iter().map(|row| (ImageName::from_row(row), Vec::new())).collect();
+    let add_object = |object: ClusterObject| {
+        let image_name = ImageName::from_id(object.is_snapshot, &object.handle);
+        if let Some(objects) = objects_by_image.get_mut(&image_name) {
+            objects.push(object);
         }
     };
-    inventory(client, add).await?;
+    inventory(client, add_object).await?;
     for row in rows {
-        let all = &objects[&key(row.kind == "snapshot", &row.id)];
-        let same = all.iter().find(|object| object.handle == row.id);
-        row.known = Some(same.is_some());
-        if let Some(object) = same.or(all.first()) {
-            (row.object, row.claim) = (Some(object.name.clone()), object.user.clone());
-            row.known_as = same.is_none().then(|| object.handle.clone());
-        }
+        let objects = &objects_by_image[&ImageName::from_row(row)];
+        let with_same_id = objects.iter().find(|object| object.handle == row.id);
+        row.known = Some(with_same_id.is_some());
+        let Some(object) = with_same_id.or(objects.first()) else { continue };
+        row.object = Some(object.name.clone());
+        row.pvc_or_snapshot = object.user.clone();
+        row.known_as = with_same_id.is_none().then(|| object.handle.clone());
     }
     Ok(())
 }
 
-fn table(rows: &[ImageRow]) -> String {
-    let head = ["ID", "POOL", "KIND", "SIZE", "ON DISK", "IN USE", "CLAIM", "CLUSTER"];
-    let cells = |row: &ImageRow| {
-        let cluster = match (row.known, &row.known_as) {
-            (None, _) => "?".to_owned(),
-            (_, Some(other)) => format!("known as {other}"),
-            (Some(true), _) => {
-                if row.claim.is_some() { "known" } else { "known, not bound" }.to_owned()
-            }
-            (Some(false), _) => "unknown".to_owned(),
-        };
-        [
-            row.id.clone(),
-            row.pool.clone(),
-            format!("{}{}", if row.damaged { "damaged " } else { "" }, row.kind),
-            size(row.size),
-            size(row.allocated),
-            row.in_use.map_or("?", |it| if it { "yes" } else { "no" }).to_owned(),
-            row.claim.clone().unwrap_or("-".into()),
-            cluster,
-        ]
-        .map(|cell| printable(&cell))
-    };
-    let lines = Vec::from_iter([head.map(str::to_owned)].into_iter().chain(rows.iter().map(cells)));
-    let widths: [_; 8] =
-        std::array::from_fn(|at| lines.iter().map(|line| line[at].len()).max().unwrap_or(0));
-    let pad = |line: &[String; 8]| {
+/// Formats the images as a text table with a header line and aligned columns.
+fn format_table(rows: &[ImageRow]) -> String {
+    let header = ["ID", "POOL", "KIND", "SIZE", "ON DISK", "IN USE", "CLAIM", "CLUSTER"];
+    let mut lines = vec![header.map(str::to_owned)];
+    lines.extend(rows.iter().map(table_cells));
+    let widths: [usize; 8] = std::array::from_fn(|column| {
+        lines.iter().map(|line| line[column].len()).max().unwrap_or(0)
+    });
+    let format_line = |line: &[String; 8]| {
         let cells = line.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
         format!("{}\n", String::from_iter(cells).trim_end())
     };
-    lines.iter().map(pad).collect()
+    lines.iter().map(format_line).collect()
 }
 
-/// As Kubernetes writes it, with at most one decimal.
-fn size(bytes: u64) -> String {
+/// Returns the text of each table column for one image.
+fn table_cells(row: &ImageRow) -> [String; 8] {
+    let cluster = match (row.known, &row.known_as) {
+        (None, _) => "?".to_owned(),
+        (_, Some(other_id)) => format!("known as {other_id}"),
+        (Some(true), None) if row.pvc_or_snapshot.is_some() => "known".to_owned(),
+        (Some(true), None) => "known, not bound".to_owned(),
+        (Some(false), None) => "unknown".to_owned(),
+    };
+    let in_use = match row.in_use {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "?",
+    };
+    let cells = [
+        row.id.clone(),
+        row.pool.clone(),
+        format!("{}{}", if row.damaged { "damaged " } else { "" }, row.kind),
+        format_size(row.size),
+        format_size(row.allocated),
+        in_use.to_owned(),
+        row.pvc_or_snapshot.clone().unwrap_or("-".into()),
+        cluster,
+    ];
+    cells.map(|cell| printable(&cell))
+}
+
+/// Formats a number of bytes as a Kubernetes quantity with at most one decimal, such as `1.5Gi`.
+fn format_size(bytes: u64) -> String {
     let power = (bytes.max(1).ilog2() / 10).min(4);
     let number = format!("{:.1}", bytes as f64 / (1_u64 << (10 * power)) as f64);
     format!("{}{}", number.trim_end_matches(".0"), ["", "Ki", "Mi", "Gi", "Ti"][power as usize])
@@ -380,7 +453,7 @@ mod tests {
 
     #[test]
     fn sizes_are_formatted_with_a_binary_unit_and_at_most_one_decimal() {
-        let sizes = [0, 4096, 100 << 20, 3 << 29, 2000 << 40].map(size);
+        let sizes = [0, 4096, 100 << 20, 3 << 29, 2000 << 40].map(format_size);
         assert_eq!(sizes, ["0", "4Ki", "100Mi", "1.5Gi", "2000Ti"]);
     }
 }

@@ -18,9 +18,9 @@ mod ioctls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,16 +36,24 @@ use tonic::Status;
 
 pub(crate) use self::ioctls::LoopSettings;
 use crate::host_mounts::PinnedPath;
-use crate::os_util::{mounts, read_direct};
+use crate::os_util::{read_direct, read_mounts};
 
 /// The major device number of loop devices in Linux.
 const LOOP_MAJOR: u32 = 7;
 
-/// Where each image was last seen, so that a call does not have to look at all devices.
-static SEEN: Mutex<BTreeMap<FileId, Attachment>> = Mutex::new(BTreeMap::new());
+/// The last known loop device of each image file. With this cache, a call does not have to scan all
+/// devices.
+static KNOWN_ATTACHMENTS: Mutex<BTreeMap<FileId, Attachment>> = Mutex::new(BTreeMap::new());
 
-/// Device and inode number. In a new container, an image has another path than when it was attached.
-type FileId = (u64, u64);
+/// The device number and inode number that identify an image file.
+///
+/// A path cannot identify the file, because an image has another path after the driver's container
+/// restarts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
 
 /// One use of a loop device, from attaching a file until detaching that file.
 ///
@@ -53,15 +61,32 @@ type FileId = (u64, u64);
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Attachment {
     pub(crate) device: LoopDevice,
-    inode: u64,
+    /// The inode number of the device's `loop` directory in sysfs. The kernel creates a new
+    /// directory each time that it attaches a file.
+    sysfs_inode: u64,
 }
 
-/// A loop device, by the number in its name.
+/// The loop device `/dev/loopN`, which may be free or attached.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) struct LoopDevice(pub(crate) u32);
+pub(crate) struct LoopDevice {
+    pub(crate) number: u32,
+}
 
-/// The loop devices of the node, with the names of their files.
-pub(crate) struct AttachedDevices(Vec<(Attachment, Vec<u8>)>);
+/// A list of all loop devices on the node that were attached when the list was read.
+pub(crate) struct AttachedDevices(Vec<AttachedDevice>);
+
+/// An attached loop device and the name of its backing file.
+struct AttachedDevice {
+    attachment: Attachment,
+    /// The name of the backing file, without its directory.
+    file_name: Vec<u8>,
+}
+
+impl FileId {
+    fn from_metadata(metadata: &Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino() }
+    }
+}
 
 impl AttachedDevices {
     /// Reads the list of attached loop devices from sysfs.
@@ -69,49 +94,59 @@ impl AttachedDevices {
     /// `losetup --list` would access each backing file, and would hang if one file is on a server
     /// that does not respond.
     pub(crate) fn read() -> Self {
-        let read = |device: LoopDevice| {
+        let read_device = |device: LoopDevice| {
             let attachment = device.attachment()?;
-            let path = fs::read(device.sysfs("loop/backing_file")).ok()?;
+            let path = fs::read(device.sysfs_path("loop/backing_file")).ok()?;
             let path = path.strip_suffix(b"\n")?;
             // The file is deleted if somebody has unpacked a backup over the image.
             let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
-            Some((attachment, path.rsplit(|byte| *byte == b'/').next()?.to_vec()))
+            let file_name = path.rsplit(|byte| *byte == b'/').next()?.to_vec();
+            Some(AttachedDevice { attachment, file_name })
         };
-        Self(LoopDevice::all().filter_map(read).collect())
+        Self(LoopDevice::all().filter_map(read_device).collect())
     }
 
-    /// The device of an image, if it is attached.
-    pub(crate) fn of(&self, image: &PinnedPath) -> Result<Option<Attachment>, Status> {
-        let Some(file) = file_id(image)? else { return Ok(None) };
-        let name = backing_file_name(image)?;
-        for &(attachment, _) in self.0.iter().filter(|(_, other)| other == name.as_bytes()) {
-            let backing_file = attachment.device.backing_file();
-            // It may have been detached meanwhile.
-            if attachment.is_current() && backing_file.at(attachment.device.path())? == Some(file) {
-                SEEN.lock().insert(file, attachment);
+    /// Returns the loop device that an image file is attached to, or `None` if it is not attached.
+    pub(crate) fn find_by_image(&self, image: &PinnedPath) -> Result<Option<Attachment>, Status> {
+        let Some(file_id) = read_file_id(image)? else { return Ok(None) };
+        let file_name = backing_file_name(image)?;
+        for attachment in self.with_file_name(file_name.into_vec()) {
+            let device = attachment.device;
+            let backing_file = device.backing_file();
+            // The device may have been detached since the list was read.
+            if attachment.is_current() && backing_file.at(device.path())? == Some(file_id) {
+                KNOWN_ATTACHMENTS.lock().insert(file_id, attachment);
                 return Ok(Some(attachment));
             }
         }
-        SEEN.lock().remove(&file);
+        KNOWN_ATTACHMENTS.lock().remove(&file_id);
         Ok(None)
     }
 
-    /// The devices of a volume with this name. Does not touch the image, whose disk may be gone. So
-    /// this process has to have seen the device, or the name has to contain the UID of a PVC.
-    pub(crate) fn named(&self, volume: &str) -> impl Iterator<Item = Attachment> {
-        let is_unique = volume.starts_with("pvc-") && volume.len() == "pvc-".len() + 36;
-        let file = format!("{volume}.img");
-        let named = self.0.iter().filter(move |(_, name)| name == file.as_bytes()).map(|it| it.0);
-        named.filter(move |it| is_unique || SEEN.lock().values().any(|seen| seen == it))
+    /// Returns the loop devices of a volume by its name, without accessing the image file, whose
+    /// disk may be gone.
+    ///
+    /// Other programs may use files with the same name. So a device counts only if the volume's
+    /// name contains the UID of a PVC, or if this process has attached or found the device before.
+    pub(crate) fn find_by_volume_name(&self, volume: &str) -> impl Iterator<Item = Attachment> {
+        let is_unique_name = volume.starts_with("pvc-") && volume.len() == "pvc-".len() + 36;
+        let attachments = self.with_file_name(format!("{volume}.img").into_bytes());
+        attachments.filter(move |attachment| is_unique_name || attachment.is_known())
+    }
+
+    /// Returns the loop devices whose backing file has the given name, in any directory.
+    fn with_file_name(&self, file_name: Vec<u8>) -> impl Iterator<Item = Attachment> {
+        let devices = self.0.iter().filter(move |device| device.file_name == file_name);
+        devices.map(|device| device.attachment)
     }
 }
 
 impl Attachment {
-    /// The device of an image, if it is attached.
-    pub(crate) fn of(image: &PinnedPath) -> Result<Option<Self>, Status> {
-        match last_seen(image)? {
+    /// Returns the current attachment of an image file, or `None` if the file is not attached.
+    pub(crate) fn for_image(image: &PinnedPath) -> Result<Option<Self>, Status> {
+        match last_known_attachment(image)? {
             Some(attachment) if attachment.is_current() => Ok(Some(attachment)),
-            _ => AttachedDevices::read().of(image),
+            _ => AttachedDevices::read().find_by_image(image),
         }
     }
 
@@ -137,21 +172,25 @@ impl Attachment {
     /// Returns whether the loop device is read-only and unknown to this process. An operator may
     /// have attached such a device to inspect a backup of an image.
     pub(crate) fn is_unrelated_read_only(self) -> bool {
-        self.device.read("ro").as_deref() == Some("1")
-            && SEEN.lock().values().all(|seen| *seen != self)
+        self.device.is_read_only() && !self.is_known()
+    }
+
+    /// Returns whether this process has attached this device, or has found it for an image.
+    fn is_known(self) -> bool {
+        KNOWN_ATTACHMENTS.lock().values().any(|known| *known == self)
     }
 }
 
 impl LoopDevice {
     /// Returns all loop devices of the node, including free devices.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        let disks = fs::read_dir("/sys/block").into_iter().flatten().flatten();
-        disks.filter_map(|disk| Self::parse(disk.file_name().to_str()?))
+        let block_devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
+        block_devices.filter_map(|entry| Self::from_name(entry.file_name().to_str()?))
     }
 
-    /// The device of an image, if it is attached.
-    pub(crate) fn of(image: &PinnedPath) -> Result<Option<Self>, Status> {
-        Ok(Attachment::of(image)?.map(|attachment| attachment.device))
+    /// Returns the loop device that an image file is attached to, or `None` if it is not attached.
+    pub(crate) fn for_image(image: &PinnedPath) -> Result<Option<Self>, Status> {
+        Ok(Attachment::for_image(image)?.map(|attachment| attachment.device))
     }
 
     /// Attaches an image to a loop device, and returns the device and an open file for the device.
@@ -162,39 +201,53 @@ impl LoopDevice {
         image: &PinnedPath,
         mut settings: LoopSettings,
     ) -> Result<(Self, File), Status> {
-        let open = |is_read_only: bool| File::options().read(true).write(!is_read_only).open(image);
-        let file = match open(settings.is_read_only) {
+        let open_image =
+            |is_read_only: bool| File::options().read(true).write(!is_read_only).open(image);
+        let image_file = match open_image(settings.is_read_only) {
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
                 settings.is_read_only = true;
-                open(true)
+                open_image(true)
             }
-            file => file,
+            result => result,
         };
-        let file = file.at(image.display_path())?;
-        if let Some(attachment @ Attachment { device, .. }) = Attachment::of(image)? {
-            match File::open(device.path()) {
-                // The kernel has just detached it.
-                _ if !attachment.is_current() => {}
-                _ if !settings.is_read_only && device.read("ro").as_deref() == Some("1") => {
-                    let reason = format!("{image} is still attached read-only");
-                    return Err(Status::failed_precondition(reason));
-                }
-                opened => {
-                    let opened = opened.at(device.path())?;
-                    if settings.is_autoclear && !device.is_autoclear() {
-                        device.detach()?;
-                    }
-                    return Ok((device, opened));
-                }
-            }
+        let image_file = image_file.at(image.display_path())?;
+        if let Some(existing) = Self::open_existing(image, settings)? {
+            return Ok(existing);
         }
-        let failed = |error: io::Error| Status::internal(format!("cannot attach {image}: {error}"));
-        let (device, opened) =
-            ioctls::attach(&file, image.display_path(), settings).map_err(failed)?;
-        if let Some((file, attachment)) = file.metadata().ok().zip(device.attachment()) {
-            SEEN.lock().insert((file.dev(), file.ino()), attachment);
+        let (device, device_file) = ioctls::attach(&image_file, image.display_path(), settings)
+            .map_err(|error| Status::internal(format!("cannot attach {image}: {error}")))?;
+        let metadata = image_file.metadata();
+        if let Some(attachment) = device.attachment()
+            && let Ok(metadata) = metadata
+        {
+            KNOWN_ATTACHMENTS.lock().insert(FileId::from_metadata(&metadata), attachment);
         }
-        Ok((device, opened))
+        Ok((device, device_file))
+    }
+
+    /// Opens the loop device that an image is already attached to, or returns `None` if the image
+    /// is not attached. Fails if the device is read-only, but `settings` require writing.
+    fn open_existing(
+        image: &PinnedPath,
+        settings: LoopSettings,
+    ) -> Result<Option<(Self, File)>, Status> {
+        let Some(attachment) = Attachment::for_image(image)? else { return Ok(None) };
+        let device = attachment.device;
+        let open_result = File::open(device.path());
+        if !attachment.is_current() {
+            // The kernel has just detached the device.
+            return Ok(None);
+        }
+        if !settings.is_read_only && device.is_read_only() {
+            let reason = format!("{image} is still attached read-only");
+            return Err(Status::failed_precondition(reason));
+        }
+        let device_file = open_result.at(device.path())?;
+        if settings.is_autoclear && !device.is_autoclear() {
+            // The device is open, so this only sets its autoclear flag.
+            device.detach()?;
+        }
+        Ok(Some((device, device_file)))
     }
 
     /// Detaches the loop device now, or as soon as its last user has closed it.
@@ -205,8 +258,8 @@ impl LoopDevice {
     /// Detaches an image from its loop device, and waits briefly until the kernel has finished.
     /// Returns the device that the image last had, if that device is known.
     pub(crate) fn release(image: &PinnedPath) -> Result<Option<Self>, Status> {
-        let last = last_seen(image)?.map(|attachment| attachment.device);
-        let Some(device) = Self::of(image)? else { return Ok(last) };
+        let last_device = last_known_attachment(image)?.map(|attachment| attachment.device);
+        let Some(device) = Self::for_image(image)? else { return Ok(last_device) };
         // The kernel detaches an autoclear device itself, and gives its number to the next image at
         // once. Detaching that number again could hit the next image.
         if !device.is_autoclear() {
@@ -215,7 +268,7 @@ impl LoopDevice {
         // Other programs open devices for a moment, which delays the detach. The volume cannot be
         // deleted until the device is detached.
         for attempt in 1..=10 {
-            if Self::of(image)?.is_none() {
+            if Self::for_image(image)?.is_none() {
                 break;
             }
             sleep(attempt * Duration::from_millis(10));
@@ -231,7 +284,7 @@ impl LoopDevice {
     /// Returns whether the kernel detaches the loop device after its last use. The driver sets this
     /// flag for every filesystem volume. The result is also true for a free device.
     pub(crate) fn is_autoclear(self) -> bool {
-        self.read("loop/autoclear").is_none_or(|flag| flag == "1")
+        self.read_sysfs("loop/autoclear").is_none_or(|flag| flag == "1")
     }
 
     pub(crate) fn is_free(self) -> bool {
@@ -239,39 +292,48 @@ impl LoopDevice {
     }
 
     pub(crate) fn path(self) -> PathBuf {
-        format!("/dev/loop{}", self.0).into()
+        format!("/dev/loop{}", self.number).into()
     }
 
-    pub(crate) fn sysfs(self, file: &str) -> PathBuf {
-        format!("/sys/block/loop{}/{file}", self.0).into()
+    pub(crate) fn sysfs_path(self, file: &str) -> PathBuf {
+        format!("/sys/block/loop{}/{file}", self.number).into()
     }
 
-    /// One of its files in sysfs.
-    pub(crate) fn read(self, file: &str) -> Option<String> {
-        Some(fs::read_to_string(self.sysfs(file)).ok()?.trim().to_owned())
+    /// Returns the trimmed content of a file in the device's sysfs directory, or `None` if that
+    /// file cannot be read.
+    pub(crate) fn read_sysfs(self, file: &str) -> Option<String> {
+        let text = fs::read_to_string(self.sysfs_path(file)).ok()?;
+        Some(text.trim().to_owned())
     }
 
-    fn parse(name: &str) -> Option<Self> {
-        name.strip_prefix("loop")?.parse().ok().map(Self)
+    fn is_read_only(self) -> bool {
+        self.read_sysfs("ro").as_deref() == Some("1")
+    }
+
+    /// Parses a device name such as `loop3`. Returns `None` for other block devices.
+    fn from_name(name: &str) -> Option<Self> {
+        let number = name.strip_prefix("loop")?.parse().ok()?;
+        Some(Self { number })
     }
 
     /// Returns the current attachment of the loop device, or `None` if the device is free.
     fn attachment(self) -> Option<Attachment> {
-        Some(Attachment { device: self, inode: fs::metadata(self.sysfs("loop")).ok()?.ino() })
+        let sysfs_inode = fs::metadata(self.sysfs_path("loop")).ok()?.ino();
+        Some(Attachment { device: self, sysfs_inode })
     }
 
     /// Returns the identity of the file that is attached to the loop device. Returns `None` if the
     /// device was detached, or if the disk of the file returns errors.
     fn backing_file(self) -> io::Result<Option<FileId>> {
         match File::open(self.path()) {
-            Ok(device) => Ok(ioctls::backing_file(&device).ok()),
+            Ok(device_file) => Ok(ioctls::backing_file(&device_file).ok()),
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => Ok(None),
             // A process without root cannot open the device, and can only use the path in sysfs.
             Err(error)
                 if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) =>
             {
-                let file = self.read("loop/backing_file").and_then(|path| fs::metadata(path).ok());
-                Ok(file.map(|file| (file.dev(), file.ino())))
+                let Some(path) = self.read_sysfs("loop/backing_file") else { return Ok(None) };
+                Ok(fs::metadata(path).ok().as_ref().map(FileId::from_metadata))
             }
             Err(error) => Err(error),
         }
@@ -281,35 +343,42 @@ impl LoopDevice {
 /// Returns the file name that a loop device shows for an image. If the image is a symlink, this is
 /// the name of the symlink's target.
 pub(crate) fn backing_file_name(image: &PinnedPath) -> Result<OsString, Status> {
-    let file = PinnedPath::new(File::open(image).at(image.display_path())?, image.display_path());
-    Ok(fs::read_link(&file).at(image.display_path())?.file_name().unwrap_or_default().to_owned())
+    let file = File::open(image).at(image.display_path())?;
+    let proc_path = PinnedPath::new(file, image.display_path());
+    let real_path = fs::read_link(&proc_path).at(image.display_path())?;
+    Ok(real_path.file_name().unwrap_or_default().to_owned())
 }
 
 /// Creates `/dev/loop0` to `/dev/loop1023`, unless the kernel manages `/dev`.
 ///
 /// If the node is itself a container, as with kind, the kernel does not add new devices to `/dev`.
 pub(crate) fn create_device_files() {
-    let has_own = |mounts: Mounts| {
+    let has_devtmpfs = |mounts: Mounts| {
         mounts.at(Path::new("/dev")).is_some_and(|mount| mount.fs_type == "devtmpfs")
     };
-    if mounts().is_ok_and(has_own) {
+    if read_mounts().is_ok_and(has_devtmpfs) {
         return;
     }
     for number in 0..1024 {
-        let (path, device) = (LoopDevice(number).path(), makedev(LOOP_MAJOR, number));
+        let path = LoopDevice { number }.path();
+        let device = makedev(LOOP_MAJOR, number);
         // This call fails if the file already exists.
         let _ = mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device);
     }
 }
 
-fn last_seen(image: &PinnedPath) -> Result<Option<Attachment>, Status> {
-    Ok(file_id(image)?.and_then(|file| SEEN.lock().get(&file).copied()))
+/// Returns the cached attachment of an image file. The device may have been detached since.
+fn last_known_attachment(image: &PinnedPath) -> Result<Option<Attachment>, Status> {
+    let Some(file_id) = read_file_id(image)? else { return Ok(None) };
+    Ok(KNOWN_ATTACHMENTS.lock().get(&file_id).copied())
 }
 
-fn file_id(image: &PinnedPath) -> Result<Option<FileId>, Status> {
+/// Returns the device and inode number of an image file, or `None` if the file does not exist.
+fn read_file_id(image: &PinnedPath) -> Result<Option<FileId>, Status> {
     match fs::metadata(image) {
+        Ok(metadata) => Ok(Some(FileId::from_metadata(&metadata))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        file => file.map(|file| Some((file.dev(), file.ino()))).at(image.display_path()),
+        Err(error) => Err(error).at(image.display_path()),
     }
 }
 
@@ -317,7 +386,8 @@ fn file_id(image: &PinnedPath) -> Result<Option<FileId>, Status> {
 mod tests {
     use super::*;
 
-    fn image() -> (tempfile::TempDir, PinnedPath) {
+    /// Creates an image file of 1 MiB in a new temporary directory.
+    fn create_image() -> (tempfile::TempDir, PinnedPath) {
         let dir = tempfile::tempdir().unwrap();
         let image = PinnedPath::new(File::open(&dir).unwrap(), dir.path()).join("test.img");
         File::create(&image).unwrap().set_len(1 << 20).unwrap();
@@ -332,32 +402,33 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn release_detaches_a_device_that_another_program_briefly_has_open() {
-        let (_folder, image) = image();
+        let (_dir, image) = create_image();
         let device = attach(&image);
-        let user = fs::File::open(device.path()).unwrap();
-        let looking = std::thread::spawn(move || {
+        let device_file = fs::File::open(device.path()).unwrap();
+        let other_program = std::thread::spawn(move || {
             sleep(Duration::from_millis(50));
-            drop(user);
+            drop(device_file);
         });
         LoopDevice::release(&image).unwrap();
-        assert!(LoopDevice::of(&image).unwrap().is_none());
-        looking.join().unwrap();
+        assert!(LoopDevice::for_image(&image).unwrap().is_none());
+        other_program.join().unwrap();
     }
 
     #[test]
     #[ignore = "needs root"]
     fn a_device_reused_for_another_image_with_the_same_name_is_not_found_for_the_first_image() {
-        let [(_first, image), (_second, other)] = [image(), image()];
+        let (_first_dir, image) = create_image();
+        let (_second_dir, other_image) = create_image();
         let device = attach(&image);
-        let first = Attachment::of(&image).unwrap().unwrap();
+        let first_attachment = Attachment::for_image(&image).unwrap().unwrap();
         device.detach().unwrap();
-        while !device.is_free() && LoopDevice::of(&image).unwrap().is_some() {
+        while !device.is_free() && LoopDevice::for_image(&image).unwrap().is_some() {
             std::thread::yield_now();
         }
-        let next = attach(&other);
-        let found = LoopDevice::of(&image).unwrap();
-        let is_readable = first.is_readable();
-        next.detach().unwrap();
+        let next_device = attach(&other_image);
+        let found = LoopDevice::for_image(&image).unwrap();
+        let is_readable = first_attachment.is_readable();
+        next_device.detach().unwrap();
         assert!(found.is_none() && !is_readable);
     }
 }

@@ -140,8 +140,13 @@ async fn main() -> anyhow::Result<ExitCode> {
 ///
 /// The output has no backtrace, because most errors of commands are expected refusals.
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {
-    let result = result.inspect_err(|error| eprintln!("error: {error:#}"));
-    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 /// Opens the pools, and serves CSI calls until the process receives a signal to stop.
@@ -153,24 +158,34 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     check_kernel_version(&uname().release().to_string_lossy())?;
     let socket_dir = options.endpoint.path().parent().unwrap_or(Path::new("/")).to_owned();
     create_device_files();
-    let (records, keep_free) = (RecordStore::at(&socket_dir), args.keep_free);
-    let (host, ledgers) = (Arc::new(args.host.find()?), Ledgers::default());
+    let records = RecordStore::load(&socket_dir);
+    let host = Arc::new(args.host.find_mounts()?);
     if host.sees_node_mounts || options.agent.register {
         records.enable_files();
     }
-    let setup =
-        PoolContext { node, socket_dir: socket_dir.clone(), host, records, ledgers, keep_free };
-    let pools = PoolSet::start(args.data_dir, args.pool, setup)?;
-    if !startup::wait(&pools, &args.name, options).await? {
+    let context = PoolContext {
+        node,
+        socket_dir: socket_dir.clone(),
+        host,
+        records,
+        ledgers: Ledgers::default(),
+        keep_free: args.keep_free,
+    };
+    let pools = PoolSet::start(args.data_dir, args.pool, context)?;
+    if !startup::wait_for_pools(&pools, &args.name, options).await? {
         return Ok(());
     }
-    // The kernel has detached these while no driver was running.
-    let restore = || LoopDevice::all().for_each(discard::restore);
-    thread::Builder::new().name("loop-devices".into()).spawn(restore)?;
+    // The kernel may have detached loop devices while no driver was running. Discards are still
+    // turned off on those devices.
+    let restore_discards = || LoopDevice::all().for_each(discard::restore);
+    thread::Builder::new().name("loop-devices".into()).spawn(restore_discards)?;
 
-    let (tried_options, fs_type) = (MountOptionTester::default(), args.fs_type);
-    let driver = Driver { pools: pools.clone(), tried_options, fs_type };
-    let volumes = ControllerService::new(driver.clone(), driver.kind());
+    let driver = Driver {
+        pools: pools.clone(),
+        mount_option_tester: MountOptionTester::default(),
+        default_fs_type: args.fs_type,
+    };
+    let volumes = ControllerService::new(driver.clone(), driver.volume_kind());
     let plugin = Plugin::new(&args.name, env!("CARGO_PKG_VERSION"))?
         .with(volumes.clones().capacity().volume_list().snapshot_list())
         .with(NodeService::new(driver.clone()))
@@ -189,32 +204,35 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
 
     let controllers = &mut args.csi.controllers;
     if controllers.controllers.contains(&Controller::Provisioner) {
-        controllers.state_dir.get_or_insert_with(|| {
+        if controllers.state_dir.is_none() {
             startup::move_provisioner_state(&pools, &socket_dir);
-            socket_dir
-        });
+            controllers.state_dir = Some(socket_dir);
+        }
         // The metrics of each volume need the name of its PVC.
         args.csi.settings.extra_create_metadata = true;
     }
-    let stopped = args.csi.serve(plugin).await;
+    let result = args.csi.serve(plugin).await;
     // A copy that did not finish in time would leave its volume frozen.
     pools.end_freezes();
-    Ok(stopped?)
+    Ok(result?)
 }
 
 /// The implementation of the Controller and Node services. Clones of this value share their state.
 #[derive(Clone)]
 struct Driver {
     pools: PoolSet,
-    tried_options: MountOptionTester,
-    fs_type: FsType,
+    mount_option_tester: MountOptionTester,
+    /// The filesystem for volumes whose StorageClass specifies no filesystem.
+    default_fs_type: FsType,
 }
 
 impl Driver {
-    fn kind(&self) -> Kind {
-        let mut all = FsType::value_variants().to_vec();
-        all.sort_by_key(|fs| *fs != self.fs_type);
-        let disk = Kind::disk(all.into_iter().map(FsType::name)).raw_block();
-        disk.min_size(MIN_SIZE).size_unit(SIZE_UNIT)
+    /// Returns the filesystems, access types and sizes that the driver's volumes can have.
+    fn volume_kind(&self) -> Kind {
+        let mut fs_types = FsType::value_variants().to_vec();
+        // csi-volumes uses the first filesystem as the default.
+        fs_types.sort_by_key(|fs_type| *fs_type != self.default_fs_type);
+        let kind = Kind::disk(fs_types.into_iter().map(FsType::name)).raw_block();
+        kind.min_size(MIN_SIZE).size_unit(SIZE_UNIT)
     }
 }

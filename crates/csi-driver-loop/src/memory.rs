@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::ffi::c_int;
 use std::time::Duration;
 
-const INTERVAL: Duration = Duration::from_secs(10);
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// The `mallopt` parameter that limits the number of heaps, from `<malloc.h>`.
 const M_ARENA_MAX: c_int = -8;
 
@@ -23,7 +23,7 @@ pub(crate) fn start_trimming() -> impl Future<Output = Infallible> {
     mallopt(M_ARENA_MAX, 1);
     async {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(TRIM_INTERVAL).await;
             malloc_trim(0);
         }
     }

@@ -6,81 +6,125 @@
 //!
 //! A node exports no series for a pool that the node does not have.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::open_pool::usage::VolumeUsage;
 use crate::pool::{PoolState, PoolStatus};
 
-type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
+/// A Prometheus gauge that has one series for each pool or each volume.
+struct Gauge<T> {
+    /// The end of the metric's name, after `csi_loop_pool_` or `csi_loop_volume_`.
+    name: &'static str,
+    help: &'static str,
+    /// Returns the value of the gauge for a pool or volume, or `None` if the value is unknown.
+    read: fn(&T) -> Option<u64>,
+}
 
-const OF_POOLS: [Gauge<PoolStatus>; 9] = [
-    ("up", "Whether pods can write to the pool's volumes", |pool| {
-        Some(pool.health.state.is_up().into())
-    }),
-    ("size_bytes", "Size of the pool's disk", |pool| Some(pool.free_space?.size)),
-    ("free_bytes", "Free space on the pool's disk", |pool| Some(pool.free_space?.free)),
-    ("available_bytes", "Free space for new volumes", |pool| Some(pool.free_space?.capacity())),
-    ("keep_free_bytes", "Space that stays free for the kubelet", |pool| {
-        Some(pool.free_space?.kept)
-    }),
-    ("allocated_bytes", "Disk space that the pool's volumes and snapshots use", |pool| {
-        Some(pool.usage.as_ref()?.allocated)
-    }),
-    ("promised_bytes", "Disk space that the pool would use if all its volumes were full", |pool| {
-        Some(pool.usage.as_ref()?.promised)
-    }),
-    ("volumes", "Number of volumes in the pool", |pool| {
-        Some(pool.usage.as_ref()?.volumes.len() as u64)
-    }),
-    ("snapshots", "Number of snapshots in the pool", |pool| {
-        Some(pool.usage.as_ref()?.snapshots as u64)
-    }),
+const POOL_GAUGES: [Gauge<PoolStatus>; 9] = [
+    Gauge {
+        name: "up",
+        help: "Whether pods can write to the pool's volumes",
+        read: |pool| Some(pool.health.state.is_up().into()),
+    },
+    Gauge {
+        name: "size_bytes",
+        help: "Size of the pool's disk",
+        read: |pool| Some(pool.free_space?.size),
+    },
+    Gauge {
+        name: "free_bytes",
+        help: "Free space on the pool's disk",
+        read: |pool| Some(pool.free_space?.free),
+    },
+    Gauge {
+        name: "available_bytes",
+        help: "Free space for new volumes",
+        read: |pool| Some(pool.free_space?.capacity()),
+    },
+    Gauge {
+        name: "keep_free_bytes",
+        help: "Space that stays free for the kubelet",
+        read: |pool| Some(pool.free_space?.kept_for_kubelet),
+    },
+    Gauge {
+        name: "allocated_bytes",
+        help: "Disk space that the pool's volumes and snapshots use",
+        read: |pool| Some(pool.usage.as_ref()?.allocated),
+    },
+    Gauge {
+        name: "promised_bytes",
+        help: "Disk space that the pool would use if all its volumes were full",
+        read: |pool| Some(pool.usage.as_ref()?.promised),
+    },
+    Gauge {
+        name: "volumes",
+        help: "Number of volumes in the pool",
+        read: |pool| Some(pool.usage.as_ref()?.volumes.len() as u64),
+    },
+    Gauge {
+        name: "snapshots",
+        help: "Number of snapshots in the pool",
+        read: |pool| Some(pool.usage.as_ref()?.snapshot_count as u64),
+    },
 ];
 
-const OF_VOLUMES: [Gauge<VolumeUsage>; 2] = [
-    ("size_bytes", "Size of the volume", |volume| Some(volume.size)),
-    ("allocated_bytes", "Disk space that the volume uses", |volume| Some(volume.allocated)),
+const VOLUME_GAUGES: [Gauge<VolumeUsage>; 2] = [
+    Gauge { name: "size_bytes", help: "Size of the volume", read: |volume| Some(volume.size) },
+    Gauge {
+        name: "allocated_bytes",
+        help: "Disk space that the volume uses",
+        read: |volume| Some(volume.allocated),
+    },
 ];
 
-/// Writing to a string cannot fail.
-pub(crate) fn write(text: &mut String, mut pools: Vec<(String, PoolStatus)>) {
-    pools.retain(|(_, status)| status.health.state != PoolState::Absent);
-    describe(text, "pool_state", "1 for the current state of the pool");
+/// Appends the metrics of the given pools and their volumes to `text`, in Prometheus text format.
+pub(crate) fn write(text: &mut String, mut pools: BTreeMap<String, PoolStatus>) {
+    pools.retain(|_, status| status.health.state != PoolState::Absent);
+    write_header(text, "pool_state", "1 for the current state of the pool");
     for (pool, status) in &pools {
-        for (state, name) in PoolState::NAMES {
+        for (state, name) in PoolState::METRIC_LABELS {
             let value = u8::from(state == status.health.state);
             _ = writeln!(text, "csi_loop_pool_state{{pool=\"{pool}\",state=\"{name}\"}} {value}");
         }
     }
-    for (name, help, read) in OF_POOLS {
-        describe(text, &format!("pool_{name}"), help);
-        for (pool, value) in pools.iter().filter_map(|(pool, status)| Some((pool, read(status)?))) {
-            _ = writeln!(text, "csi_loop_pool_{name}{{pool=\"{pool}\"}} {value}");
+    for Gauge { name, help, read } in POOL_GAUGES {
+        write_header(text, &format!("pool_{name}"), help);
+        for (pool, status) in &pools {
+            if let Some(value) = read(status) {
+                _ = writeln!(text, "csi_loop_pool_{name}{{pool=\"{pool}\"}} {value}");
+            }
         }
     }
-    for (name, help, read) in OF_VOLUMES {
-        describe(text, &format!("volume_{name}"), help);
+    for Gauge { name, help, read } in VOLUME_GAUGES {
+        write_header(text, &format!("volume_{name}"), help);
         for (pool, status) in &pools {
-            for volume in status.usage.iter().flat_map(|usage| &usage.volumes) {
+            let Some(usage) = &status.usage else { continue };
+            for volume in &usage.volumes {
                 _ = write!(text, "csi_loop_volume_{name}{{pool=\"{pool}\"");
-                add_label(text, "persistentvolume", &volume.name);
-                if let Some((namespace, claim)) =
-                    volume.claim.as_ref().and_then(|name| name.split_once('/'))
-                {
-                    add_label(text, "claim_namespace", namespace);
-                    add_label(text, "persistentvolumeclaim", claim);
-                }
+                write_volume_labels(text, volume);
                 _ = writeln!(text, "}} {}", read(volume).unwrap_or_default());
             }
         }
     }
 }
 
-fn describe(text: &mut String, name: &str, help: &str) {
+/// Appends the `HELP` and `TYPE` lines of a gauge.
+fn write_header(text: &mut String, name: &str, help: &str) {
     _ = writeln!(text, "# HELP csi_loop_{name} {help}.\n# TYPE csi_loop_{name} gauge");
 }
 
-fn add_label(text: &mut String, name: &str, value: &str) {
+/// Appends the labels that name a volume's PV, and its PVC if the PVC is known.
+fn write_volume_labels(text: &mut String, volume: &VolumeUsage) {
+    write_label(text, "persistentvolume", &volume.name);
+    if let Some((namespace, pvc)) = volume.pvc.as_ref().and_then(|pvc| pvc.split_once('/')) {
+        write_label(text, "claim_namespace", namespace);
+        write_label(text, "persistentvolumeclaim", pvc);
+    }
+}
+
+/// Appends a comma and a Prometheus label, and escapes the label's value.
+fn write_label(text: &mut String, name: &str, value: &str) {
     let value = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     _ = write!(text, ",{name}=\"{value}\"");
 }

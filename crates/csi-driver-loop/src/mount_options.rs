@@ -14,11 +14,20 @@ use crate::images::ImageDir;
 use crate::loop_device::{LoopDevice, LoopSettings};
 use crate::space::Reservation;
 
-/// The options that have worked, so that only the first PVC of a StorageClass waits for a mount.
+/// Tests mount options by mounting a small sample filesystem with these options.
 #[derive(Clone, Default)]
-pub(crate) struct MountOptionTester(Arc<Mutex<HashSet<Attempt>>>);
+pub(crate) struct MountOptionTester {
+    /// The mount options that have passed the test. With this cache, only the first PVC of a
+    /// StorageClass waits for a test mount.
+    passed: Arc<Mutex<HashSet<MountConfig>>>,
+}
 
-type Attempt = (FsType, Vec<String>);
+/// A filesystem type and the options with which that filesystem is mounted.
+#[derive(PartialEq, Eq, Hash)]
+struct MountConfig {
+    fs_type: FsType,
+    options: Vec<String>,
+}
 
 impl MountOptionTester {
     /// Fails if a new volume could not be mounted with the options of one of its capabilities.
@@ -27,17 +36,17 @@ impl MountOptionTester {
         volumes: &ImageDir,
         reservation: &mut Reservation,
         name: &str,
-        fs: FsType,
+        fs_type: FsType,
         thin: bool,
-        uses: &[Access],
+        capabilities: &[Access],
     ) -> Result<(), Status> {
-        for access in uses {
+        for access in capabilities {
             let mut options = access.mount_options.clone();
             if options.is_empty() {
                 continue;
             }
-            let mut each = options.iter().flat_map(|options| options.split(','));
-            if !thin && each.any(|option| option.trim() == "discard") {
+            let mut single_options = options.iter().flat_map(|list| list.split(','));
+            if !thin && single_options.any(|option| option.trim() == "discard") {
                 tracing::warn!(
                     volume = name,
                     "the mount option discard only works for thin volumes"
@@ -46,16 +55,17 @@ impl MountOptionTester {
             if access.is_read_only() {
                 options.push("ro".into());
             }
-            let key = (fs, options);
-            if !self.0.lock().contains(&key) {
-                let sample = || volumes.with_sample(name, fs, |image| try_on(image, &key.1));
-                match reservation.raise_to(fs.overhead(fs.min_size())).and_then(|()| sample()) {
-                    Ok(Ok(())) => _ = self.0.lock().insert(key),
-                    Ok(Err(error)) => return Err(error),
-                    // A copy may need less space than the sample. Staging names a wrong option too.
-                    Err(error) => {
-                        tracing::warn!(error = error.message(), "cannot test the mount options");
-                    }
+            let config = MountConfig { fs_type, options };
+            if self.passed.lock().contains(&config) {
+                continue;
+            }
+            match mount_sample(volumes, reservation, name, &config) {
+                Ok(Ok(())) => _ = self.passed.lock().insert(config),
+                Ok(Err(error)) => return Err(error),
+                // The volume is still created, because a clone or restore may need less space than
+                // the sample. NodeStageVolume also reports an invalid option.
+                Err(error) => {
+                    tracing::warn!(error = error.message(), "cannot test the mount options");
                 }
             }
         }
@@ -63,12 +73,31 @@ impl MountOptionTester {
     }
 }
 
-/// The inner result says whether the options work. `mount` would resolve the image path again, so it
-/// gets a device.
-fn try_on(image: &PinnedPath, options: &[String]) -> Result<Result<(), Status>, Status> {
+/// Reserves space for a sample filesystem, creates the sample, and tries to mount it.
+///
+/// The outer result says whether the test could run. The inner result says whether the mount
+/// options work.
+fn mount_sample(
+    volumes: &ImageDir,
+    reservation: &mut Reservation,
+    name: &str,
+    config: &MountConfig,
+) -> Result<Result<(), Status>, Status> {
+    let fs_type = config.fs_type;
+    reservation.raise_to(fs_type.format_overhead(fs_type.min_size()))?;
+    volumes.with_sample_filesystem(name, fs_type, |image| mount_image(image, &config.options))
+}
+
+/// Tries to mount an image with the given options, through a temporary loop device.
+///
+/// The outer result says whether the test could run. The inner result says whether the mount
+/// options work.
+fn mount_image(image: &PinnedPath, options: &[String]) -> Result<Result<(), Status>, Status> {
+    // `mount` gets a device and not the image, because `mount` would resolve the path again.
     let settings = LoopSettings { sector_size: 4096, is_read_only: false, is_autoclear: true };
-    let (device, file) = LoopDevice::attach(image, settings)?;
+    let (device, device_file) = LoopDevice::attach(image, settings)?;
     let result = try_mount_options(&device.path(), options);
-    drop(file);
-    LoopDevice::release(image).map(|_| result)
+    drop(device_file);
+    LoopDevice::release(image)?;
+    Ok(result)
 }

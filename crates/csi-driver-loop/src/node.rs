@@ -14,64 +14,74 @@ use crate::loop_device::{
     AttachedDevices, Attachment, LoopDevice, LoopSettings, backing_file_name,
 };
 use crate::open_pool::{FoundImage, OpenPool};
+use crate::pool_set::ImageLocation;
 
 #[tonic::async_trait]
 impl Storage for Driver {
     async fn find(&self, id: &str) -> Result<Option<Source>, Status> {
-        let unreachable = |attachment: Attachment| Source::from(Disk::at(attachment.device.path()));
-        let (store, name) = match self.pools.locate_for_unstage(id) {
-            Ok(Some(located)) => located,
+        let source_without_image =
+            |attachment: Attachment| Source::from(Disk::at(attachment.device.path()));
+        let ImageLocation { pool, name } = match self.pools.locate_for_unstage(id) {
+            Ok(Some(location)) => location,
             // Pods must be able to terminate even if the image or its disk is gone.
             Ok(None) => {
-                return last_device(id)
-                    .map(|attachment| Some(unreachable(attachment)))
-                    .ok_or(not_found(id));
+                let attachment = find_attachment_by_name(id).ok_or(not_found(id))?;
+                return Ok(Some(source_without_image(attachment)));
             }
-            Err(_) => return Ok(last_device(id).map(unreachable)),
+            Err(_) => return Ok(find_attachment_by_name(id).map(source_without_image)),
         };
-        let image = store.images(ImageKind::Volume).path(name);
-        match (LoopDevice::of(&image)?, store.previous_device(name)) {
-            (Some(device), _) => Ok(Some(Disk::at(device.path()).serial(serial(&image)?).into())),
-            (None, previous) => Ok(previous.map(unreachable)),
+        let image = pool.volume_path(name);
+        let device = LoopDevice::for_image(&image)?;
+        let replaced_file_attachment = pool.replaced_file_attachment(name);
+        match device {
+            Some(device) => Ok(Some(Disk::at(device.path()).serial(disk_serial(&image)?).into())),
+            None => Ok(replaced_file_attachment.map(source_without_image)),
         }
     }
 
     async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
-        let FoundImage { store, mut image, .. } = self.volume(&volume.id)?;
-        if !volume.is_read_only && store.space.is_read_only()? {
-            return Err(Status::unavailable(format!("pool {} is read-only", store.pool)));
+        let FoundImage { pool, mut image, .. } = self.complete_volume(&volume.id)?;
+        if !volume.is_read_only && pool.space.is_read_only()? {
+            return Err(Status::unavailable(format!("pool {} is read-only", pool.name)));
         }
-        if volume.is_block != image.metadata.fs.is_none() {
-            change_access_type(&store, &mut image)?;
+        let is_raw_image = image.metadata.fs.is_none();
+        if volume.is_block != is_raw_image {
+            change_access_type(&pool, &mut image)?;
         }
-        let serial = serial(&image.path)?;
+        let serial = disk_serial(&image.path)?;
         let disk = if volume.is_block {
             // The data that users write to raw block volumes expects sectors of 512 bytes.
             let is_read_only = volume.is_read_only;
             let settings = LoopSettings { sector_size: 512, is_read_only, is_autoclear: false };
-            Disk::at(store.attach(&image, settings)?.0.path())
+            let (device, _) = pool.attach(&image, settings)?;
+            Disk::at(device.path())
         } else {
             // The filesystems that the driver creates have sectors of 4096 bytes, with which direct
             // I/O always works. A filesystem from a backup may have smaller sectors.
             let sector_size =
                 sector_size(&image.path).map_err(|error| image.path.rewrite_error(&error))?;
             let settings = LoopSettings { sector_size, is_read_only: false, is_autoclear: true };
-            store.attach(&image, settings)?.1.into()
+            let (_, device_file) = pool.attach(&image, settings)?;
+            device_file.into()
         };
         let source = Source::from(disk.serial(serial).local());
         if !image.metadata.thin {
             return Ok(source);
         }
-        Ok(store
-            .advice_for_full_disk()
-            .into_iter()
-            .fold(source.options(["discard"]), Source::advice))
+        let source = source.options(["discard"]);
+        match pool.advice_for_full_disk() {
+            Some(advice) => Ok(source.advice(advice)),
+            None => Ok(source),
+        }
     }
 
     async fn release(&self, id: &str) -> Result<(), Status> {
-        match self.pools.locate_for_unstage(id) {
-            Ok(Some((store, name))) => store.release(name),
-            _ => last_device(id).map_or(Ok(()), Attachment::release),
+        if let Ok(Some(ImageLocation { pool, name })) = self.pools.locate_for_unstage(id) {
+            return pool.release(name);
+        }
+        match find_attachment_by_name(id) {
+            Some(attachment) => attachment.release(),
+            None => Ok(()),
         }
     }
 
@@ -81,58 +91,71 @@ impl Storage for Driver {
 
     async fn expand(&self, id: &str, range: CapacityRange) -> Result<u64, Status> {
         self.pools.wait_for_ledgers();
-        let FoundImage { store, image, .. } = self.volume(id)?;
-        let size = self.kind().grown_size(image.size, range)?;
+        let FoundImage { pool, image, .. } = self.complete_volume(id)?;
+        let size = self.volume_kind().grown_size(image.size, range)?;
+        let Err(error) = grow_image_and_device(&pool, image, size) else { return Ok(size) };
+        if let Err(disk_error) = pool.check_still_valid() {
+            return Err(Status::unavailable(disk_error.message()));
+        }
         // After any other code, the kubelet would not mount the volume again until it has grown.
-        grow(&store, image, size).map_err(|error| match store.check_still_valid() {
-            Err(gone) => Status::unavailable(gone.message()),
-            Ok(()) => Status::failed_precondition(format!(
-                "{}; the kubelet retries when the next pod starts",
-                error.message()
-            )),
-        })?;
-        Ok(size)
+        Err(Status::failed_precondition(format!(
+            "{}; the kubelet retries when the next pod starts",
+            error.message()
+        )))
     }
 }
 
 impl Driver {
-    fn volume(&self, id: &str) -> Result<FoundImage, Status> {
-        self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))?.complete()
+    /// Finds a volume by its ID, and fails unless its image exists and is complete.
+    fn complete_volume(&self, id: &str) -> Result<FoundImage, Status> {
+        self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))?.ensure_complete()
     }
 }
 
-/// Backup tools fill a raw block volume, and then use it as a file system.
-fn change_access_type(store: &OpenPool, image: &mut Image) -> Result<(), Status> {
+/// Turns a raw block volume into a filesystem volume, or turns such a volume back into a raw block
+/// volume. Backup tools fill a raw block volume, and then use it as a filesystem.
+fn change_access_type(pool: &OpenPool, image: &mut Image) -> Result<(), Status> {
     let refuse = |reason| Err(Status::failed_precondition(format!("{} {reason}", image.id)));
     if image.metadata.fs.is_some() && !image.metadata.was_raw {
         return refuse("was created for another access type");
     }
-    if LoopDevice::of(&image.path)?.is_some() {
+    if LoopDevice::for_image(&image.path)?.is_some() {
         return refuse("is still in use with another access type");
     }
-    image.metadata.was_raw = image.metadata.fs.is_none();
-    image.metadata.fs =
-        image.metadata.was_raw.then(|| FsType::of_image(&image.path)).transpose()?;
+    let was_raw = image.metadata.fs.is_none();
+    image.metadata.was_raw = was_raw;
+    image.metadata.fs = if was_raw { Some(FsType::detect(&image.path)?) } else { None };
     tracing::info!(volume = image.id, is_raw = image.metadata.fs.is_none(), "access type changed");
-    store.images(ImageKind::Volume).update(image)
+    pool.images(ImageKind::Volume).save_metadata(image)
 }
 
-fn grow(store: &OpenPool, mut image: Image, size: u64) -> Result<(), Status> {
+/// Enlarges a volume's image file to `size` bytes, and updates its loop device if it is attached.
+fn grow_image_and_device(pool: &OpenPool, mut image: Image, size: u64) -> Result<(), Status> {
     if size > image.size {
-        store.grow(&mut image, size)?;
+        pool.grow(&mut image, size)?;
     } else {
         image.fill_last_sector()?;
     }
-    LoopDevice::of(&image.path)?.map_or(Ok(()), |device| device.update_size())
+    match LoopDevice::for_image(&image.path)? {
+        Some(device) => device.update_size(),
+        None => Ok(()),
+    }
 }
 
-/// The number of a device can go to another image before the device is used.
-fn serial(image: &PinnedPath) -> Result<String, Status> {
+/// Returns the name of an image file, which csi-node uses as the serial number of its loop device.
+///
+/// csi-node checks the serial number, because the kernel may give the device to another image
+/// before csi-node uses the device.
+fn disk_serial(image: &PinnedPath) -> Result<String, Status> {
     Ok(backing_file_name(image)?.to_string_lossy().into_owned())
 }
 
-fn last_device(id: &str) -> Option<Attachment> {
-    AttachedDevices::read().named(id.rsplit('/').next()?).next()
+/// Finds the loop device of a volume only by the name in the volume's ID, without accessing any
+/// pool.
+fn find_attachment_by_name(id: &str) -> Option<Attachment> {
+    let devices = AttachedDevices::read();
+    let name = id.rsplit('/').next()?;
+    devices.find_by_volume_name(name).next()
 }
 
 fn not_found(id: &str) -> Status {

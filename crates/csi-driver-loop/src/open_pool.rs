@@ -82,54 +82,61 @@ pub(crate) struct PoolContext {
 ///
 /// Each call holds an `Arc` of this value while it works, and so keeps the directory locked.
 pub(crate) struct OpenPool {
-    pub(crate) pool: String,
+    pub(crate) name: String,
     pub(crate) dir: PinnedPath,
     pub(crate) index: Arc<ImageIndex>,
     pub(crate) space: PoolSpace,
     pub(crate) identity: DiskIdentity,
-    setup: Arc<PoolContext>,
-    freezes: Freezer,
-    thick: ThickVolumes,
+    context: Arc<PoolContext>,
+    freezer: Freezer,
+    thick_volumes: ThickVolumes,
     probe: Mutex<DiskProbe>,
-    /// When the file with spare space could not be created. Locked while that file changes.
-    spare_failure: Mutex<Option<Instant>>,
+    /// The time at which creating the file `spare-space` last failed. The mutex is held while that
+    /// file is created or removed.
+    spare_file_failed_at: Mutex<Option<Instant>>,
     /// The open directory, which holds the lock that keeps other drivers out of the pool.
     _lock: File,
 }
 
 /// A volume or snapshot, together with the pool that contains it.
 pub(crate) struct FoundImage {
-    pub(crate) store: Arc<OpenPool>,
+    pub(crate) pool: Arc<OpenPool>,
     pub(crate) kind: ImageKind,
     pub(crate) image: Image,
 }
 
 impl FoundImage {
-    /// Fails for an image that another process is writing, or whose file is too short. Every call that
-    /// reads or changes the data checks this first.
-    pub(crate) fn complete(self) -> Result<Self, Status> {
-        let Image { path, name, size, .. } = &self.image;
+    /// Fails if another process is writing the image, or if the image file is too short.
+    ///
+    /// Every call that reads or changes the image's data runs this check first.
+    pub(crate) fn ensure_complete(self) -> Result<Self, Status> {
+        let Image { path, name, size, metadata, .. } = &self.image;
         // A loop device that was just detached closes the image a moment later.
-        let mut pauses = [10, 40, 200].map(Duration::from_millis).into_iter();
-        while has_writer(path).at(path.display_path())? && LoopDevice::of(path)?.is_none() {
-            let reason = format!("another process is writing {path}; wait for it, or stop it");
-            sleep(pauses.next().ok_or_else(|| Status::unavailable(reason))?);
+        let mut delays = [10, 40, 200].map(Duration::from_millis).into_iter();
+        while has_writer(path).at(path.display_path())? && LoopDevice::for_image(path)?.is_none() {
+            let Some(delay) = delays.next() else {
+                let reason = format!("another process is writing {path}; wait for it, or stop it");
+                return Err(Status::unavailable(reason));
+            };
+            sleep(delay);
         }
-        let expected = self.image.metadata.min_size.or(self.store.index.last_size(self.kind, name));
-        if let Some(expected) = expected.filter(|expected| expected > size) {
+        let expected = metadata.min_size.or(self.pool.index.last_complete_size(self.kind, name));
+        if let Some(expected) = expected
+            && expected > *size
+        {
             return Err(Status::failed_precondition(format!(
                 "{path} is incomplete: expected {expected} bytes, got {size}; restore the image again, \
                  or run `truncate --size={expected} {path}` if it is a backup from before an expansion"
             )));
         }
-        external_restore::wait_for_end(&self)?;
+        external_restore::wait_until_restored(&self)?;
         Ok(self)
     }
 
     /// Returns whether the image is a raw block volume that is attached to a loop device.
     pub(crate) fn is_raw_and_attached(&self) -> Result<bool, Status> {
         let is_raw_volume = self.kind == ImageKind::Volume && self.image.metadata.fs.is_none();
-        Ok(is_raw_volume && self.store.device(&self.image.name)?.is_some())
+        Ok(is_raw_volume && self.pool.loop_device(&self.image.name)?.is_some())
     }
 }
 
@@ -138,57 +145,53 @@ impl OpenPool {
     ///
     /// `lock` is the directory `dir`, opened and locked before `observed` was read.
     pub(crate) fn open(
-        setup: &Arc<PoolContext>,
+        context: &Arc<PoolContext>,
         dir: PinnedPath,
         resolved: &ResolvedDir,
         observed: &DiskObservation,
         lock: File,
     ) -> Result<Self, Status> {
         let mount = &resolved.mount;
-        let prepare = |kind| ImageDir::prepare(&setup.host, &dir, kind, &setup.node);
-        let images = [prepare(ImageKind::Volume)?, prepare(ImageKind::Snapshot)?];
+        let open_dir = |kind| ImageDir::open_or_create(&context.host, &dir, kind, &context.node);
+        let image_dirs = [open_dir(ImageKind::Volume)?, open_dir(ImageKind::Snapshot)?];
         let copy_on_write = match &*mount.fs_type {
-            "btrfs" if !btrfs::disable_copy_on_write(&images)? => CopyOnWrite::Always,
+            "btrfs" if !btrfs::disable_copy_on_write(&image_dirs)? => CopyOnWrite::Always,
             fs_type if may_have_reflinks(fs_type) => CopyOnWrite::WhileShared,
             _ => CopyOnWrite::Never,
         };
-        let index = Arc::new(ImageIndex::new(images, copy_on_write));
-        let PoolContext { ledgers, socket_dir, keep_free, .. } = &**setup;
-        let store = Self {
-            space: ledgers.join(
-                &dir,
-                mount,
-                Arc::downgrade(&index) as _,
-                socket_dir,
-                *keep_free,
-            )?,
-            identity: DiskIdentity::new(&setup.node, resolved, observed),
-            freezes: Freezer::new(dir.join("freezes")),
-            thick: ThickVolumes::default(),
+        let index = Arc::new(ImageIndex::new(image_dirs, copy_on_write));
+        let account = Arc::downgrade(&index);
+        let PoolContext { ledgers, socket_dir, keep_free, .. } = &**context;
+        let pool = Self {
+            space: ledgers.add_pool(&dir, mount, account, socket_dir, *keep_free)?,
+            identity: DiskIdentity::new(&context.node, resolved, observed),
+            freezer: Freezer::new(dir.join("freezes")),
+            thick_volumes: ThickVolumes::default(),
             probe: Mutex::new(DiskProbe::new(mount)),
-            spare_failure: Mutex::default(),
-            pool: observed.pool.name.clone(),
-            setup: Arc::clone(setup),
+            spare_file_failed_at: Mutex::default(),
+            name: observed.pool.name.clone(),
+            context: Arc::clone(context),
             _lock: lock,
             index,
             dir,
         };
-        let was_copying = store.was_copying()?;
+        let has_legacy_freeze = pool.may_have_legacy_freeze()?;
         for kind in ImageKind::ALL {
-            store.images(kind).recover()?;
+            pool.images(kind).recover()?;
         }
-        if let Some(record) = observed.own_record() {
-            store.index.expect(record, |key| {
+        if let Some(record) = observed.disk_record() {
+            // After `confirm-disk`, an image that is not in the directory counts as deleted.
+            pool.index.add_recorded_images(record, |key| {
                 !observed.is_confirmed
                     || observed.images.as_ref().is_some_and(|images| images.contains_key(key))
             });
         }
-        store.index.update()?;
-        store.index.assume_own_writes(observed.own_record());
-        store.recover_devices(observed, was_copying)?;
-        store.take_over(observed)?;
-        ledgers.end_absence(&store.pool);
-        Ok(store)
+        pool.index.update()?;
+        pool.index.assume_own_writes(observed.disk_record());
+        pool.recover_devices(observed, has_legacy_freeze)?;
+        pool.adopt_disk(observed)?;
+        ledgers.clear_closed_pool_need(&pool.name);
+        Ok(pool)
     }
 
     /// Returns the pool's directory of volumes or its directory of snapshots.
@@ -204,8 +207,8 @@ impl OpenPool {
         self.probe.lock().check(&self.dir, self.index.has_attached())?;
         let has_writes = self.index.update()?;
         if is_up {
-            self.thick.refill(&self.space, |volume| {
-                matches!(self.index.used(volume), AttachState::Attached(_))
+            self.thick_volumes.refill_holes(&self.space, |volume| {
+                matches!(self.index.attach_state(volume), AttachState::Attached(_))
             });
             self.update_spare_file();
         }
@@ -237,35 +240,41 @@ impl OpenPool {
     /// Enlarges the image of a volume. An attached loop device keeps its old size until it is
     /// updated.
     pub(crate) fn grow(&self, image: &mut Image, size: u64) -> Result<(), Status> {
-        check_size(size, image.metadata.thin)?;
-        let reservation =
-            self.space.reserve(if image.metadata.thin { 0 } else { size - image.size })?;
-        let grown = image.grow(size).inspect(|()| {
+        check_thin_size(size, image.metadata.thin)?;
+        let additional_bytes = if image.metadata.thin { 0 } else { size - image.size };
+        let reservation = self.space.reserve(additional_bytes)?;
+        let grow_result = image.grow(size);
+        if grow_result.is_ok() {
             self.index.count_change();
             self.images(ImageKind::Volume).record_size(&image.name);
-        });
+        }
         self.index.refresh(ImageKind::Volume, &image.name);
         self.index.mark_own_write(&image.name);
         drop(reservation);
-        self.commit().and(grown)
+        self.commit()?;
+        grow_result
     }
 
     /// Deletes a volume or snapshot, even if its files are damaged or missing.
     pub(crate) fn delete(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
         self.images(kind).delete(name)?;
-        self.space.settle();
-        self.forget(kind, name).inspect(|()| self.update_spare_file())
+        self.space.sync_free_space();
+        self.forget_image(kind, name)?;
+        self.update_spare_file();
+        Ok(())
     }
 
-    /// Removes an image from the node's record, because it was deleted or another pool has it now.
-    pub(crate) fn forget(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
-        self.index.forget(kind, name);
+    /// Removes an image from the pool's index and from the node's disk record, because the image
+    /// was deleted or is now in another pool.
+    pub(crate) fn forget_image(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
+        self.index.remove(kind, name);
         self.commit()
     }
 }
 
-/// Enforces the largest size that GetCapacity reports. For thick volumes, the ledger does that.
-fn check_size(size: u64, is_thin: bool) -> Result<(), Status> {
+/// Fails with OUT_OF_RANGE if a thin volume exceeds the maximum size that GetCapacity reports. The
+/// size of a thick volume is limited by the free space instead.
+fn check_thin_size(size: u64, is_thin: bool) -> Result<(), Status> {
     if is_thin && size > MAX_FILE_SIZE {
         let reason = format!("expected a thin volume of at most {MAX_FILE_SIZE} bytes, got {size}");
         return Err(Status::out_of_range(reason));

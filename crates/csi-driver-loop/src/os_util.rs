@@ -1,8 +1,9 @@
 //! Small wrappers around system calls: the kernel version, the mount table, and direct or durable
 //! file I/O.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
@@ -16,23 +17,45 @@ use tonic::Status;
 /// Older kernels cannot mount the filesystems that a current `mkfs.xfs` creates.
 const OLDEST_KERNEL: (u32, u32) = (5, 10);
 
-/// All mounts that this process sees.
-pub(crate) fn mounts() -> Result<Mounts, Status> {
+/// The inode number and change time of a file. These values differ after the file is written or
+/// replaced.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct FileVersion {
+    inode: u64,
+    change_seconds: i64,
+    change_nanoseconds: i64,
+}
+
+impl FileVersion {
+    pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
+        Self {
+            inode: metadata.ino(),
+            change_seconds: metadata.ctime(),
+            change_nanoseconds: metadata.ctime_nsec(),
+        }
+    }
+}
+
+/// Reads the mount table of this process.
+pub(crate) fn read_mounts() -> Result<Mounts, Status> {
     Mounts::read().at("/proc/self/mountinfo")
 }
 
 /// Reads the first block of a file or device with `O_DIRECT`, which bypasses the page cache.
 /// Returns the number of bytes read.
 pub(crate) fn read_direct(path: &Path) -> rustix::io::Result<usize> {
-    const BLOCK: usize = 4096;
-    let mut buffer = vec![0; 2 * BLOCK];
-    let start = buffer.as_ptr().align_offset(BLOCK);
+    const BLOCK_SIZE: usize = 4096;
+    // `O_DIRECT` needs an aligned buffer.
+    let mut buffer = vec![0; 2 * BLOCK_SIZE];
+    let start = buffer.as_ptr().align_offset(BLOCK_SIZE);
     let file = open(path, OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?;
-    rustix::io::read(file, &mut buffer[start..start + BLOCK])
+    rustix::io::read(file, &mut buffer[start..start + BLOCK_SIZE])
 }
 
-/// Commands in another working directory read the records too.
-pub(crate) fn absolute(path: PathBuf) -> PathBuf {
+/// Makes a path absolute, or returns the path unchanged if that fails.
+///
+/// Disk records need absolute paths, because commands in another working directory read them too.
+pub(crate) fn to_absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
@@ -51,10 +74,11 @@ pub(crate) fn is_absent(path: &Path) -> bool {
 /// its new content.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let new = path.with_file_name(format!(".{name}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(content).and_then(|()| file.sync_all())?;
-    fs::rename(new, path)?;
+    let temporary_path = path.with_file_name(format!(".{name}.new"));
+    let mut file = File::create(&temporary_path)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(temporary_path, path)?;
     File::open(path.with_file_name("."))?.sync_all()
 }
 

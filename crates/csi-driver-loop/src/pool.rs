@@ -81,7 +81,8 @@ pub(crate) struct PoolHealth {
 #[derive(Clone)]
 pub(crate) struct PoolStatus {
     pub(crate) health: PoolHealth,
-    pub(crate) store: Option<Arc<OpenPool>>,
+    /// The handle through which calls use the pool, or `None` while the pool is closed.
+    pub(crate) open_pool: Option<Arc<OpenPool>>,
     pub(crate) free_space: Option<FreeSpace>,
     pub(crate) usage: Option<Arc<PoolUsage>>,
     /// The time by which the disk must respond to the running poll, or `None` between polls. After
@@ -90,8 +91,8 @@ pub(crate) struct PoolStatus {
 }
 
 impl PoolState {
-    /// All but `Absent`, with their names in metrics.
-    pub(crate) const NAMES: [(Self, &str); 9] = [
+    /// The value of the metric label `state` for each pool state. An absent pool has no metrics.
+    pub(crate) const METRIC_LABELS: [(Self, &str); 9] = [
         (Self::Ready, "ready"),
         (Self::Full, "full"),
         (Self::ReadOnly, "read_only"),
@@ -116,15 +117,16 @@ impl PoolState {
 }
 
 impl PoolHealth {
-    /// None if the pool may use its directory.
-    pub(crate) fn of(observed: &DiskObservation) -> Option<Self> {
+    /// Returns the health of a pool that must refuse the observed contents of its directory, or
+    /// `None` if the pool may use the directory.
+    pub(crate) fn if_refused(observed: &DiskObservation) -> Option<Self> {
         let health = match decide(observed) {
             DiskVerdict::Accepted | DiskVerdict::Cloned => return None,
             DiskVerdict::Absent(reason) => PoolState::Absent.because(reason),
             DiskVerdict::Missing(reason) => PoolState::Missing.because(reason),
             DiskVerdict::Stale(reason) => PoolState::Stale.because(reason),
         };
-        Some(Self { refused_disk: observed.disk.clone(), ..health })
+        Some(Self { refused_disk: observed.disk_id.clone(), ..health })
     }
 
     /// Returns the fault that Probe and the health calls report for the pool, if it has a fault.
@@ -146,7 +148,7 @@ impl From<Status> for PoolHealth {
 impl PoolStatus {
     /// Returns the status of a pool that is not open, and so has no free space or usage to report.
     pub(crate) fn closed(health: PoolHealth) -> Self {
-        Self { health, store: None, free_space: None, usage: None, deadline: None }
+        Self { health, open_pool: None, free_space: None, usage: None, deadline: None }
     }
 
     fn starting(dir: &Path) -> Self {
@@ -158,13 +160,16 @@ impl Pool {
     /// Creates a pool in the state `Starting`, and starts the thread that polls its disk.
     pub(crate) fn start(
         setting: PoolSetting,
-        setup: &Arc<PoolContext>,
-        peers: &Arc<PoolCoordinator>,
+        context: &Arc<PoolContext>,
+        coordinator: &Arc<PoolCoordinator>,
     ) -> io::Result<Arc<Self>> {
         let PoolSetting { name, dir } = setting;
         let pool = Arc::new(Self { status: Mutex::new(PoolStatus::starting(&dir)), name, dir });
-        let (setup, peers) = (Arc::clone(setup), Arc::clone(peers));
-        let watcher = PoolWatcher { pool: Arc::clone(&pool), setup, peers };
+        let watcher = PoolWatcher {
+            pool: Arc::clone(&pool),
+            context: Arc::clone(context),
+            coordinator: Arc::clone(coordinator),
+        };
         thread::Builder::new().name("pool".into()).spawn(move || watcher.run())?;
         Ok(pool)
     }
@@ -184,16 +189,19 @@ impl Pool {
         self.status().health
     }
 
-    /// The open directory, or why the pool is closed.
-    pub(crate) fn store(&self) -> Result<Arc<OpenPool>, String> {
-        let PoolStatus { store, health, .. } = self.status();
-        store.ok_or_else(|| self.describe(&health))
+    /// Returns the open pool, or a message that explains why the pool is closed.
+    pub(crate) fn open_pool(&self) -> Result<Arc<OpenPool>, String> {
+        let PoolStatus { open_pool, health, .. } = self.status();
+        open_pool.ok_or_else(|| self.describe(&health))
     }
 
-    /// The open directory, or why the pool accepts no new images.
-    pub(crate) fn writable(&self) -> Result<Arc<OpenPool>, String> {
-        let PoolStatus { store, health, .. } = self.status();
-        store.filter(|_| health.state.is_up()).ok_or_else(|| self.describe(&health))
+    /// Returns the open pool if it accepts new images, or a message that explains why it does not.
+    pub(crate) fn writable_pool(&self) -> Result<Arc<OpenPool>, String> {
+        let PoolStatus { open_pool, health, .. } = self.status();
+        match open_pool {
+            Some(open_pool) if health.state.is_up() => Ok(open_pool),
+            _ => Err(self.describe(&health)),
+        }
     }
 
     /// Returns a message with the name of the pool and the reason for its state.

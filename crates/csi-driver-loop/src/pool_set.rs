@@ -27,14 +27,16 @@ use anyhow::ensure;
 use csi_identity::{Fault, run_with_timeout};
 use tonic::{Code, Status};
 
-use self::lookup::{ExpectedPool, LookupOutcome, SearchResults};
+use self::lookup::{
+    AbsentDisk, ExpectedPool, ImageCopy, LookupOutcome, RemovedImage, SearchResults,
+};
 use crate::disk_check::records::{DiskRecord, FaultyPools, KnownDisk};
 use crate::image_id::{DEFAULT_POOL, ImageId};
-use crate::images::{Image, ImageKind, check_name};
+use crate::images::{Image, ImageKind, SizeAndTime, check_name};
 use crate::open_pool::{FoundImage, OpenPool, PoolContext};
-use crate::os_util::absolute;
+use crate::os_util::to_absolute;
 use crate::pool::coordinator::PoolCoordinator;
-use crate::pool::{Pool, PoolHealth, PoolState, PoolStatus};
+use crate::pool::{Pool, PoolHealth, PoolState};
 use crate::pool_setting::PoolSetting;
 
 /// How long a call waits for a pool that is not expected to have the requested image. The disk of
@@ -46,12 +48,16 @@ const OTHER_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct PoolSet {
     /// The configured pools. The default pool is the first.
     pools: Arc<[Arc<Pool>]>,
-    setup: Arc<PoolContext>,
-    peers: Arc<PoolCoordinator>,
+    context: Arc<PoolContext>,
+    coordinator: Arc<PoolCoordinator>,
 }
 
-/// Where an image is, complete or damaged, and its name.
-type ImageLocation<'a> = Option<(Arc<OpenPool>, &'a str)>;
+/// The pool that is responsible for an image, and the name of the image in that pool. The image's
+/// files may be damaged or missing.
+pub(crate) struct ImageLocation<'a> {
+    pub(crate) pool: Arc<OpenPool>,
+    pub(crate) name: &'a str,
+}
 
 /// The result of looking up an image name in one pool.
 enum PoolLookup {
@@ -68,35 +74,23 @@ enum PoolLookup {
 impl PoolSet {
     /// Validates the configured pools, and starts one thread for each pool.
     pub(crate) fn start(
-        dir: PathBuf,
-        mut all: Vec<PoolSetting>,
-        setup: PoolContext,
+        default_dir: PathBuf,
+        mut settings: Vec<PoolSetting>,
+        context: PoolContext,
     ) -> anyhow::Result<Self> {
-        all.insert(0, PoolSetting { name: DEFAULT_POOL.to_owned(), dir: absolute(dir) });
-        let real = |PoolSetting { dir, .. }: &PoolSetting| {
-            let (host, link) = (Arc::clone(&setup.host), dir.clone());
-            let resolve = move || host.open_dir(&link).and_then(|dir| host.real_path(&dir)).ok();
-            run_with_timeout("resolve-pool", OTHER_POOL_TIMEOUT, resolve)
-                .ok()
-                .flatten()
-                .unwrap_or(dir.clone())
-        };
-        let dirs = Vec::from_iter(all.iter().map(real));
-        for (index, PoolSetting { name, .. }) in all.iter().enumerate() {
-            for (other, dir) in all[..index].iter().zip(&dirs) {
-                ensure!(other.name != *name, "--pool: {name} is given twice");
-                ensure!(
-                    *dir != dirs[index],
-                    "--pool: {name} has the same directory as {}",
-                    other.name
-                );
-            }
+        let default = PoolSetting { name: DEFAULT_POOL.to_owned(), dir: to_absolute(default_dir) };
+        settings.insert(0, default);
+        check_no_duplicates(&settings, &context)?;
+        let dirs = Vec::from_iter(settings.iter().map(|setting| &*setting.dir));
+        context.records.migrate_and_prune(&context.node, &dirs);
+        let context = Arc::new(context);
+        let names = settings.iter().map(|setting| &*setting.name);
+        let coordinator = Arc::new(PoolCoordinator::new(names));
+        let mut pools = Vec::new();
+        for setting in settings {
+            pools.push(Pool::start(setting, &context, &coordinator)?);
         }
-        setup.records.tidy(&setup.node, &Vec::from_iter(all.iter().map(|pool| &*pool.dir)));
-        let (setup, peers) =
-            (Arc::new(setup), Arc::new(PoolCoordinator::new(all.iter().map(|pool| &*pool.name))));
-        let pools = all.into_iter().map(|setting| Pool::start(setting, &setup, &peers));
-        Ok(Self { pools: pools.collect::<Result<_, _>>()?, setup, peers })
+        Ok(Self { pools: pools.into(), context, coordinator })
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Pool> {
@@ -107,12 +101,13 @@ impl PoolSet {
         &self.pools[0]
     }
 
-    pub(crate) fn is_single(&self) -> bool {
+    fn has_single_pool(&self) -> bool {
         self.pools.len() == 1
     }
 
-    pub(crate) fn stores(&self) -> impl Iterator<Item = Arc<OpenPool>> {
-        self.all().filter_map(|pool| pool.store().ok())
+    /// Returns the pools that are open now, including full and read-only pools.
+    pub(crate) fn open_pools(&self) -> impl Iterator<Item = Arc<OpenPool>> {
+        self.all().filter_map(|pool| pool.open_pool().ok())
     }
 
     /// Returns the pool with the given name if it accepts new volumes now, or a message that
@@ -123,87 +118,81 @@ impl PoolSet {
             return Err(format!("unknown pool {name:?}; expected one of {names}"));
         };
         self.wait_for_ledgers();
-        if !pool.writable().is_ok_and(|store| store.is_still_valid().unwrap_or(false)) {
+        let is_usable =
+            pool.writable_pool().is_ok_and(|open_pool| open_pool.is_still_valid().unwrap_or(false));
+        if !is_usable {
             self.poll_now();
         }
-        pool.writable()
+        pool.writable_pool()
     }
 
     /// Waits until all pools on a newly mounted disk are open, so that the disk's free space
     /// accounts for the volumes of all these pools.
     pub(crate) fn wait_for_ledgers(&self) {
-        self.peers.wait();
+        self.coordinator.wait_for_requested_polls();
     }
 
-    /// Whether a pool that is down may have an image under any name: it is about to be opened, or an
-    /// earlier version has recorded no names.
-    pub(crate) fn may_have_unlisted_images(&self, name: &str) -> bool {
-        let is_opening =
-            |pool: &Pool| matches!(pool.health().state, PoolState::Starting | PoolState::Busy);
-        let is_nameless = |(_, record): &KnownDisk| {
-            record.pool == name && record.has_images && record.images.is_none()
-        };
-        self.all().any(|pool| pool.name == name && is_opening(pool))
-            || self.absent_disks(&Vec::from_iter(self.stores())).iter().any(is_nameless)
-    }
-
-    /// The ID of the image with this name. Fails if a disk that is not there has such an image.
-    pub(crate) fn id(&self, kind: ImageKind, name: &str) -> Result<Option<String>, Status> {
-        check_name(name)?;
-        self.with_retry(|| {
-            let mut stores = Vec::from_iter(self.stores());
-            let mut unavailable = Vec::new();
-            for store in &stores {
-                match look_up(store, kind, name, self.is_single()) {
-                    PoolLookup::Complete(image) => return Ok(Some(image.id)),
-                    PoolLookup::Damaged(error) => return Err(error),
-                    PoolLookup::NotFound => {}
-                    PoolLookup::Unavailable(_) => unavailable.push(store.pool.clone()),
-                }
-            }
-            let is_missing = |store: &OpenPool| {
-                !unavailable.contains(&store.pool) && store.index.has(kind, name) && {
-                    store.index.refresh(kind, name);
-                    store.index.missing(kind, name).is_some()
-                }
-            };
-            if let Some(store) = stores.iter().find(|store| is_missing(store)) {
-                return Err(store.images(kind).missing(name));
-            }
-            // A disk that has just failed must not stop the other pools. Its record lists its images.
-            stores.retain(|store| !unavailable.contains(&store.pool));
-            let key = kind.key(name);
-            let has_image = |(_, record): &KnownDisk| record.state(&key).is_some();
-            match self.absent_disks(&stores).into_iter().find(has_image) {
-                Some(absent) => Err(Status::unavailable(self.why_absent(&absent))),
-                None => Ok(None),
-            }
+    /// Returns whether a closed pool may contain images whose names the node does not know.
+    ///
+    /// That is the case if the pool is about to be opened, or if an earlier driver version has
+    /// recorded the pool's disk without image names.
+    pub(crate) fn may_have_unlisted_images(&self, pool_name: &str) -> bool {
+        let is_opening = self.all().any(|pool| {
+            pool.name == pool_name
+                && matches!(pool.health().state, PoolState::Starting | PoolState::Busy)
+        });
+        if is_opening {
+            return true;
+        }
+        let absent_disks = self.absent_disks(&Vec::from_iter(self.open_pools()));
+        absent_disks.iter().any(|KnownDisk { record, .. }| {
+            record.pool == pool_name && record.has_images && record.images.is_none()
         })
     }
 
-    /// None only if the image surely does not exist.
-    pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<FoundImage>, Status> {
-        let Some((store, name)) = self.locate(kind, id)? else { return Ok(None) };
-        let image = store.images(kind).get(name);
-        // The pod of a missing image may have the only copy of the data.
-        if kind == ImageKind::Volume
-            && (matches!(image, Ok(Some(_))) || store.previous_device(name).is_some())
-        {
-            store.check_not_replaced(name)?;
-        }
-        let Some(image) = image? else {
-            return if store.index.has(kind, name) {
-                Err(store.images(kind).missing(name))
-            } else {
-                Ok(None)
-            };
-        };
-        // A metadata file that was written by hand does not name the disk.
-        Ok(Some(FoundImage { store, kind, image: Image { id: id.to_owned(), ..image } }))
+    /// Returns the CSI ID of the volume or snapshot with the given name, or `None` if no pool has
+    /// it.
+    ///
+    /// Fails if the image is damaged or missing, or if an absent disk has an image with this name.
+    pub(crate) fn id_for_name(
+        &self,
+        kind: ImageKind,
+        name: &str,
+    ) -> Result<Option<String>, Status> {
+        check_name(name)?;
+        self.with_retry(|| self.search_by_name(kind, name))
     }
 
-    pub(crate) fn existing(&self, kind: ImageKind, id: &str) -> Result<FoundImage, Status> {
-        self.find(kind, id)?.ok_or_else(|| Status::not_found(format!("{id} not found")))?.complete()
+    /// Finds a volume or snapshot by its CSI ID. Returns `None` only if the image certainly does
+    /// not exist.
+    pub(crate) fn find(&self, kind: ImageKind, id: &str) -> Result<Option<FoundImage>, Status> {
+        let Some(ImageLocation { pool, name }) = self.locate(kind, id)? else { return Ok(None) };
+        let read_result = pool.images(kind).get(name);
+        // If the image is missing but still attached, its pod may have the only copy of the data.
+        // The error then has to say so, instead of advising to delete the PVC.
+        if kind == ImageKind::Volume
+            && (matches!(read_result, Ok(Some(_))) || pool.replaced_file_attachment(name).is_some())
+        {
+            pool.check_not_replaced(name)?;
+        }
+        match read_result? {
+            Some(image) => {
+                // The requested ID is kept, because a metadata file that was written by hand does
+                // not name the disk.
+                let image = Image { id: id.to_owned(), ..image };
+                Ok(Some(FoundImage { pool, kind, image }))
+            }
+            None if pool.index.contains(kind, name) => {
+                Err(pool.images(kind).missing_image_error(name))
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Finds a volume or snapshot by its CSI ID, and fails unless the image exists and is complete.
+    pub(crate) fn get_complete(&self, kind: ImageKind, id: &str) -> Result<FoundImage, Status> {
+        let found = self.find(kind, id)?;
+        found.ok_or_else(|| Status::not_found(format!("{id} not found")))?.ensure_complete()
     }
 
     /// Finds the pool that is responsible for an image, even if the image is damaged or missing.
@@ -212,14 +201,19 @@ impl PoolSet {
         &self,
         kind: ImageKind,
         id: &'a str,
-    ) -> Result<ImageLocation<'a>, Status> {
-        let Some(id) = ImageId::parse(id, &self.setup.node)? else { return Ok(None) };
+    ) -> Result<Option<ImageLocation<'a>>, Status> {
+        let Some(id) = ImageId::parse(id, &self.context.node)? else { return Ok(None) };
         self.with_retry(|| self.search(kind, id))
     }
 
-    pub(crate) fn locate_for_unstage<'a>(&self, id: &'a str) -> Result<ImageLocation<'a>, Status> {
-        ImageId::parse_for_any_node(id, &self.setup.node)
-            .map_or(Ok(None), |id| self.search(ImageKind::Volume, id))
+    /// Finds the pool of a volume like [`locate`](Self::locate), but accepts an ID with another
+    /// node name, and does not wait for a new poll of the disks.
+    pub(crate) fn locate_for_unstage<'a>(
+        &self,
+        id: &'a str,
+    ) -> Result<Option<ImageLocation<'a>>, Status> {
+        let Some(id) = ImageId::parse_for_any_node(id, &self.context.node) else { return Ok(None) };
+        self.search(ImageKind::Volume, id)
     }
 
     /// Returns the undamaged volumes or snapshots of all pools.
@@ -227,33 +221,39 @@ impl PoolSet {
     /// Fails with UNAVAILABLE if a disk is missing or down, because the list would be incomplete.
     pub(crate) fn list(&self, kind: ImageKind) -> Result<Vec<Image>, Status> {
         self.with_retry(|| {
-            let present = self.all().filter(|pool| pool.health().state != PoolState::Absent);
-            let stores: Result<Vec<_>, _> = present.map(Pool::store).collect();
-            let stores = stores.map_err(Status::unavailable)?;
-            if let Some(absent) =
-                self.absent_disks(&stores).iter().find(|(_, record)| record.has_images)
-            {
-                return Err(Status::unavailable(self.why_absent(absent)));
+            let mut open_pools = Vec::new();
+            for pool in self.all() {
+                if pool.health().state != PoolState::Absent {
+                    open_pools.push(pool.open_pool().map_err(Status::unavailable)?);
+                }
             }
-            let list = |store: &Arc<OpenPool>| {
-                store.check_still_valid().and_then(|()| store.images(kind).list())
-            };
-            let lists: Result<Vec<_>, _> = stores.iter().map(list).collect();
-            Ok(lists?.into_iter().flatten().collect())
+            let absent_disks = self.absent_disks(&open_pools);
+            if let Some(disk) = absent_disks.iter().find(|disk| disk.record.has_images) {
+                return Err(Status::unavailable(self.absent_disk_reason(disk)));
+            }
+            let mut images = Vec::new();
+            for pool in &open_pools {
+                pool.check_still_valid()?;
+                images.extend(pool.images(kind).list()?);
+            }
+            Ok(images)
         })
     }
 
-    /// What is wrong with the pool of a volume.
-    pub(crate) fn volume_fault<'a>(&self, id: &'a str) -> Option<Fault> {
-        let current = |(store, name): &(Arc<OpenPool>, &str)| store.check_not_replaced(name);
-        let check = |found: ImageLocation<'a>| found.iter().try_for_each(current).map(|()| found);
-        let (store, name) = match self.locate_for_unstage(id).and_then(check) {
-            Ok(found) => found?,
-            Err(error) => return Some(Fault::Unreachable(error.message().to_owned())),
+    /// Returns the fault that NodeGetVolumeHealth reports for a volume, if its pool has a problem
+    /// or its image file was replaced while in use.
+    pub(crate) fn volume_fault(&self, id: &str) -> Option<Fault> {
+        let to_fault = |error: Status| Fault::Unreachable(error.message().to_owned());
+        let location = match self.locate_for_unstage(id) {
+            Ok(location) => location?,
+            Err(error) => return Some(to_fault(error)),
         };
-        let pool = self.all().find(|pool| pool.name == store.pool)?;
+        if let Err(error) = location.pool.check_not_replaced(location.name) {
+            return Some(to_fault(error));
+        }
+        let pool = self.all().find(|pool| pool.name == location.pool.name)?;
         let health = pool.health();
-        if health.state == PoolState::Full && store.is_fully_allocated(name) {
+        if health.state == PoolState::Full && location.pool.is_fully_allocated(location.name) {
             return None;
         }
         PoolHealth { reason: pool.describe(&health), ..health }.fault()
@@ -264,36 +264,43 @@ impl PoolSet {
     ///
     /// The result omits the disk of a closed pool, because that pool reports the problem itself.
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
-        self.setup.records.reload();
-        let is_explained = |record: &DiskRecord| {
-            self.all().any(|pool| match pool.health().state {
-                PoolState::Starting => true,
-                _ => pool.dir == record.dir && pool.store().is_err(),
+        self.context.records.reload();
+        let is_reported_by_pool = |record: &DiskRecord| {
+            self.all().any(|pool| {
+                // A pool that is starting may turn out to have any disk.
+                pool.health().state == PoolState::Starting
+                    || (pool.dir == record.dir && pool.open_pool().is_err())
             })
         };
-        let mut lost = self.absent_disks(&Vec::from_iter(self.stores()));
-        lost.retain(|(_, record)| record.has_images && !is_explained(record));
-        lost.iter().map(|disk| (disk.0.clone(), self.why_absent(disk))).collect()
+        let mut lost = self.absent_disks(&Vec::from_iter(self.open_pools()));
+        lost.retain(|disk| disk.record.has_images && !is_reported_by_pool(&disk.record));
+        lost.iter().map(|disk| (disk.id.clone(), self.absent_disk_reason(disk))).collect()
     }
 
     /// Saves the list of pools that have a fault or may need `confirm-disk`. Commands read this
     /// list, because such a pool may have no disk record.
     pub(crate) fn record_faulty_pools(&self) {
-        let is_faulty = |pool: &&Pool| match pool.status() {
-            PoolStatus { store: Some(store), .. } => store.identity.is_tentative(),
-            PoolStatus { health, .. } => health.state != PoolState::Absent,
-        };
-        let named = |pool: &Pool| PoolSetting { name: pool.name.clone(), dir: pool.dir.clone() };
-        let pools = self.all().filter(is_faulty).map(named).collect();
-        self.setup.records.set_faulty(&FaultyPools { node: self.setup.node.clone(), pools });
+        let mut pools = Vec::new();
+        for pool in self.all() {
+            let status = pool.status();
+            let is_faulty = match &status.open_pool {
+                Some(open_pool) => open_pool.identity.is_tentative(),
+                None => status.health.state != PoolState::Absent,
+            };
+            if is_faulty {
+                pools.push(PoolSetting { name: pool.name.clone(), dir: pool.dir.clone() });
+            }
+        }
+        let faulty = FaultyPools { node: self.context.node.clone(), pools };
+        self.context.records.set_faulty_pools(&faulty);
     }
 
     /// Thaws all volumes that are frozen for a running copy, because the driver is stopping.
     pub(crate) fn end_freezes(&self) {
         thread::scope(|scope| {
-            for store in self.stores() {
+            for pool in self.open_pools() {
                 // A disk that hangs must not keep the volumes of another disk frozen.
-                _ = thread::Builder::new().spawn_scoped(scope, move || store.end_freezes());
+                _ = thread::Builder::new().spawn_scoped(scope, move || pool.end_freezes());
             }
         });
     }
@@ -313,171 +320,285 @@ impl PoolSet {
 
     /// Reloads the disk records, makes all pools poll their disks, and waits for the results.
     fn poll_now(&self) {
-        self.setup.records.reload();
-        self.peers.wake();
-        self.peers.wait();
+        self.context.records.reload();
+        self.coordinator.request_poll();
+        self.coordinator.wait_for_requested_polls();
     }
 
-    fn search<'a>(&self, kind: ImageKind, id: ImageId<'a>) -> Result<ImageLocation<'a>, Status> {
-        let mut stores = Vec::from_iter(self.stores());
-        let is_expected = |store: &OpenPool| match id.disk {
-            Some(disk) => store.identity.disk_id() == Some(disk),
-            None => store.pool == DEFAULT_POOL,
-        };
-        stores.sort_by_key(|store| !is_expected(store));
-        let expected_pool = stores.first().filter(|store| is_expected(store));
-        let (mut search, mut holder) = (
-            SearchResults {
-                expected_pool: self.expected_pool(id, expected_pool),
-                ..SearchResults::default()
-            },
-            None,
-        );
-        // The default pool may have got a name, or somebody has moved the files.
-        for store in &stores {
-            let is_indexed = store.index.has(kind, id.name);
-            let is_likely = is_expected(store) || is_indexed;
-            if holder.is_some() && !is_likely {
+    /// Searches all open pools and disk records for an image name, and returns the image's CSI ID.
+    fn search_by_name(&self, kind: ImageKind, name: &str) -> Result<Option<String>, Status> {
+        let mut open_pools = Vec::from_iter(self.open_pools());
+        let mut unavailable_pools = Vec::new();
+        for pool in &open_pools {
+            match look_up(pool, kind, name, self.has_single_pool()) {
+                PoolLookup::Complete(image) => return Ok(Some(image.id)),
+                PoolLookup::Damaged(error) => return Err(error),
+                PoolLookup::NotFound => {}
+                PoolLookup::Unavailable(_) => unavailable_pools.push(pool.name.clone()),
+            }
+        }
+        for pool in &open_pools {
+            if unavailable_pools.contains(&pool.name) || !pool.index.contains(kind, name) {
                 continue;
             }
-            let response = look_up(store, kind, id.name, is_expected(store));
-            if is_indexed && matches!(response, PoolLookup::NotFound | PoolLookup::Damaged(_)) {
-                store.index.refresh(kind, id.name);
+            pool.index.refresh(kind, name);
+            if pool.index.missing_image_state(kind, name).is_some() {
+                return Err(pool.images(kind).missing_image_error(name));
             }
-            let missing = store.index.missing(kind, id.name);
-            let state = match response {
-                PoolLookup::Complete(image) if image.metadata.disk.as_deref() == id.disk => {
-                    Some((image.size, image.modified))
-                }
-                PoolLookup::Complete(image)
-                    if image.metadata.disk.is_none() && is_expected(store) =>
-                {
-                    Some((image.size, image.modified))
-                }
-                PoolLookup::Damaged(_) if is_expected(store) || missing.is_some() => None,
-                PoolLookup::NotFound => {
-                    search.removed.extend(missing.map(|state| (&*store.pool, state)));
-                    continue;
-                }
-                PoolLookup::Damaged(error) if id.disk.is_none() && store.index.has_plain_ids() => {
-                    search.uncertain.push(error.message().to_owned());
-                    continue;
-                }
-                PoolLookup::Unavailable(error) if is_likely => return Err(error),
-                _ => continue,
-            };
-            if !is_indexed || missing.is_some() {
-                store.index.refresh(kind, id.name);
-            }
-            search.holders.push((&store.pool, state));
-            holder = Some(Arc::clone(store));
         }
-        let absent = self.absent_disks(&stores);
+        // A disk that has just failed must not stop the other pools. It counts as absent, and its
+        // record shows whether it has the image.
+        open_pools.retain(|pool| !unavailable_pools.contains(&pool.name));
+        let key = kind.record_key(name);
+        let absent_disks = self.absent_disks(&open_pools);
+        match absent_disks.iter().find(|disk| disk.record.image_state(&key).is_some()) {
+            Some(disk) => Err(Status::unavailable(self.absent_disk_reason(disk))),
+            None => Ok(None),
+        }
+    }
+
+    /// Searches all pools and disk records for the image with the given ID.
+    ///
+    /// For an image whose files somebody has removed, the result is the pool that had the image.
+    /// Fails with UNAVAILABLE if the driver cannot tell where the current image is.
+    fn search<'a>(
+        &self,
+        kind: ImageKind,
+        id: ImageId<'a>,
+    ) -> Result<Option<ImageLocation<'a>>, Status> {
+        let mut open_pools = Vec::from_iter(self.open_pools());
+        open_pools.sort_by_key(|pool| !is_expected_pool(pool, id));
+        let expected_pool = open_pools.first().filter(|pool| is_expected_pool(pool, id));
+        let expected_pool = self.expected_pool_state(id, expected_pool);
+        let mut results = SearchResults { expected_pool, ..SearchResults::default() };
+        let pool_with_image = search_open_pools(&open_pools, kind, id, &mut results)?;
+        let absent_disks = self.absent_disks(&open_pools);
+        self.add_unchecked_pools(&absent_disks, &mut results);
+        for disk in &absent_disks {
+            let reason = self.absent_disk_reason(disk);
+            results.absent_disks.push(AbsentDisk { id: &disk.id, record: &disk.record, reason });
+        }
+        let mut former_pools = open_pools
+            .iter()
+            .filter(|pool| results.removed.iter().any(|removed| removed.pool == pool.name));
+        let pool = match lookup::decide(id, &kind.record_key(id.name), &results) {
+            LookupOutcome::Found => {
+                let is_damaged = results.copies[0].size_and_time.is_none();
+                if !is_damaged && let Some(new_pool) = &pool_with_image {
+                    for former_pool in former_pools {
+                        // A moved image enters the record of its new pool before it leaves the
+                        // record of its former pool.
+                        new_pool.commit()?;
+                        former_pool.forget_image(kind, id.name)?;
+                    }
+                }
+                pool_with_image
+            }
+            LookupOutcome::Gone => former_pools.next().cloned(),
+            LookupOutcome::Unknown(reason) => return Err(Status::unavailable(reason)),
+        };
+        Ok(pool.map(|pool| ImageLocation { pool, name: id.name }))
+    }
+
+    /// Adds an error to the search results for each closed pool that may have the wanted image.
+    fn add_unchecked_pools(&self, absent_disks: &[KnownDisk], results: &mut SearchResults) {
+        // If the image was removed from a pool, somebody may have moved it to any other pool.
+        let may_be_moved = !results.removed.is_empty();
+        let is_disk_forgotten = matches!(results.expected_pool, ExpectedPool::Forgotten);
         for pool in self.all() {
             let health = pool.health();
-            let may_have_unlisted_images = match health.state {
+            let may_have_image = match health.state {
                 PoolState::Starting => true,
                 PoolState::Ready | PoolState::Full | PoolState::ReadOnly | PoolState::Absent => {
                     false
                 }
-                // Somebody may have moved the image to this pool.
-                _ if !search.removed.is_empty() => true,
-                // Only `/etc/fstab` knows of its disk.
-                PoolState::Missing if !matches!(search.expected_pool, ExpectedPool::Forgotten) => {
-                    absent.iter().all(|(_, record)| record.dir != pool.dir)
+                PoolState::Missing => {
+                    // If only `/etc/fstab` knows of the disk, no record says which images it has.
+                    let has_record = absent_disks.iter().any(|disk| disk.record.dir == pool.dir);
+                    may_be_moved || (!is_disk_forgotten && !has_record)
                 }
-                _ => false,
+                PoolState::Stale | PoolState::Failed | PoolState::Hanging | PoolState::Busy => {
+                    may_be_moved
+                }
             };
-            search.uncertain.extend(may_have_unlisted_images.then(|| pool.describe(&health)));
-        }
-        search.absent =
-            absent.iter().map(|disk| (&*disk.0, &*disk.1, self.why_absent(disk))).collect();
-        let mut sources = stores
-            .iter()
-            .filter(|store| search.removed.iter().any(|(pool, _)| *pool == store.pool));
-        match lookup::decide(id, &kind.key(id.name), &search) {
-            LookupOutcome::Found => {
-                // A moved image enters the record of its new pool before it leaves the old record.
-                for source in sources.filter(|_| search.holders[0].1.is_some()) {
-                    holder.iter().try_for_each(|store| store.commit())?;
-                    source.forget(kind, id.name)?;
-                }
-                Ok(holder.map(|store| (store, id.name)))
+            if may_have_image {
+                results.unchecked_errors.push(pool.describe(&health));
             }
-            LookupOutcome::Gone => Ok(sources.next().map(|store| (Arc::clone(store), id.name))),
-            LookupOutcome::Unknown(reason) => Err(Status::unavailable(reason)),
         }
     }
 
-    fn expected_pool(&self, id: ImageId, store: Option<&Arc<OpenPool>>) -> ExpectedPool {
-        ExpectedPool::Unavailable(match (store, id.disk) {
-            (Some(store), None) if store.identity.is_tentative() => {
-                self.setup.records.enable_files();
+    /// Returns whether the pool that should have an image, according to the image's ID, can be
+    /// searched. `open_pool` is that pool if it is open.
+    fn expected_pool_state(&self, id: ImageId, open_pool: Option<&Arc<OpenPool>>) -> ExpectedPool {
+        let reason = match (open_pool, id.disk) {
+            (Some(pool), None) if pool.identity.is_tentative() => {
+                self.context.records.enable_files();
                 format!(
                     "pool {DEFAULT_POOL} has never had a volume, so the disk for {} may not be mounted; mount \
-                 it, or run `csi-driver-loop confirm-disk {DEFAULT_POOL}`",
-                    store.dir
+                     it, or run `csi-driver-loop confirm-disk {DEFAULT_POOL}`",
+                    pool.dir
                 )
             }
             (Some(_), _) => return ExpectedPool::Open,
             (None, None) => self.default_pool().describe(&self.default_pool().health()),
-            (None, Some(disk)) if self.setup.records.is_forgotten(disk) => {
+            (None, Some(disk)) if self.context.records.is_forgotten(disk) => {
                 return ExpectedPool::Forgotten;
             }
             (None, Some(disk)) => format!(
                 "no pool of this node has the disk {disk}; mount it as a pool, or run \
                  `csi-driver-loop forget-disk {disk}` if its volumes are lost"
             ),
-        })
+        };
+        ExpectedPool::Unavailable(reason)
     }
 
-    /// The disks that the node remembers, and that none of these pools has open.
-    fn absent_disks(&self, stores: &[Arc<OpenPool>]) -> Vec<KnownDisk> {
-        let mut records = self.setup.records.all();
-        records.retain(|record| !stores.iter().any(|store| store.has_record(record)));
-        records
+    /// Returns the disks that the node has a record of, but that none of the given open pools uses.
+    fn absent_disks(&self, open_pools: &[Arc<OpenPool>]) -> Vec<KnownDisk> {
+        let mut disks = self.context.records.all();
+        disks.retain(|disk| !open_pools.iter().any(|pool| pool.uses_disk(disk)));
+        disks
     }
 
-    fn why_absent(&self, recorded: &KnownDisk) -> String {
-        let with_copy =
-            self.all().find(|pool| pool.health().refused_disk.as_ref() == Some(&recorded.0));
-        match with_copy
-            .or_else(|| self.all().find(|pool| pool.dir == recorded.1.dir))
-            .map(Pool::store)
-        {
+    /// Returns a message that explains why no open pool uses a recorded disk.
+    fn absent_disk_reason(&self, disk: &KnownDisk) -> String {
+        let pool_with_copy =
+            self.all().find(|pool| pool.health().refused_disk.as_ref() == Some(&disk.id));
+        let pool = pool_with_copy.or_else(|| self.all().find(|pool| pool.dir == disk.record.dir));
+        match pool.map(Pool::open_pool) {
             Some(Err(reason)) => reason,
-            _ => lost_disk_reason(recorded),
+            _ => lost_disk_reason(disk),
         }
     }
 }
 
-/// The reason for a disk that was replaced, or whose pool was removed.
-pub(crate) fn lost_disk_reason((disk, record): &KnownDisk) -> String {
-    let (pool, dir) = (&record.pool, record.dir.display());
+/// Returns the error message for a disk that another disk has replaced, or whose pool is no longer
+/// configured.
+pub(crate) fn lost_disk_reason(disk: &KnownDisk) -> String {
+    let id = &disk.id;
+    let pool = &disk.record.pool;
+    let dir = disk.record.dir.display();
     format!(
         "the disk that pool {pool} had in {dir} is missing; add the disk as a pool, or run \
-         `csi-driver-loop forget-disk {disk}` if its volumes are lost or elsewhere"
+         `csi-driver-loop forget-disk {id}` if its volumes are lost or elsewhere"
     )
 }
 
-/// A call waits without a timeout only for the pool that should have the image.
-fn look_up(
-    store: &Arc<OpenPool>,
-    kind: ImageKind,
-    name: &str,
-    is_expected_pool: bool,
-) -> PoolLookup {
-    let (pool, store, name) = (store.pool.clone(), Arc::clone(store), name.to_owned());
-    let read = move || match (store.images(kind).get(&name), store.check_still_valid()) {
-        (_, Err(error)) => PoolLookup::Unavailable(Status::unavailable(error.message())),
-        (Ok(image), _) => image.map(Box::new).map_or(PoolLookup::NotFound, PoolLookup::Complete),
-        (Err(error), _) if error.code() == Code::FailedPrecondition => PoolLookup::Damaged(error),
-        (Err(error), _) => PoolLookup::Unavailable(error),
+/// Fails if two pools have the same name, or the same directory after resolving symlinks.
+fn check_no_duplicates(settings: &[PoolSetting], context: &PoolContext) -> anyhow::Result<()> {
+    let resolve_symlinks = |setting: &PoolSetting| {
+        let host = Arc::clone(&context.host);
+        let dir = setting.dir.clone();
+        let resolve = move || host.open_dir(&dir).and_then(|dir| host.real_path(&dir));
+        match run_with_timeout("resolve-pool", OTHER_POOL_TIMEOUT, resolve) {
+            Ok(Ok(real_dir)) => real_dir,
+            _ => setting.dir.clone(),
+        }
     };
-    if is_expected_pool {
+    let real_dirs = Vec::from_iter(settings.iter().map(resolve_symlinks));
+    for (index, PoolSetting { name, .. }) in settings.iter().enumerate() {
+        for (earlier, earlier_dir) in settings[..index].iter().zip(&real_dirs) {
+            ensure!(earlier.name != *name, "--pool: {name} is given twice");
+            ensure!(
+                *earlier_dir != real_dirs[index],
+                "--pool: {name} has the same directory as {}",
+                earlier.name
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a pool should have an image according to the image's ID: either the pool has the
+/// disk that the ID names, or the ID names no disk and the pool is the default pool.
+fn is_expected_pool(pool: &OpenPool, id: ImageId) -> bool {
+    match id.disk {
+        Some(disk_id) => pool.identity.disk_id() == Some(disk_id),
+        None => pool.name == DEFAULT_POOL,
+    }
+}
+
+/// Looks for an image in the open pools, and adds each finding to `results`. Returns the last pool
+/// that has the image.
+///
+/// The search includes pools that the ID does not name, because the default pool may have been
+/// given a name, or somebody may have moved the files.
+fn search_open_pools<'a>(
+    open_pools: &'a [Arc<OpenPool>],
+    kind: ImageKind,
+    id: ImageId,
+    results: &mut SearchResults<'a>,
+) -> Result<Option<Arc<OpenPool>>, Status> {
+    let mut pool_with_image = None;
+    for pool in open_pools {
+        let is_expected = || is_expected_pool(pool, id);
+        let is_indexed = pool.index.contains(kind, id.name);
+        let is_likely = is_expected() || is_indexed;
+        if pool_with_image.is_some() && !is_likely {
+            continue;
+        }
+        let lookup = look_up(pool, kind, id.name, is_expected());
+        if is_indexed && matches!(lookup, PoolLookup::NotFound | PoolLookup::Damaged(_)) {
+            pool.index.refresh(kind, id.name);
+        }
+        let missing_state = pool.index.missing_image_state(kind, id.name);
+        let size_and_time = match lookup {
+            PoolLookup::Complete(image) => {
+                // A metadata file that was written by hand names no disk.
+                let disk_id = image.metadata.disk.as_deref();
+                let is_wanted_image = disk_id == id.disk || (disk_id.is_none() && is_expected());
+                if !is_wanted_image {
+                    continue;
+                }
+                Some(SizeAndTime { size: image.size, modified: image.modified })
+            }
+            PoolLookup::Damaged(_) if is_expected() || missing_state.is_some() => None,
+            PoolLookup::Damaged(error) => {
+                if id.disk.is_none() && pool.index.has_plain_ids() {
+                    results.unchecked_errors.push(error.message().to_owned());
+                }
+                continue;
+            }
+            PoolLookup::NotFound => {
+                if let Some(last_state) = missing_state {
+                    results.removed.push(RemovedImage { pool: &pool.name, last_state });
+                }
+                continue;
+            }
+            PoolLookup::Unavailable(error) if is_likely => return Err(error),
+            PoolLookup::Unavailable(_) => continue,
+        };
+        if !is_indexed || missing_state.is_some() {
+            pool.index.refresh(kind, id.name);
+        }
+        results.copies.push(ImageCopy { pool: &pool.name, size_and_time });
+        pool_with_image = Some(Arc::clone(pool));
+    }
+    Ok(pool_with_image)
+}
+
+/// Reads an image from one pool, and checks that the pool still has its disk.
+///
+/// The read has a timeout, unless this pool is the one that should have the image.
+fn look_up(pool: &Arc<OpenPool>, kind: ImageKind, name: &str, is_expected: bool) -> PoolLookup {
+    let pool_name = &pool.name;
+    let pool = Arc::clone(pool);
+    let name = name.to_owned();
+    let read = move || {
+        let read_result = pool.images(kind).get(&name);
+        if let Err(error) = pool.check_still_valid() {
+            return PoolLookup::Unavailable(Status::unavailable(error.message()));
+        }
+        match read_result {
+            Ok(Some(image)) => PoolLookup::Complete(Box::new(image)),
+            Ok(None) => PoolLookup::NotFound,
+            Err(error) if error.code() == Code::FailedPrecondition => PoolLookup::Damaged(error),
+            Err(error) => PoolLookup::Unavailable(error),
+        }
+    };
+    if is_expected {
         return read();
     }
-    let unavailable =
-        |_| PoolLookup::Unavailable(Status::unavailable(format!("pool {pool} does not respond")));
-    run_with_timeout("ask-disk", OTHER_POOL_TIMEOUT, read).unwrap_or_else(unavailable)
+    run_with_timeout("ask-disk", OTHER_POOL_TIMEOUT, read).unwrap_or_else(|_| {
+        PoolLookup::Unavailable(Status::unavailable(format!("pool {pool_name} does not respond")))
+    })
 }

@@ -21,9 +21,9 @@ impl Consent {
         }
         ensure!(io::stdin().is_terminal(), "nothing was changed; add --yes to apply this plan");
         eprint!("Apply this plan? Type yes: ");
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        ensure!(answer.trim() == "yes", "nothing was changed");
+        let mut response = String::new();
+        io::stdin().read_line(&mut response)?;
+        ensure!(response.trim() == "yes", "nothing was changed");
         Ok(())
     }
 }

@@ -34,10 +34,10 @@ use parking_lot::{Condvar, Mutex};
 use rustix::fs::{StatVfsMountFlags, fstatvfs, syncfs};
 use tonic::Status;
 
-use self::needs::{Footprint, needed};
+use self::needs::{Footprint, total_need};
 use crate::host_mounts::PinnedPath;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
-use crate::os_util::mounts;
+use crate::os_util::read_mounts;
 
 /// The maximum size of a file on ext4, in bytes.
 ///
@@ -76,8 +76,7 @@ pub(crate) struct FreeSpace {
     pub(crate) size: u64,
     /// The available space of the filesystem, as `df` shows it.
     pub(crate) free: u64,
-    /// The share that stays free for the kubelet.
-    pub(crate) kept: u64,
+    pub(crate) kept_for_kubelet: u64,
     /// The space that existing thick volumes may still need for their holes and shared blocks.
     pub(crate) needed: u64,
     /// The space that running operations have reserved.
@@ -103,35 +102,41 @@ enum SpaceOwner {
 /// The accounting of one filesystem's free space, which all pools on that filesystem share.
 #[derive(Default)]
 struct Ledger {
-    books: Mutex<LedgerState>,
+    state: Mutex<LedgerState>,
     /// The condition variable that wakes waiting operations when reserved space is released.
     released: Condvar,
-    /// The last needs of the pools that are down. Their pods may still write.
-    absent: Mutex<HashMap<String, u64>>,
+    /// The number of bytes that each closed pool still needed when it was closed, by pool name. The
+    /// pods of a closed pool may still write.
+    closed_pool_needs: Mutex<HashMap<String, u64>>,
 }
 
 /// The open pools and the current space reservations on one filesystem.
 #[derive(Default)]
 struct LedgerState {
     pools: Vec<Weak<dyn LedgerAccount>>,
-    /// The family of each reflink copy that is being made.
-    new_members: Vec<u64>,
+    /// One entry for each reflink copy that is in progress. The entry identifies the family of
+    /// images whose blocks the copy will share.
+    pending_reflinks: Vec<u64>,
     /// The total number of bytes that running operations have reserved.
     reserved: u64,
 }
 
 impl Ledgers {
-    /// Ends [`PoolSpace::leave`], on whichever file system the pool was.
-    pub(crate) fn end_absence(&self, pool: &str) {
+    /// Stops reserving the space that a pool needed while it was closed, on every filesystem. The
+    /// driver calls this when the pool is open again.
+    pub(crate) fn clear_closed_pool_need(&self, pool: &str) {
         let ledgers = Vec::from_iter(self.0.lock().values().filter_map(Weak::upgrade));
-        ledgers.iter().for_each(|ledger| _ = ledger.absent.lock().remove(pool));
+        for ledger in &ledgers {
+            ledger.closed_pool_needs.lock().remove(pool);
+        }
     }
 
-    /// Adds a pool to the ledger of its file system, for as long as its account exists.
+    /// Adds a pool to the ledger of its filesystem. The pool stays there until `account` is
+    /// dropped.
     ///
-    /// A share stays free if the kubelet uses the file system too: below 15 % it evicts pods, and that
-    /// frees nothing of the volumes.
-    pub(crate) fn join(
+    /// `keep_free` percent of the filesystem stay free if the kubelet uses the same filesystem. The
+    /// kubelet evicts pods below 15 % free space, but an eviction frees no space of volumes.
+    pub(crate) fn add_pool(
         &self,
         dir: &PinnedPath,
         mount: &Mount,
@@ -139,42 +144,49 @@ impl Ledgers {
         kubelet_dir: &Path,
         keep_free: u8,
     ) -> Result<PoolSpace, Status> {
-        let (owner, mounts) = (SpaceOwner::of(mount), mounts()?);
+        let owner = SpaceOwner::from_mount(mount);
+        let mounts = read_mounts()?;
         let kubelet_dir = kubelet_dir.ancestors().find_map(|dir| dir.canonicalize().ok());
-        let kubelets = kubelet_dir.and_then(|dir| mounts.above(&dir).map(SpaceOwner::of));
-        let is_kubelets = kubelets.as_ref() == Some(&owner);
-        let ledger = {
-            let mut ledgers = self.0.lock();
-            ledgers.retain(|_, ledger| ledger.strong_count() > 0);
-            let ledger = ledgers.get(&owner).and_then(Weak::upgrade).unwrap_or_default();
-            ledgers.insert(owner, Arc::downgrade(&ledger));
-            ledger
-        };
-        let mut books = ledger.books.lock();
-        books.pools.retain(|pool| pool.strong_count() > 0);
-        books.pools.push(account);
-        drop(books);
-        let (keep_free, fs_type) = (if is_kubelets { keep_free } else { 0 }, mount.fs_type.clone());
+        let kubelet_owner =
+            kubelet_dir.and_then(|dir| mounts.above(&dir).map(SpaceOwner::from_mount));
+        let keep_free = if kubelet_owner.as_ref() == Some(&owner) { keep_free } else { 0 };
+        let ledger = self.get_or_create(owner);
+        let mut state = ledger.state.lock();
+        state.pools.retain(|pool| pool.strong_count() > 0);
+        state.pools.push(account);
+        drop(state);
         tracing::info!(%dir, keep_free, "storing volumes");
-        Ok(PoolSpace { dir: dir.clone(), ledger, keep_free, fs_type })
+        Ok(PoolSpace { dir: dir.clone(), ledger, keep_free, fs_type: mount.fs_type.clone() })
+    }
+
+    /// Returns the ledger of a filesystem, and creates the ledger if no pool is using one.
+    fn get_or_create(&self, owner: SpaceOwner) -> Arc<Ledger> {
+        let mut ledgers = self.0.lock();
+        ledgers.retain(|_, ledger| ledger.strong_count() > 0);
+        let ledger = ledgers.get(&owner).and_then(Weak::upgrade).unwrap_or_default();
+        ledgers.insert(owner, Arc::downgrade(&ledger));
+        ledger
     }
 }
 
 impl PoolSpace {
-    /// Keeps the needs of a pool in the ledger while the pool is down.
-    pub(crate) fn leave(&self, pool: &str, needed: u64) {
-        self.ledger.absent.lock().insert(pool.to_owned(), needed);
+    /// Keeps `needed` bytes reserved for the volumes of a pool while that pool is closed.
+    pub(crate) fn set_closed_pool_need(&self, pool: &str, needed: u64) {
+        self.ledger.closed_pool_needs.lock().insert(pool.to_owned(), needed);
     }
 
     /// Returns the current free space and reservations of the filesystem, without reading any
     /// image.
     pub(crate) fn free_space(&self) -> Result<FreeSpace, Status> {
-        self.free_space_with(&self.ledger.books.lock())
+        self.free_space_with(&self.ledger.state.lock())
     }
 
-    /// Bytes that an existing volume may take to fill its holes. The ledger counts those already.
-    pub(crate) fn spare(&self) -> Result<u64, Status> {
-        self.measure().map(|free_space| free_space.free.saturating_sub(free_space.kept))
+    /// Returns how many bytes an existing volume may allocate to fill its holes.
+    ///
+    /// The result does not subtract the needs of volumes, because those needs include the holes.
+    pub(crate) fn available_for_holes(&self) -> Result<u64, Status> {
+        let free_space = self.measure()?;
+        Ok(free_space.free.saturating_sub(free_space.kept_for_kubelet))
     }
 
     /// Reserves disk space for an operation. Fails with RESOURCE_EXHAUSTED if too little is free.
@@ -193,81 +205,95 @@ impl PoolSpace {
     ) -> Result<Reservation<'_>, Status> {
         if family.is_some() {
             // Pods may have used up the space that an earlier copy has reserved.
-            self.settle();
+            self.sync_free_space();
         }
         let bytes = bytes.max(1);
-        let (deadline, mut books) =
-            (Instant::now() + RESERVATION_TIMEOUT, self.ledger.books.lock());
+        let deadline = Instant::now() + RESERVATION_TIMEOUT;
+        let mut state = self.ledger.state.lock();
         loop {
-            let free_space = self.free_space_with(&books)?;
-            let total =
-                bytes.saturating_add(family.map_or(0, |family| books.cost_of_member(family)));
+            let free_space = self.free_space_with(&state)?;
+            let reflink_cost = family.map_or(0, |family| state.cost_of_reflink(family));
+            let total = bytes.saturating_add(reflink_cost);
             if total <= free_space.available() {
-                books.new_members.extend(family);
-                books.reserved += bytes;
+                if let Some(family) = family {
+                    state.pending_reflinks.push(family);
+                }
+                state.reserved += bytes;
                 return Ok(Reservation { space: self, bytes, family });
             }
-            // What a running operation has just allocated counts twice until it ends.
-            let may_fit = total <= FreeSpace { reserved: 0, ..free_space }.available();
-            if !may_fit || self.ledger.released.wait_until(&mut books, deadline).timed_out() {
-                return Err(self.too_little(total, free_space));
+            // The bytes that a running operation has just allocated count twice until it ends.
+            let may_fit_later = total <= FreeSpace { reserved: 0, ..free_space }.available();
+            if !may_fit_later || self.ledger.released.wait_until(&mut state, deadline).timed_out() {
+                return Err(self.no_space_error(total, free_space));
             }
         }
     }
 
-    /// Whether an image here may be able to share the blocks of an image there.
-    pub(crate) fn may_share_with(&self, other: &Self) -> bool {
+    /// Returns whether two pools are on the same filesystem, and that filesystem may support
+    /// reflinks.
+    pub(crate) fn may_share_blocks_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.ledger, &other.ledger) && may_have_reflinks(&self.fs_type)
     }
 
-    pub(crate) fn largest_file(&self) -> u64 {
+    /// Returns the maximum size of an image file on the pool's filesystem.
+    pub(crate) fn max_file_size(&self) -> u64 {
         if self.fs_type == "ext4" { MAX_FILE_SIZE } else { u64::MAX }
     }
 
-    /// Makes the free space that the kernel reports exact. Btrfs updates it only with a commit.
-    pub(crate) fn settle(&self) {
-        if self.reports_late() {
-            _ = syncfs(self.dir.dir());
+    /// Syncs a Btrfs filesystem, which otherwise reports outdated free space. Does nothing on other
+    /// filesystems.
+    pub(crate) fn sync_free_space(&self) {
+        if self.reports_free_space_late() {
+            _ = syncfs(self.dir.handle());
         }
     }
 
     pub(crate) fn is_read_only(&self) -> Result<bool, Status> {
-        let disk = fstatvfs(self.dir.dir()).at(self.dir.display_path())?;
-        Ok(disk.f_flag.contains(StatVfsMountFlags::RDONLY))
+        let stat = fstatvfs(self.dir.handle()).at(self.dir.display_path())?;
+        Ok(stat.f_flag.contains(StatVfsMountFlags::RDONLY))
     }
 
-    fn reports_late(&self) -> bool {
+    /// Returns whether the filesystem updates its free space only with a commit, as Btrfs does.
+    fn reports_free_space_late(&self) -> bool {
         self.fs_type == "btrfs"
     }
 
-    /// The needs come first. A pod's write lowers the free space before the index lowers the need,
-    /// so the result errs on the safe side.
-    fn free_space_with(&self, books: &LedgerState) -> Result<FreeSpace, Status> {
-        let absent = self.ledger.absent.lock().values().sum();
-        let needed = needed(&books.footprints()).saturating_add(absent);
-        Ok(FreeSpace { needed, reserved: books.reserved, ..self.measure()? })
+    /// Returns the free space of the filesystem, with the needs and reservations in a locked
+    /// ledger.
+    fn free_space_with(&self, state: &LedgerState) -> Result<FreeSpace, Status> {
+        // The needs are read before the free space. A pod's write lowers the free space before the
+        // index lowers the need, so this order errs on the safe side.
+        let closed_pool_needs = self.ledger.closed_pool_needs.lock().values().sum();
+        let needed = total_need(&state.footprints()).saturating_add(closed_pool_needs);
+        Ok(FreeSpace { needed, reserved: state.reserved, ..self.measure()? })
     }
 
     /// Returns the size and free space that the kernel reports, without any needs or reservations.
     fn measure(&self) -> Result<FreeSpace, Status> {
-        let disk = fstatvfs(self.dir.dir()).at(self.dir.display_path())?;
-        let kept = disk.f_blocks.saturating_mul(self.keep_free.into()).div_ceil(100);
-        let [size, free, kept] =
-            [disk.f_blocks, disk.f_bavail, kept].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        Ok(FreeSpace { size, free, kept, needed: 0, reserved: 0 })
+        let stat = fstatvfs(self.dir.handle()).at(self.dir.display_path())?;
+        let to_bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        let kept_blocks = stat.f_blocks.saturating_mul(self.keep_free.into()).div_ceil(100);
+        Ok(FreeSpace {
+            size: to_bytes(stat.f_blocks),
+            free: to_bytes(stat.f_bavail),
+            kept_for_kubelet: to_bytes(kept_blocks),
+            needed: 0,
+            reserved: 0,
+        })
     }
 
-    /// Returns a refusal that explains how the available space differs from `df`.
-    fn too_little(&self, bytes: u64, free_space: FreeSpace) -> Status {
+    /// Returns a RESOURCE_EXHAUSTED error that explains why less space is available than `df`
+    /// shows.
+    fn no_space_error(&self, bytes: u64, free_space: FreeSpace) -> Status {
         let for_kubelet = format!("for the kubelet (keepFree is {} %)", self.keep_free);
         let deductions = [
-            (free_space.kept, &*for_kubelet),
+            (free_space.kept_for_kubelet, &*for_kubelet),
             (
                 free_space.needed,
                 "for overwriting thick volumes that have snapshots, clones or holes",
             ),
             (free_space.reserved, "for running operations"),
-            (free_space.margin(), "for metadata"),
+            (free_space.metadata_margin(), "for metadata"),
         ];
         let deductions = deductions.into_iter().filter(|(bytes, _)| *bytes > 0);
         let deductions: Vec<_> =
@@ -286,31 +312,36 @@ impl PoolSpace {
 impl FreeSpace {
     /// Returns the size of the largest new volume that fits, or 0 if not even the smallest fits.
     pub(crate) fn capacity(&self) -> u64 {
-        Some(self.available() / SIZE_UNIT * SIZE_UNIT).filter(|size| *size >= MIN_SIZE).unwrap_or(0)
+        let size = self.available() / SIZE_UNIT * SIZE_UNIT;
+        if size >= MIN_SIZE { size } else { 0 }
     }
 
     /// Returns the number of free bytes that new volumes may use.
     fn available(&self) -> u64 {
-        self.free.saturating_sub(self.taken())
+        self.free.saturating_sub(self.unavailable())
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free < self.last_blocks()
+        self.free < self.full_threshold()
     }
 
-    /// File systems refuse writes before the last block is gone.
-    fn last_blocks(&self) -> u64 {
+    /// Returns the number of free bytes below which the filesystem counts as full. Filesystems
+    /// refuse writes before the last block is used.
+    fn full_threshold(&self) -> u64 {
         (self.size / 100).min(16 << 20)
     }
 
-    /// The bytes that stay free for extent trees and metadata files.
-    fn margin(&self) -> u64 {
-        self.last_blocks() + (1 << 20) + self.size / 4096
+    /// Returns the number of bytes that stay free for extent trees and metadata files.
+    fn metadata_margin(&self) -> u64 {
+        self.full_threshold() + (1 << 20) + self.size / 4096
     }
 
-    /// The part of the free space that new volumes do not get.
-    fn taken(&self) -> u64 {
-        [self.kept, self.needed, self.reserved].into_iter().fold(self.margin(), u64::saturating_add)
+    /// Returns the number of free bytes that new volumes must not use.
+    fn unavailable(&self) -> u64 {
+        self.metadata_margin()
+            .saturating_add(self.kept_for_kubelet)
+            .saturating_add(self.needed)
+            .saturating_add(self.reserved)
     }
 }
 
@@ -319,28 +350,32 @@ impl Reservation<'_> {
     ///
     /// The function does not wait for other operations, because a pod's filesystem may be frozen.
     pub(crate) fn raise_to(&mut self, bytes: u64) -> Result<(), Status> {
-        let more = bytes.saturating_sub(self.bytes);
-        if more > 0 {
-            let mut books = self.space.ledger.books.lock();
-            let free_space = self.space.free_space_with(&books)?;
-            if more > free_space.available() {
-                return Err(self.space.too_little(more, free_space));
-            }
-            books.reserved += more;
-            self.bytes += more;
+        let additional = bytes.saturating_sub(self.bytes);
+        if additional == 0 {
+            return Ok(());
         }
+        let mut state = self.space.ledger.state.lock();
+        let free_space = self.space.free_space_with(&state)?;
+        if additional > free_space.available() {
+            return Err(self.space.no_space_error(additional, free_space));
+        }
+        state.reserved += additional;
+        self.bytes += additional;
         Ok(())
     }
 
     /// Returns whether the free space still covers all reservations and the needs of all volumes.
     pub(crate) fn is_covered(&self) -> Result<bool, Status> {
-        self.space.settle();
-        self.space.free_space().map(|free_space| free_space.taken() <= free_space.free)
+        self.space.sync_free_space();
+        let free_space = self.space.free_space()?;
+        Ok(free_space.unavailable() <= free_space.free)
     }
 
-    /// Ends the reservation for bytes that the file system has allocated.
-    pub(crate) fn spend(&mut self, bytes: u64) {
-        if !self.space.reports_late() {
+    /// Reduces the reservation by bytes that the operation has now allocated on the disk.
+    ///
+    /// On Btrfs, the reservation stays, because the kernel still reports these bytes as free.
+    pub(crate) fn mark_allocated(&mut self, bytes: u64) {
+        if !self.space.reports_free_space_late() {
             self.release(bytes.min(self.bytes));
         }
     }
@@ -348,20 +383,21 @@ impl Reservation<'_> {
     /// Returns reserved bytes to the ledger, and wakes the operations that wait for space.
     fn release(&mut self, bytes: u64) {
         self.bytes -= bytes;
-        self.space.ledger.books.lock().reserved -= bytes;
+        self.space.ledger.state.lock().reserved -= bytes;
         self.space.ledger.released.notify_all();
     }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.space.settle();
-        let mut books = self.space.ledger.books.lock();
-        if let Some(own) = books.new_members.iter().position(|family| Some(*family) == self.family)
+        self.space.sync_free_space();
+        let mut state = self.space.ledger.state.lock();
+        if let Some(family) = self.family
+            && let Some(position) = state.pending_reflinks.iter().position(|other| *other == family)
         {
-            books.new_members.swap_remove(own);
+            state.pending_reflinks.swap_remove(position);
         }
-        drop(books);
+        drop(state);
         self.release(self.bytes);
     }
 }
@@ -370,23 +406,28 @@ impl LedgerState {
     /// Returns the size and allocation of all images on the filesystem, with an empty placeholder
     /// for each reflink copy that is in progress.
     fn footprints(&self) -> Vec<Footprint> {
-        let existing =
-            self.pools.iter().filter_map(Weak::upgrade).flat_map(|pool| pool.footprints());
-        let new =
-            self.new_members.iter().map(|&family| Footprint { family, ..Footprint::default() });
-        existing.chain(new).collect()
+        let mut footprints = Vec::new();
+        for pool in self.pools.iter().filter_map(Weak::upgrade) {
+            footprints.extend(pool.footprints());
+        }
+        for &family in &self.pending_reflinks {
+            footprints.push(Footprint { family, ..Footprint::default() });
+        }
+        footprints
     }
 
-    fn cost_of_member(&self, family: u64) -> u64 {
-        let mut images = self.footprints();
-        let before = needed(&images);
-        images.push(Footprint { family, ..Footprint::default() });
-        needed(&images) - before
+    /// Returns how many more bytes the existing volumes need if a new image shares the blocks of
+    /// the given family of images.
+    fn cost_of_reflink(&self, family: u64) -> u64 {
+        let mut footprints = self.footprints();
+        let need_before = total_need(&footprints);
+        footprints.push(Footprint { family, ..Footprint::default() });
+        total_need(&footprints) - need_before
     }
 }
 
 impl SpaceOwner {
-    fn of(mount: &Mount) -> Self {
+    fn from_mount(mount: &Mount) -> Self {
         let source = mount.source.to_string_lossy();
         match (&*mount.fs_type, source.split('/').next()) {
             ("zfs", Some(zpool)) => Self::Zpool(zpool.to_owned()),
@@ -413,8 +454,8 @@ mod tests {
               3 1 0:32 / /b rw - zfs tank rw\n\
               4 1 0:40 /@a /c rw - btrfs /dev/sda rw\n5 1 0:40 /@b /d rw - btrfs /dev/sda rw",
         );
-        let owners = Vec::from_iter(mounts.iter().map(SpaceOwner::of));
-        let same = Vec::from_iter(owners.windows(2).map(|pair| pair[0] == pair[1]));
-        assert_eq!(same, [true, false, false, true]);
+        let owners = Vec::from_iter(mounts.iter().map(SpaceOwner::from_mount));
+        let shares_with_next = Vec::from_iter(owners.windows(2).map(|pair| pair[0] == pair[1]));
+        assert_eq!(shares_with_next, [true, false, false, true]);
     }
 }

@@ -20,41 +20,47 @@ use crate::pool_set::PoolSet;
 /// the pools that are not open yet.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until the pools are open, as far as they can be. While another driver has the default pool,
-/// as during an update, this function serves health checks. Returns false if the process is
-/// to stop.
+/// Waits until each pool is open or has reported a fault. Returns false if SIGTERM arrives first.
 ///
-/// If a disk hangs, the kernel keeps the old driver's process and its locks until the disk responds.
-/// After a restart, all pools of the node then wait.
-pub(crate) async fn wait(pools: &PoolSet, name: &str, options: &Options) -> anyhow::Result<bool> {
-    let default = pools.default_pool();
-    wait_for_first_look(pools).await;
-    if default.health().state == PoolState::Busy {
-        let dir = default.dir.display();
-        tracing::warn!(%dir, "another driver uses this directory; waiting for that driver to exit");
-        let mut terminate = signal(SignalKind::terminate())?;
-        let is_free = async {
-            while default.health().state == PoolState::Busy {
-                sleep(Duration::from_millis(50)).await;
-            }
-        };
-        let mut is_free = pin!(async {
-            tokio::select! {
-                () = is_free => true,
-                _ = terminate.recv() => false,
-            }
-        });
-        let mut result = None;
-        let waiting = async { result = Some((&mut is_free).await) };
-        if let Err(error) = answer_health_checks(name, options.clone(), waiting).await {
-            tracing::warn!(%error, "cannot serve health checks");
-        }
-        return Ok(match result {
-            Some(is_free) => is_free,
-            None => is_free.await,
-        });
+/// While another driver process has locked the default pool, as during an update, this function
+/// keeps waiting and serves health checks.
+///
+/// If a disk hangs, the kernel keeps the old driver's process and its locks until the disk
+/// responds. After a restart, all pools of the node then wait.
+pub(crate) async fn wait_for_pools(
+    pools: &PoolSet,
+    driver_name: &str,
+    options: &Options,
+) -> anyhow::Result<bool> {
+    let default_pool = pools.default_pool();
+    wait_for_first_poll(pools).await;
+    if default_pool.health().state != PoolState::Busy {
+        return Ok(true);
     }
-    Ok(true)
+    let dir = default_pool.dir.display();
+    tracing::warn!(%dir, "another driver uses this directory; waiting for that driver to exit");
+    let mut terminate = signal(SignalKind::terminate())?;
+    let unlocked = async {
+        while default_pool.health().state == PoolState::Busy {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let mut unlocked_or_terminated = pin!(async {
+        tokio::select! {
+            () = unlocked => true,
+            _ = terminate.recv() => false,
+        }
+    });
+    let mut is_unlocked = None;
+    let waiting = async { is_unlocked = Some((&mut unlocked_or_terminated).await) };
+    if let Err(error) = serve_health_checks_until(driver_name, options.clone(), waiting).await {
+        tracing::warn!(%error, "cannot serve health checks");
+    }
+    match is_unlocked {
+        Some(is_unlocked) => Ok(is_unlocked),
+        // The server has stopped early, so the wait continues without health checks.
+        None => Ok(unlocked_or_terminated.await),
+    }
 }
 
 /// Moves the provisioner's state files from the default pool to the directory of the socket.
@@ -62,8 +68,8 @@ pub(crate) async fn wait(pools: &PoolSet, name: &str, options: &Options) -> anyh
 /// The socket is on the kubelet's disk, so no pool then depends on another pool. Earlier versions
 /// kept the files in the default pool if the node had no other pools.
 pub(crate) fn move_provisioner_state(pools: &PoolSet, socket_dir: &Path) {
-    let Ok(store) = pools.default_pool().writable() else { return };
-    let from = store.dir.join(PROVISIONER_STATE_DIR);
+    let Ok(open_pool) = pools.default_pool().writable_pool() else { return };
+    let from = open_pool.dir.join(PROVISIONER_STATE_DIR);
     let to = socket_dir.join(PROVISIONER_STATE_DIR);
     let moved = run_with_timeout("move-state", OPEN_TIMEOUT, move || move_files(&from, &to));
     if let Err(error) | Ok(Err(error)) = moved {
@@ -73,11 +79,13 @@ pub(crate) fn move_provisioner_state(pools: &PoolSet, socket_dir: &Path) {
 
 /// Moves all files from one directory to another directory, which may be on another filesystem.
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
-    let identity = |dir: &Path| fs::metadata(dir).ok().map(|dir| (dir.dev(), dir.ino()));
-    if identity(from) == identity(to) {
+    let device_and_inode =
+        |dir: &Path| fs::metadata(dir).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    if device_and_inode(from) == device_and_inode(to) {
         return Ok(());
     }
-    for file in from.read_dir().into_iter().flatten() {
+    let Ok(files) = from.read_dir() else { return Ok(()) };
+    for file in files {
         let file = file?;
         fs::create_dir_all(to)?;
         replace_file(&to.join(file.file_name()), &fs::read(file.path())?)?;
@@ -86,7 +94,8 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-async fn wait_for_first_look(pools: &PoolSet) {
+/// Waits until no pool is in the state `Starting`, for at most [`OPEN_TIMEOUT`].
+async fn wait_for_first_poll(pools: &PoolSet) {
     let start = Instant::now();
     while pools.all().any(|pool| pool.health().state == PoolState::Starting)
         && start.elapsed() < OPEN_TIMEOUT
@@ -95,21 +104,21 @@ async fn wait_for_first_look(pools: &PoolSet) {
     }
 }
 
-/// Serves a plugin that is starting and has no volumes.
-async fn answer_health_checks(
-    name: &str,
+/// Serves health checks that report "live, but not ready" until the future `stop` completes.
+async fn serve_health_checks_until(
+    driver_name: &str,
     mut options: Options,
-    waiting: impl Future<Output = ()> + Send,
+    stop: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
     options.agent.register = false;
     options.agent.kubelet_registration_path = None;
-    let plugin = Plugin::new(name, env!("CARGO_PKG_VERSION"))?;
+    let plugin = Plugin::new(driver_name, env!("CARGO_PKG_VERSION"))?;
     plugin.readiness().set("volumes", Readiness::waiting("another driver uses the data directory"));
-    let mut waiting = pin!(waiting);
-    match plugin.run_until(options.clone(), &mut waiting).await {
+    let mut stop = pin!(stop);
+    match plugin.run_until(options.clone(), &mut stop).await {
         // The other driver also has the socket, so the agent can call Probe on that driver.
         Err(Error::Bind(_)) => {
-            Agent::bind(options.endpoint, options.agent).await?.run_until(waiting).await
+            Agent::bind(options.endpoint, options.agent).await?.run_until(stop).await
         }
         result => result,
     }

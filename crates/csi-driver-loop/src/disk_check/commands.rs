@@ -56,97 +56,113 @@ impl DiskCommand {
         let dir = driver.endpoint.path().parent();
         ensure!(dir.is_some_and(|dir| dir.is_dir()), "no driver runs at {}", driver.endpoint);
         match &self {
-            Self::ConfirmDisk { pool, consent, .. } => confirm(&driver.survey()?, pool, consent),
-            Self::ForgetDisk { disk, consent, .. } => forget(&driver.survey()?, disk, consent),
+            Self::ConfirmDisk { pool, consent, .. } => {
+                confirm_disk(&driver.inspector()?, pool, consent)
+            }
+            Self::ForgetDisk { disk, consent, .. } => {
+                forget_disk(&driver.inspector()?, disk, consent)
+            }
         }
     }
 }
 
-fn confirm(survey: &DiskInspector, name: &str, consent: &Consent) -> anyhow::Result<()> {
-    let (_, mut pools) = survey.pools();
-    let names = Vec::from_iter(pools.iter().map(|pool| pool.name.clone())).join(", ");
-    pools.retain(|pool| pool.name == name);
-    // A record may remember another directory under the same name.
-    let faulty = survey.records.faulty().map(|faulty| faulty.pools).unwrap_or_default();
-    let pool = faulty.iter().find(|pool| pool.name == name).or(pools.first());
+/// Runs `confirm-disk`, which makes the pool `name` accept the current contents of its directory.
+fn confirm_disk(inspector: &DiskInspector, name: &str, consent: &Consent) -> anyhow::Result<()> {
+    let (_, known_pools) = inspector.node_and_pools();
+    let names = Vec::from_iter(known_pools.iter().map(|pool| pool.name.clone())).join(", ");
+    let faulty_pools =
+        inspector.records.faulty_pools().map(|faulty| faulty.pools).unwrap_or_default();
+    // The faulty pools come first, because an old record may have the same pool name with another
+    // directory.
+    let pool = faulty_pools.iter().chain(&known_pools).find(|pool| pool.name == name);
     let pool = pool.with_context(|| {
         format!("pool {name:?} is unknown or needs no confirmation; known pools: {names}")
     })?;
-    let observed = survey.with_pool(pool, |observed, _| Ok(observed));
+    let observed = inspector.inspect_pool(pool, |observed, _| Ok(observed));
     let observed = observed.map_err(|error| anyhow!("pool {name}: {}", error.message()))?;
-    if let DiskVerdict::Missing(reason) | DiskVerdict::Absent(reason) =
-        decide(&DiskObservation { is_confirmed: true, ..observed.clone() })
-    {
+    let confirmed_verdict = decide(&DiskObservation { is_confirmed: true, ..observed.clone() });
+    if let DiskVerdict::Missing(reason) | DiskVerdict::Absent(reason) = confirmed_verdict {
         bail!("pool {name} has no copy of its disk: {reason}");
     }
-    let is_refused = decide(&DiskObservation { is_confirmed: false, ..observed.clone() })
-        != DiskVerdict::Accepted;
-    let effects = effects(&observed, is_refused);
-    if !is_refused && !faulty.contains(pool) && effects.is_empty() {
+    let unconfirmed_verdict = decide(&DiskObservation { is_confirmed: false, ..observed.clone() });
+    let is_refused = unconfirmed_verdict != DiskVerdict::Accepted;
+    let differences = describe_image_differences(&observed, is_refused);
+    if !is_refused && !faulty_pools.contains(pool) && differences.is_empty() {
         println!("Pool {name} already uses {}.", pool.dir.display());
         return Ok(());
     }
     println!("Pool {name} will use the current contents of {}.", pool.dir.display());
-    effects.iter().for_each(|effect| println!("  {}", printable(effect)));
-    if observed.own_record().is_none_or(|record| record.dir != pool.dir) {
+    for difference in &differences {
+        println!("  {}", printable(difference));
+    }
+    if observed.disk_record().is_none_or(|record| record.dir != pool.dir) {
         println!("If another pool has a disk with the same ID, this disk will get a new ID.");
     }
     println!("Volumes that are not in this directory will be treated as deleted.");
     consent.ask()?;
-    survey
-        .records
-        .confirm(name, &observed.confirmation())
-        .context("cannot save the confirmation")?;
+    let saved = inspector.records.save_confirmation(name, &observed.to_confirmation());
+    saved.context("cannot save the confirmation")?;
+    wait_until_confirmation_is_read(inspector, name);
+    Ok(())
+}
+
+/// Waits until the driver has read and removed the confirmation of a pool, and prints the result.
+fn wait_until_confirmation_is_read(inspector: &DiskInspector, pool: &str) {
     let start = Instant::now();
-    while survey.records.confirmation(name).is_some() {
+    while inspector.records.confirmation(pool).is_some() {
         if start.elapsed() > CONFIRMATION_TIMEOUT {
             println!("The confirmation is saved. The driver has not applied it yet; see its log.");
-            return Ok(());
+            return;
         }
         sleep(Duration::from_millis(50));
     }
     println!("The driver has read the confirmation.");
-    Ok(())
 }
 
-/// How the images in the directory differ from those that the node has recorded.
-fn effects(observed: &DiskObservation, is_refused: bool) -> Vec<String> {
+/// Returns one line for each recorded image that is missing from the pool's directory, or that may
+/// have older data there.
+fn describe_image_differences(observed: &DiskObservation, is_refused: bool) -> Vec<String> {
+    let Some(record) = observed.disk_record() else { return Vec::new() };
     let images = observed.images.clone().unwrap_or_default();
-    let effect = |(key, recorded): (&String, &ImageState)| match (recorded, images.get(key)) {
-        (ImageState::Incomplete, _) => None,
-        (_, None) => Some(format!("{key} is missing")),
-        (_, Some(found)) if found == recorded => None,
-        (ImageState::Attached, _) if !is_refused => None,
-        _ => Some(format!("{key} may have older data")),
-    };
-    observed.own_record().iter().flat_map(|record| record.all_images()).filter_map(effect).collect()
+    let mut differences = Vec::new();
+    for (key, recorded) in record.all_images() {
+        match (recorded, images.get(key)) {
+            (ImageState::Incomplete, _) => {}
+            (_, None) => differences.push(format!("{key} is missing")),
+            (_, Some(found)) if found == recorded => {}
+            (ImageState::Attached, _) if !is_refused => {}
+            _ => differences.push(format!("{key} may have older data")),
+        }
+    }
+    differences
 }
 
-fn forget(survey: &DiskInspector, disk: &str, consent: &Consent) -> anyhow::Result<()> {
-    let is_id = is_disk_id(disk) || disk.strip_prefix('_').is_some_and(is_label);
-    ensure!(is_id, "expected the ID of a disk, such as fast-95421917, got {disk:?}");
-    for pool in survey.pools().1 {
-        let wanted = disk.to_owned();
-        let is_in_use = move |observed: DiskObservation, dir: Option<PinnedPath>| {
-            let is_locked = || {
-                dir.is_some_and(|dir| File::open(dir).is_ok_and(|file| file.try_lock().is_err()))
-            };
-            Ok(observed.disk == Some(wanted)
+/// Runs `forget-disk`, which removes the node's record of a disk that no pool uses.
+fn forget_disk(inspector: &DiskInspector, disk: &str, consent: &Consent) -> anyhow::Result<()> {
+    let is_record_name = is_disk_id(disk) || disk.strip_prefix('_').is_some_and(is_label);
+    ensure!(is_record_name, "expected the ID of a disk, such as fast-95421917, got {disk:?}");
+    let (_, pools) = inspector.node_and_pools();
+    for pool in pools {
+        let disk_id = disk.to_owned();
+        let is_in_use = inspector.inspect_pool(&pool, move |observed, dir| {
+            Ok(observed.disk_id == Some(disk_id)
                 && decide(&observed) == DiskVerdict::Accepted
-                && is_locked())
-        };
-        let is_in_use = survey.with_pool(&pool, is_in_use).unwrap_or(false);
+                && dir.is_some_and(|dir| is_locked(&dir)))
+        });
+        let is_in_use = is_in_use.unwrap_or(false);
         ensure!(!is_in_use, "pool {} uses the disk {disk}; unmount it first", pool.name);
     }
-    match survey.records.all().into_iter().find(|(id, _)| id == disk) {
-        None if survey.records.is_forgotten(disk) || !is_disk_id(disk) => {
+    match inspector.records.all().into_iter().find(|known| known.id == disk) {
+        None if inspector.records.is_forgotten(disk) || !is_disk_id(disk) => {
             println!("The node has already forgotten the disk {disk}.");
             return Ok(());
         }
         None => println!("The node has no record of the disk {disk}."),
-        Some((_, record)) => {
-            println!("The node will forget the disk {disk} of pool {}.", record.pool);
-            record.all_images().for_each(|(key, _)| println!("  {}", printable(key)));
+        Some(known) => {
+            println!("The node will forget the disk {disk} of pool {}.", known.record.pool);
+            for (key, _) in known.record.all_images() {
+                println!("  {}", printable(key));
+            }
         }
     }
     println!(
@@ -154,6 +170,11 @@ fn forget(survey: &DiskInspector, disk: &str, consent: &Consent) -> anyhow::Resu
     );
     println!("The driver will no longer reject an old copy of the disk.");
     consent.ask()?;
-    survey.records.forget(disk).context("cannot remove the node's record of the disk")?;
+    inspector.records.forget(disk).context("cannot remove the node's record of the disk")?;
     Ok(())
+}
+
+/// Returns whether a running driver holds the lock on a pool's directory.
+fn is_locked(dir: &PinnedPath) -> bool {
+    File::open(dir).is_ok_and(|file| file.try_lock().is_err())
 }

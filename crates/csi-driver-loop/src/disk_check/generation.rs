@@ -22,9 +22,10 @@ use crate::os_util::replace_file;
 pub(crate) const DISK_ID_FILE: &str = "disk-id";
 pub(crate) const GENERATION_FILE: &str = "generation";
 
-/// The file fills a block. Btrfs would keep a smaller file in its metadata, where a direct read does
-/// not reach the disk.
-const LENGTH: usize = 4096;
+/// The size of the generation file in bytes, which is one full block.
+///
+/// Btrfs would keep a smaller file in its metadata, where a direct read does not reach the disk.
+const GENERATION_FILE_SIZE: usize = 4096;
 
 /// The content of a pool's `generation` file: a counter that increases whenever the images change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -58,74 +59,89 @@ impl FileIdentity {
     /// The creation times decide if both are known, because some filesystems give a file another
     /// inode number with each mount.
     pub(crate) fn is_same(self, other: Self) -> bool {
-        self.time.zip(other.time).map_or(self.inode == other.inode, |(own, other)| own == other)
+        match (self.time, other.time) {
+            (Some(time), Some(other_time)) => time == other_time,
+            _ => self.inode == other.inode,
+        }
+    }
+
+    fn from_metadata(metadata: &Metadata) -> Self {
+        let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let time = created.map(|time| time.as_nanos() as u64).filter(|time| *time > 0);
+        Self { time, inode: metadata.ino() }
     }
 }
 
 impl Generation {
-    /// None if the file is missing or damaged.
-    pub(crate) fn read(pool: &PinnedPath) -> Result<Option<Self>, Status> {
-        let parse = |(text, file): (Vec<u8>, Metadata)| {
-            Some(Self { file: identity(&file), ..serde_json::from_slice(&text).ok()? })
+    /// Reads the generation file of a pool. Returns `None` if the file is missing or damaged.
+    pub(crate) fn read(pool_dir: &PinnedPath) -> Result<Option<Self>, Status> {
+        let Some((text, metadata)) = read_if_exists(&pool_dir.join(GENERATION_FILE))? else {
+            return Ok(None);
         };
-        Ok(read(&pool.join(GENERATION_FILE))?.and_then(parse))
+        let Ok(generation) = serde_json::from_slice::<Self>(&text) else { return Ok(None) };
+        Ok(Some(Self { file: FileIdentity::from_metadata(&metadata), ..generation }))
     }
 
-    /// Overwrites the file in place, which also works on a full disk. The text is within one sector,
-    /// so a power cut cannot tear it.
-    pub(crate) fn write(&mut self, pool: &PinnedPath) -> io::Result<()> {
+    /// Writes and syncs the generation file of a pool, and stores the file's identity in `self`.
+    ///
+    /// The function overwrites the file in place, which also works on a full disk. The JSON text is
+    /// within one sector, so a power cut cannot leave a part of the old text.
+    pub(crate) fn write(&mut self, pool_dir: &PinnedPath) -> io::Result<()> {
         let mut options = File::options();
-        let file = options.write(true).create(true).mode(0o600).open(pool.join(GENERATION_FILE))?;
-        let before = file.metadata()?;
-        if before.len() == 0 {
+        options.write(true).create(true).mode(0o600);
+        let file = options.open(pool_dir.join(GENERATION_FILE))?;
+        let metadata = file.metadata()?;
+        let is_new_file = metadata.len() == 0;
+        if is_new_file {
             // Only Btrfs has this flag, which also turns compression off.
             _ = ioctl_getflags(&file)
                 .and_then(|flags| ioctl_setflags(&file, flags | IFlags::NOCOW));
         }
         let mut text = serde_json::to_vec(self)?;
-        text.resize(LENGTH - 1, b' ');
+        text.resize(GENERATION_FILE_SIZE - 1, b' ');
         text.push(b'\n');
         file.write_all_at(&text, 0)?;
         file.sync_data()?;
-        if before.len() == 0 {
+        if is_new_file {
             file.sync_all()?;
-            pool.dir().sync_all()?;
+            pool_dir.handle().sync_all()?;
         }
-        self.file = identity(&before);
+        self.file = FileIdentity::from_metadata(&metadata);
         Ok(())
     }
 }
 
-/// None if the file is missing or damaged.
-pub(crate) fn read_disk_id(pool: &PinnedPath) -> Result<Option<String>, Status> {
-    let text = read(&pool.join(DISK_ID_FILE))?.map(|(text, _)| text).unwrap_or_default();
-    Ok(Some(String::from_utf8_lossy(&text).trim().to_owned()).filter(|id| is_disk_id(id)))
+/// Reads the `disk-id` file of a pool. Returns `None` if the file is missing or damaged.
+pub(crate) fn read_disk_id(pool_dir: &PinnedPath) -> Result<Option<String>, Status> {
+    let Some((text, _)) = read_if_exists(&pool_dir.join(DISK_ID_FILE))? else { return Ok(None) };
+    let id = String::from_utf8_lossy(&text).trim().to_owned();
+    Ok(is_disk_id(&id).then_some(id))
 }
 
-pub(crate) fn write_disk_id(pool: &PinnedPath, id: &str) -> io::Result<()> {
-    replace_file(&pool.join(DISK_ID_FILE), format!("{id}\n").as_bytes())
+/// Creates or replaces the `disk-id` file of a pool atomically.
+pub(crate) fn write_disk_id(pool_dir: &PinnedPath, id: &str) -> io::Result<()> {
+    replace_file(&pool_dir.join(DISK_ID_FILE), format!("{id}\n").as_bytes())
 }
 
-/// A new access time would wake an idle disk.
-fn read(path: &PinnedPath) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
-    let open = |flags| open(&**path, flags | OFlags::CLOEXEC, Mode::empty());
-    let read = || {
-        let file = File::from(match open(OFlags::NOATIME) {
-            Err(Errno::PERM) => open(OFlags::empty())?,
-            file => file?,
-        });
-        let mut text = Vec::with_capacity(LENGTH);
-        (&file).take(LENGTH as u64).read_to_end(&mut text)?;
-        io::Result::Ok((text, file.metadata()?))
-    };
-    match read() {
+/// Returns the first block and the metadata of a file, or `None` if the file does not exist.
+fn read_if_exists(path: &PinnedPath) -> Result<Option<(Vec<u8>, Metadata)>, Status> {
+    match read_without_access_time(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => found.map(Some).at(path.display_path()),
+        result => result.map(Some).at(path.display_path()),
     }
 }
 
-fn identity(file: &Metadata) -> FileIdentity {
-    let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let time = created.map(|time| time.as_nanos() as u64).filter(|time| *time > 0);
-    FileIdentity { time, inode: file.ino() }
+/// Returns the first block and the metadata of a file, without updating the file's access time.
+/// Writing a new access time would wake an idle disk.
+fn read_without_access_time(path: &PinnedPath) -> io::Result<(Vec<u8>, Metadata)> {
+    let open_with = |flags| open(&**path, flags | OFlags::CLOEXEC, Mode::empty());
+    let descriptor = match open_with(OFlags::NOATIME) {
+        // Only root and the owner of a file may use this flag.
+        Err(Errno::PERM) => open_with(OFlags::empty())?,
+        result => result?,
+    };
+    let file = File::from(descriptor);
+    let mut text = Vec::with_capacity(GENERATION_FILE_SIZE);
+    (&file).take(GENERATION_FILE_SIZE as u64).read_to_end(&mut text)?;
+    Ok((text, file.metadata()?))
 }

@@ -8,7 +8,7 @@ use csi_identity::{Endpoint, run_with_timeout};
 use tonic::Status;
 
 use super::observation::DiskObservation;
-use super::records::RecordStore;
+use super::records::{KnownDisk, RecordStore};
 use crate::host_mounts::{HostArgs, HostMounts, PinnedPath};
 use crate::pool_setting::PoolSetting;
 
@@ -34,39 +34,44 @@ pub(crate) struct DiskInspector {
 }
 
 impl DriverArgs {
-    pub(crate) fn survey(&self) -> anyhow::Result<DiskInspector> {
-        let records = RecordStore::at(self.endpoint.path().parent().unwrap_or(Path::new("/")));
-        Ok(DiskInspector { host: Arc::new(self.host.find()?), records: Arc::new(records) })
+    /// Creates an inspector for the pools of the driver at the configured endpoint.
+    pub(crate) fn inspector(&self) -> anyhow::Result<DiskInspector> {
+        let socket_dir = self.endpoint.path().parent().unwrap_or(Path::new("/"));
+        let records = RecordStore::load(socket_dir);
+        Ok(DiskInspector { host: Arc::new(self.host.find_mounts()?), records: Arc::new(records) })
     }
 }
 
 impl DiskInspector {
-    /// The name of the node, and the pools that have a record or a fault. Other pools have no images.
-    pub(crate) fn pools(&self) -> (Option<String>, Vec<PoolSetting>) {
-        let records = self.records.all();
-        let (node, mut pools) = match self.records.faulty() {
+    /// Returns the name of the node, and the pools that have a disk record or a fault. All other
+    /// pools have no images.
+    pub(crate) fn node_and_pools(&self) -> (Option<String>, Vec<PoolSetting>) {
+        let known_disks = self.records.all();
+        let (node, mut pools) = match self.records.faulty_pools() {
             Some(faulty) => (Some(faulty.node), faulty.pools),
-            None => (records.first().map(|(_, record)| record.node.clone()), Vec::new()),
+            None => (known_disks.first().map(|disk| disk.record.node.clone()), Vec::new()),
         };
-        for (_, record) in records {
+        for KnownDisk { record, .. } in known_disks {
             pools.push(PoolSetting { name: record.pool.clone(), dir: record.dir.clone() });
         }
-        pools.sort_by(|a, b| a.dir.cmp(&b.dir));
-        pools.dedup_by(|a, b| a.dir == b.dir);
+        pools.sort_by(|left, right| left.dir.cmp(&right.dir));
+        pools.dedup_by(|left, right| left.dir == right.dir);
         (node, pools)
     }
 
-    /// Inspects a pool as the driver does, and calls a function with the result. Gives up on a disk
-    /// that hangs.
-    pub(crate) fn with_pool<T: Send + 'static>(
+    /// Reads a pool's directory as the driver does, and passes the observation and the open
+    /// directory to `inspect`. Fails with UNAVAILABLE if the disk does not respond in time.
+    pub(crate) fn inspect_pool<T: Send + 'static>(
         &self,
         pool: &PoolSetting,
-        function: impl FnOnce(DiskObservation, Option<PinnedPath>) -> Result<T, Status> + Send + 'static,
+        inspect: impl FnOnce(DiskObservation, Option<PinnedPath>) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let (Self { host, records }, pool) = (self.clone(), pool.clone());
+        let Self { host, records } = self.clone();
+        let pool = pool.clone();
         let read = move || {
             let dir = host.find_dir(&pool.dir)?;
-            function(DiskObservation::read(&host, &records, &pool, dir.as_ref())?, dir)
+            let observed = DiskObservation::read(&host, &records, &pool, dir.as_ref())?;
+            inspect(observed, dir)
         };
         run_with_timeout("ask-disk", COMMAND_TIMEOUT, read)
             .unwrap_or(Err(Status::unavailable("its disk does not respond")))

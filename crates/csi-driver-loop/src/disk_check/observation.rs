@@ -21,14 +21,16 @@ use crate::pool_setting::PoolSetting;
 #[derive(Clone, Default)]
 pub(crate) struct DiskObservation {
     pub(crate) pool: PoolSetting,
-    pub(crate) records: Vec<KnownDisk>,
+    /// All disks that the node has a record of, including the disks of other pools.
+    pub(crate) known_disks: Vec<KnownDisk>,
     /// The filesystem and path of the pool's directory. The value is `None` for a named pool whose
     /// directory is not a mount point and has no subdirectory `volumes`.
     pub(crate) location: Option<DirLocation>,
     /// A mount point at or above the pool's directory that `/etc/fstab` lists, but that has no
     /// disk.
     pub(crate) unmounted_fstab_entry: Option<PathBuf>,
-    pub(crate) disk: Option<String>,
+    /// The ID of the disk in the pool's directory, or `None` if the disk has no ID yet.
+    pub(crate) disk_id: Option<String>,
     /// The content of the pool's generation file, or `None` if that file is missing or damaged.
     pub(crate) generation: Option<Generation>,
     /// The state of each image in the pool's directory, or `None` if the subdirectory `volumes`
@@ -54,14 +56,15 @@ impl DiskObservation {
         let unmounted_fstab_entry = host.unmounted_fstab_entry(&pool.dir);
         let mut observed = Self {
             pool: pool.clone(),
-            records: records.all(),
+            known_disks: records.all(),
             unmounted_fstab_entry,
             ..Self::default()
         };
-        let is_pool =
-            |dir: &PinnedPath| Ok(dir.join(VOLUMES_DIR).try_exists()? || dir.is_mount_point()?);
-        let is_pool: std::io::Result<bool> = dir.map_or(Ok(false), is_pool);
-        if !is_pool.at(&pool.dir)? && pool.name != DEFAULT_POOL {
+        let is_prepared = match dir {
+            Some(dir) => is_prepared_as_pool(dir).at(&pool.dir)?,
+            None => false,
+        };
+        if !is_prepared && pool.name != DEFAULT_POOL {
             return Ok(observed);
         }
         observed.location = Some(host.resolve(&pool.dir)?.location);
@@ -69,42 +72,55 @@ impl DiskObservation {
             observed.read_contents(host, dir)?;
         }
         host.check_same_dir(&pool.dir, dir)?;
-        let confirmed = records.confirmation(&pool.name);
-        observed.is_confirmed = confirmed.is_some_and(|old| old.covers(&observed.confirmation()));
+        if let Some(confirmation) = records.confirmation(&pool.name) {
+            observed.is_confirmed = confirmation.applies_to(&observed.to_confirmation());
+        }
         Ok(observed)
     }
 
-    /// The record for the disk ID in the directory.
-    pub(crate) fn own_record(&self) -> Option<&DiskRecord> {
-        Some(&self.records.iter().find(|(disk, _)| self.disk.as_ref() == Some(disk))?.1)
+    /// Returns the node's record of the disk whose ID is in the pool's directory.
+    pub(crate) fn disk_record(&self) -> Option<&DiskRecord> {
+        let known_disk = self.known_disks.iter().find(|disk| self.has_disk_id(&disk.id))?;
+        Some(&known_disk.record)
+    }
+
+    /// Returns whether the disk in the pool's directory has the given ID.
+    pub(crate) fn has_disk_id(&self, id: &str) -> bool {
+        self.disk_id.as_deref() == Some(id)
     }
 
     /// Returns the disks that, according to the node's records, were last used in this directory.
     pub(crate) fn disks_recorded_for_dir(&self) -> impl Iterator<Item = &KnownDisk> + Clone {
-        self.records.iter().filter(|(_, record)| record.dir == self.pool.dir)
+        self.known_disks.iter().filter(|disk| disk.record.dir == self.pool.dir)
     }
 
     /// Returns whether the directory has the recorded disk itself or a block-level copy of that
     /// disk. Returns false for a copy that a tool such as `cp` has made file by file.
     pub(crate) fn is_original(&self) -> bool {
-        let recorded = self.own_record().and_then(|record| record.generation_file);
-        self.generation.as_ref().zip(recorded).is_some_and(|(found, file)| found.file.is_same(file))
+        let recorded_file = self.disk_record().and_then(|record| record.generation_file);
+        match (&self.generation, recorded_file) {
+            (Some(generation), Some(recorded_file)) => generation.file.is_same(recorded_file),
+            _ => false,
+        }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(crate) fn has_no_images(&self) -> bool {
         self.images.as_ref().is_none_or(ImageStates::is_empty)
     }
 
     /// Returns whether the directory contains at least one image that a disk record lists.
     pub(crate) fn has_image_of(&self, record: &DiskRecord) -> bool {
-        self.images.iter().flatten().any(|(key, _)| record.state(key).is_some())
+        let Some(images) = &self.images else { return false };
+        images.keys().any(|key| record.image_state(key).is_some())
     }
 
-    pub(crate) fn confirmation(&self) -> Confirmation {
+    /// Returns the confirmation that `confirm-disk` saves to accept the observed directory.
+    pub(crate) fn to_confirmation(&self) -> Confirmation {
+        let generation = self.generation.as_ref();
         Confirmation {
             path_on_disk: self.location.clone().unwrap_or_default().path_on_disk,
-            disk: self.disk.clone(),
-            generation: self.generation.as_ref().map(|found| (found.number, found.file)),
+            disk: self.disk_id.clone(),
+            generation: generation.map(|generation| (generation.number, generation.file)),
         }
     }
 
@@ -112,32 +128,45 @@ impl DiskObservation {
     fn read_contents(&mut self, host: &Arc<HostMounts>, dir: &PinnedPath) -> Result<(), Status> {
         self.generation = Generation::read(dir)?;
         let mut id_in_images = None;
-        let mut has_volumes = false;
+        let mut has_volumes_dir = false;
         for kind in ImageKind::ALL {
             let Some(images) = ImageDir::open(host, dir, kind, "")? else { continue };
-            has_volumes |= kind == ImageKind::Volume;
+            has_volumes_dir |= kind == ImageKind::Volume;
             let states = self.images.get_or_insert_default();
-            for entry in images.names()?.keys().filter_map(|name| images.entry_or_damaged(name)) {
-                states.insert(kind.key(&entry.name), entry.state());
+            for name in images.inodes_by_name()?.keys() {
+                let Some(entry) = images.entry_or_placeholder(name) else { continue };
+                states.insert(kind.record_key(&entry.name), entry.detached_state());
                 id_in_images = id_in_images.or(entry.metadata.and_then(|metadata| metadata.disk));
             }
         }
-        // The file `disk-id` may be lost, or not be copied yet.
-        let id_in_generation = self.generation.as_ref().map(|found| found.disk.clone());
-        let recorded = |matches: &dyn Fn(&DiskRecord) -> bool| {
-            let mut disks = self.disks_recorded_for_dir().filter(|(disk, _)| is_disk_id(disk));
-            disks.find(|(_, record)| matches(record)).map(|(disk, _)| disk.clone())
-        };
-        let candidates = [
+        // The file `disk-id` may be lost, or may not be copied yet. The first valid ID counts.
+        let id_candidates = [
             read_disk_id(dir)?,
-            id_in_generation,
-            // An image that was moved here still names its first disk.
-            recorded(&|record| self.has_image_of(record)),
+            self.generation.as_ref().map(|generation| generation.disk.clone()),
+            // The records come before the images, because an image that was moved here still names
+            // its first disk.
+            self.find_recorded_disk_id(|record| self.has_image_of(record)),
             id_in_images,
-            recorded(&|record| record.has_plain_ids && !self.is_empty()),
+            self.find_recorded_disk_id(|record| record.has_plain_ids && !self.has_no_images()),
         ];
-        self.disk = candidates.into_iter().flatten().find(|id| is_disk_id(id));
-        self.images.take_if(|_| !has_volumes);
+        self.disk_id = id_candidates.into_iter().flatten().find(|id| is_disk_id(id));
+        if !has_volumes_dir {
+            self.images = None;
+        }
         Ok(())
     }
+
+    /// Returns the ID of the first disk that was last used in this directory and whose record
+    /// matches a predicate.
+    fn find_recorded_disk_id(&self, matches: impl Fn(&DiskRecord) -> bool) -> Option<String> {
+        let mut disks = self.disks_recorded_for_dir();
+        let disk = disks.find(|disk| is_disk_id(&disk.id) && matches(&disk.record))?;
+        Some(disk.id.clone())
+    }
+}
+
+/// Returns whether a directory has the subdirectory `volumes` or is a mount point. A node uses a
+/// named pool only in these two cases.
+fn is_prepared_as_pool(dir: &PinnedPath) -> std::io::Result<bool> {
+    Ok(dir.join(VOLUMES_DIR).try_exists()? || dir.is_mount_point()?)
 }

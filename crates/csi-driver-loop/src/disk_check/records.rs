@@ -22,7 +22,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,7 +33,7 @@ use super::generation::FileIdentity;
 use crate::host_mounts::DirLocation;
 use crate::image_id::{DEFAULT_POOL, is_disk_id};
 use crate::images::ImageState;
-use crate::os_util::{absolute, is_absent, is_present, replace_file};
+use crate::os_util::{FileVersion, is_absent, is_present, replace_file, to_absolute};
 use crate::pool_setting::PoolSetting;
 
 /// The name of the file in which driver versions without pools record their disk.
@@ -47,13 +46,19 @@ const FAULTY_POOLS_FILE: &str = ".troubled";
 /// The node's disk records: a directory of files next to the socket, with a cache in memory.
 pub(crate) struct RecordStore {
     dir: PathBuf,
-    has_files: AtomicBool,
+    /// Whether records are saved to files. If this is false, records exist only in memory.
+    files_enabled: AtomicBool,
     /// All disk records, by the name of their file.
     cache: Mutex<BTreeMap<String, CachedRecord>>,
 }
 
-/// The ID of a disk, and its record.
-pub(crate) type KnownDisk = (String, Arc<DiskRecord>);
+/// A disk that the node has a record of.
+#[derive(Clone)]
+pub(crate) struct KnownDisk {
+    /// The ID of the disk, or `_` and the name of its pool if the disk has no ID yet.
+    pub(crate) id: String,
+    pub(crate) record: Arc<DiskRecord>,
+}
 
 /// The states of the images of a disk. Each key is `volumes/NAME` or `snapshots/NAME`.
 pub(crate) type ImageStates = BTreeMap<String, ImageState>;
@@ -73,8 +78,10 @@ pub(crate) struct DiskRecord {
     /// the whole disk.
     #[serde(rename = "place")]
     pub(crate) path_on_disk: PathBuf,
-    /// As `statvfs` identifies it. For XFS that is a device number, which another disk can get.
-    pub(crate) file_system: Option<u64>,
+    /// The ID of the disk's filesystem, as `statvfs` reports it. For XFS, the ID is a device
+    /// number, which another disk can get later.
+    #[serde(rename = "file_system")]
+    pub(crate) filesystem_id: Option<u64>,
     /// Whether the disk has any volume or snapshot, including missing and unfinished images.
     pub(crate) has_images: bool,
     /// Whether the disk has images whose CSI IDs contain no disk ID, such as `node-1/pvc-1`.
@@ -124,12 +131,9 @@ pub(crate) struct FaultyPools {
 /// A disk record in memory, with the version of the file that stores the record.
 struct CachedRecord {
     record: Arc<DiskRecord>,
-    /// None if the record could not be written.
-    file: Option<FileVersion>,
+    /// The version of the record's file, or `None` if the record has not been saved to a file.
+    file_version: Option<FileVersion>,
 }
-
-/// Inode number and time of the last change.
-type FileVersion = (u64, i64, i64);
 
 impl DiskRecord {
     /// Returns the key and state of each image in this record, including the missing images.
@@ -137,45 +141,54 @@ impl DiskRecord {
         self.images.iter().flatten().chain(&self.missing)
     }
 
-    pub(crate) fn state(&self, key: &str) -> Option<ImageState> {
+    /// Returns the recorded state of an image, such as `volumes/pvc-1`, even if it is missing.
+    pub(crate) fn image_state(&self, key: &str) -> Option<ImageState> {
         self.images.as_ref()?.get(key).or(self.missing.get(key)).copied()
     }
 
     /// Returns whether a location has the same filesystem ID and path as the recorded disk.
     pub(crate) fn is_at(&self, location: &DirLocation) -> bool {
         self.path_on_disk == location.path_on_disk
-            && self.file_system.is_none_or(|id| id == location.file_system)
+            && self.filesystem_id.is_none_or(|id| id == location.filesystem_id)
     }
 
     /// Returns whether the recorded disk is unmounted, so that the pool's directory is now on the
     /// filesystem below the disk's mount point. `location` is the directory's current location.
     pub(crate) fn is_unmounted(&self, location: &DirLocation) -> bool {
-        if let Some((point, dirs_below_mount_point)) =
-            self.mount_point.as_ref().zip(location.dirs_below_mount_point.as_ref())
+        if let Some(mount_point) = &self.mount_point
+            && let Some(dirs_without_mount) = &location.dirs_below_mount_point
         {
-            return dirs_below_mount_point.contains(point);
+            return dirs_without_mount.contains(mount_point);
         }
         // Without the mount, the path starts with the mount point and ends with the recorded path.
-        let end = self.path_on_disk.strip_prefix("/").unwrap_or(&self.path_on_disk);
-        location.path_on_disk != self.path_on_disk && location.path_on_disk.ends_with(end)
+        let suffix = self.path_on_disk.strip_prefix("/").unwrap_or(&self.path_on_disk);
+        location.path_on_disk != self.path_on_disk && location.path_on_disk.ends_with(suffix)
     }
 }
 
 impl Confirmation {
-    /// An open pool keeps advancing its generation while the operator reads the plan.
-    pub(crate) fn covers(&self, now: &Self) -> bool {
-        let is_same_file = match (self.generation, now.generation) {
-            (Some(old), Some(new)) => old.0 <= new.0 && old.1 == new.1,
-            (old, new) => old == new,
+    /// Returns whether this saved confirmation still matches the `current` contents of the pool.
+    ///
+    /// The generation number may have increased, because an open pool keeps advancing its
+    /// generation while the operator reads the plan.
+    pub(crate) fn applies_to(&self, current: &Self) -> bool {
+        let is_same_file = match (self.generation, current.generation) {
+            (Some((number, file)), Some((current_number, current_file))) => {
+                number <= current_number && file == current_file
+            }
+            (None, None) => true,
+            _ => false,
         };
-        is_same_file && self.path_on_disk == now.path_on_disk && self.disk == now.disk
+        is_same_file && self.path_on_disk == current.path_on_disk && self.disk == current.disk
     }
 }
 
 impl RecordStore {
-    pub(crate) fn at(socket_dir: &Path) -> Self {
+    /// Loads the disk records of the driver whose socket is in `socket_dir`.
+    pub(crate) fn load(socket_dir: &Path) -> Self {
         let dir = socket_dir.join("disks");
-        let records = Self { has_files: (!is_absent(&dir)).into(), dir, cache: Mutex::default() };
+        let files_enabled = AtomicBool::new(!is_absent(&dir));
+        let records = Self { dir, files_enabled, cache: Mutex::default() };
         records.reload();
         records
     }
@@ -185,36 +198,22 @@ impl RecordStore {
     /// Under a kubelet, which gives each driver its own directory, the driver calls this at
     /// startup. Elsewhere, the driver calls this when the first image or fault appears.
     pub(crate) fn enable_files(&self) {
-        if !self.has_files.swap(true, Ordering::SeqCst) {
-            self.cache
-                .lock()
-                .iter_mut()
-                .for_each(|(disk, cached)| _ = self.save_record(disk, cached));
+        let was_enabled = self.files_enabled.swap(true, Ordering::SeqCst);
+        if was_enabled {
+            return;
+        }
+        for (name, cached) in self.cache.lock().iter_mut() {
+            _ = self.save_record(name, cached);
         }
     }
 
-    /// Takes over what an earlier version has recorded, and forgets empty disks that no pool has now.
-    pub(crate) fn tidy(&self, node: &str, dirs: &[&Path]) {
-        let earlier = fs::read_to_string(self.legacy_file()).unwrap_or_default();
-        if let Some((dir, path)) = earlier.split_once('\n') {
-            let dir = absolute(dir.into());
-            let is_same =
-                |record: &DiskRecord| record.dir == dir && record.path_on_disk == Path::new(path);
-            if !self.all().iter().any(|(_, record)| record.has_images && is_same(record)) {
-                let (node, pool) = (node.to_owned(), DEFAULT_POOL.to_owned());
-                let record = DiskRecord {
-                    node,
-                    pool,
-                    dir,
-                    path_on_disk: path.into(),
-                    ..DiskRecord::default()
-                };
-                self.write(None, DiskRecord { has_images: true, has_plain_ids: true, ..record });
-            }
-        }
-        for (disk, record) in self.all() {
-            if !record.has_images && !dirs.contains(&&*record.dir) {
-                self.retire(&disk, &record);
+    /// Imports the disk record of an earlier driver version, and removes the records of empty disks
+    /// whose directories are not in `pool_dirs`.
+    pub(crate) fn migrate_and_prune(&self, node: &str, pool_dirs: &[&Path]) {
+        self.import_legacy_file(node);
+        for KnownDisk { id, record } in self.all() {
+            if !record.has_images && !pool_dirs.contains(&&*record.dir) {
+                self.retire(&id, &record);
             }
         }
     }
@@ -230,137 +229,197 @@ impl RecordStore {
             Err(_) => return,
         };
         for file in files {
-            let disk = file.file_name().to_string_lossy().into_owned();
-            if disk.starts_with('.') {
+            let name = file.file_name().to_string_lossy().into_owned();
+            if name.starts_with('.') {
                 continue;
             }
-            let found = version(&file.path());
-            if cache.get(&disk).is_none_or(|old| old.file.is_some() && old.file != found)
+            let file_version = read_file_version(&file.path());
+            // A cached record that is not saved yet is newer than its file.
+            let needs_reading = cache.get(&name).is_none_or(|cached| {
+                cached.file_version.is_some() && cached.file_version != file_version
+            });
+            if needs_reading
                 && let Ok(text) = fs::read(file.path())
                 && let Ok(mut record) = serde_json::from_slice::<DiskRecord>(&text)
             {
-                record.dir = absolute(record.dir);
-                cache.insert(disk, CachedRecord { record: Arc::new(record), file: found });
+                record.dir = to_absolute(record.dir);
+                cache.insert(name, CachedRecord { record: Arc::new(record), file_version });
             }
         }
-        cache.retain(|disk, cached| {
-            let is_forgotten = cached.file.is_some() && is_absent(&self.dir.join(disk));
-            if is_forgotten && is_present(&self.dir) {
-                _ = self.mark_forgotten(disk);
+        cache.retain(|name, cached| {
+            let is_deleted = cached.file_version.is_some() && is_absent(&self.dir.join(name));
+            if is_deleted && is_present(&self.dir) {
+                _ = self.mark_forgotten(name);
             }
-            !is_forgotten
+            !is_deleted
         });
     }
 
     /// Returns all disks that the node has a record of. The result comes from memory, without I/O.
     pub(crate) fn all(&self) -> Vec<KnownDisk> {
         let cache = self.cache.lock();
-        cache.iter().map(|(disk, cached)| (disk.clone(), Arc::clone(&cached.record))).collect()
+        cache
+            .iter()
+            .map(|(id, cached)| KnownDisk { id: id.clone(), record: Arc::clone(&cached.record) })
+            .collect()
     }
 
-    /// Whether the record of a disk is in its file.
-    pub(crate) fn is_saved(&self, disk: Option<&str>, pool: &str) -> bool {
-        self.cache.lock().get(&file_name(disk, pool)).is_some_and(|cached| cached.file.is_some())
+    /// Returns whether the current record of a disk has been saved to its file.
+    pub(crate) fn is_saved(&self, disk_id: Option<&str>, pool: &str) -> bool {
+        let name = record_file_name(disk_id, pool);
+        self.cache.lock().get(&name).is_some_and(|cached| cached.file_version.is_some())
     }
 
-    pub(crate) fn write(&self, disk: Option<&str>, record: DiskRecord) {
+    /// Stores the record of a disk in memory and in its file. A failure to save is only logged.
+    pub(crate) fn write(&self, disk_id: Option<&str>, record: DiskRecord) {
         if record.has_images {
             self.enable_files();
         }
-        let (mut cache, name) = (self.cache.lock(), file_name(disk, &record.pool));
-        if record.pool == DEFAULT_POOL && record.has_images {
-            let text = [&record.dir, &record.path_on_disk]
-                .map(|path| path.as_os_str().as_bytes())
-                .join(&b'\n');
-            if !fs::read(self.legacy_file()).is_ok_and(|old| old == text) {
-                report(&self.legacy_file(), save(&self.legacy_file(), &text));
-            }
-        } else if record.pool == DEFAULT_POOL {
-            report(&self.legacy_file(), remove(&self.legacy_file()));
+        let mut cache = self.cache.lock();
+        let name = record_file_name(disk_id, &record.pool);
+        if record.pool == DEFAULT_POOL {
+            self.update_legacy_file(&record);
         }
         if !cache.contains_key(&name) {
-            _ = remove(&self.forgotten_file(&name));
+            _ = remove_if_exists(&self.forgotten_file(&name));
         }
-        let mut cached = CachedRecord { record: Arc::new(record), file: None };
-        let saved = self.save_record(&name, &mut cached);
-        if cache.insert(name, cached).is_none_or(|old| old.file.is_some()) {
-            report(&self.dir, saved);
+        let mut cached = CachedRecord { record: Arc::new(record), file_version: None };
+        let result = self.save_record(&name, &mut cached);
+        let previous = cache.insert(name, cached);
+        // Only the first of several failures in a row is logged.
+        if previous.is_none_or(|previous| previous.file_version.is_some()) {
+            log_failure(&self.dir, result);
         }
     }
 
-    /// Removes the record of a disk that has no images of its own any more.
-    pub(crate) fn retire(&self, disk: &str, record: &DiskRecord) {
+    /// Removes the record of a disk that is empty, or whose images are now in another disk record.
+    pub(crate) fn retire(&self, disk_id: &str, record: &DiskRecord) {
         let mut cache = self.cache.lock();
-        cache.remove(disk);
+        cache.remove(disk_id);
         // Kubernetes may still retry a deletion with a volume ID that contains this disk ID. Only
         // the volume IDs of named pools contain a disk ID.
         if record.pool != DEFAULT_POOL {
-            report(&self.dir, self.mark_forgotten(disk));
+            log_failure(&self.dir, self.mark_forgotten(disk_id));
         }
-        report(&self.dir, remove(&self.dir.join(disk)));
+        log_failure(&self.dir, remove_if_exists(&self.dir.join(disk_id)));
     }
 
-    /// Lets the volumes of a disk count as deleted. The running driver notices it.
-    pub(crate) fn forget(&self, disk: &str) -> io::Result<()> {
-        let record = self.cache.lock().remove(disk).map(|cached| cached.record);
-        let earlier = fs::read_to_string(self.legacy_file()).unwrap_or_default();
-        if let (Some(record), Some((dir, _))) = (record, earlier.split_once('\n'))
-            && record.dir == Path::new(dir)
+    /// Removes the record of a disk and marks the disk as forgotten, so that its volumes count as
+    /// deleted. A running driver notices the change.
+    pub(crate) fn forget(&self, disk_id: &str) -> io::Result<()> {
+        let record = self.cache.lock().remove(disk_id).map(|cached| cached.record);
+        let legacy_text = fs::read_to_string(self.legacy_file()).unwrap_or_default();
+        if let Some(record) = record
+            && let Some((legacy_dir, _)) = legacy_text.split_once('\n')
+            && record.dir == Path::new(legacy_dir)
         {
-            // The driver writes it again if the directory has other images now.
-            remove(&self.legacy_file())?;
+            // The driver writes the legacy file again if the directory has other images now.
+            remove_if_exists(&self.legacy_file())?;
         }
-        self.mark_forgotten(disk)?;
-        remove(&self.dir.join(disk))
+        self.mark_forgotten(disk_id)?;
+        remove_if_exists(&self.dir.join(disk_id))
     }
 
-    pub(crate) fn is_forgotten(&self, disk: &str) -> bool {
-        is_present(&self.forgotten_file(disk))
+    /// Returns whether a disk is marked as forgotten, so that its volumes count as deleted.
+    pub(crate) fn is_forgotten(&self, disk_id: &str) -> bool {
+        is_present(&self.forgotten_file(disk_id))
     }
 
-    pub(crate) fn confirm(&self, pool: &str, contents: &Confirmation) -> io::Result<()> {
-        save(&self.confirmation_file(pool), &serde_json::to_vec(contents)?)
+    /// Saves the result of `confirm-disk` for a pool, for the driver to read.
+    pub(crate) fn save_confirmation(
+        &self,
+        pool: &str,
+        confirmation: &Confirmation,
+    ) -> io::Result<()> {
+        save_file(&self.confirmation_file(pool), &serde_json::to_vec(confirmation)?)
     }
 
     /// Reads the confirmation that `confirm-disk` has saved for a pool, if there is one.
     pub(crate) fn confirmation(&self, pool: &str) -> Option<Confirmation> {
-        serde_json::from_slice(&fs::read(self.confirmation_file(pool)).ok()?).ok()
+        let text = fs::read(self.confirmation_file(pool)).ok()?;
+        serde_json::from_slice(&text).ok()
     }
 
     /// Removes the saved confirmation of a pool, because each confirmation applies only once.
     pub(crate) fn remove_confirmation(&self, pool: &str) {
-        report(&self.dir, remove(&self.confirmation_file(pool)));
+        log_failure(&self.dir, remove_if_exists(&self.confirmation_file(pool)));
     }
 
-    pub(crate) fn faulty(&self) -> Option<FaultyPools> {
-        serde_json::from_slice(&fs::read(self.dir.join(FAULTY_POOLS_FILE)).ok()?).ok()
+    /// Reads the list of faulty pools that the driver has saved, if there is one.
+    pub(crate) fn faulty_pools(&self) -> Option<FaultyPools> {
+        let text = fs::read(self.dir.join(FAULTY_POOLS_FILE)).ok()?;
+        serde_json::from_slice(&text).ok()
     }
 
-    pub(crate) fn set_faulty(&self, faulty: &FaultyPools) {
+    /// Saves the list of faulty pools, or removes the file if the list is empty.
+    pub(crate) fn set_faulty_pools(&self, faulty: &FaultyPools) {
         let file = self.dir.join(FAULTY_POOLS_FILE);
         if faulty.pools.is_empty() {
-            _ = remove(&file);
-        } else if self.has_files.load(Ordering::SeqCst) && self.faulty().as_ref() != Some(faulty) {
-            // The caller repeats this every second.
-            _ = save(&file, &serde_json::to_vec(faulty).unwrap_or_default());
+            _ = remove_if_exists(&file);
+        } else if self.files_enabled.load(Ordering::SeqCst)
+            && self.faulty_pools().as_ref() != Some(faulty)
+        {
+            // An error is ignored, because the caller retries every second.
+            _ = save_file(&file, &serde_json::to_vec(faulty).unwrap_or_default());
+        }
+    }
+
+    /// Creates a disk record from the file of a driver version without pools, unless a record for
+    /// the same directory already exists.
+    fn import_legacy_file(&self, node: &str) {
+        let legacy_text = fs::read_to_string(self.legacy_file()).unwrap_or_default();
+        let Some((dir, path_on_disk)) = legacy_text.split_once('\n') else { return };
+        let dir = to_absolute(dir.into());
+        let is_recorded = self.all().iter().any(|KnownDisk { record, .. }| {
+            record.has_images && record.dir == dir && record.path_on_disk == Path::new(path_on_disk)
+        });
+        if is_recorded {
+            return;
+        }
+        let record = DiskRecord {
+            node: node.to_owned(),
+            pool: DEFAULT_POOL.to_owned(),
+            dir,
+            path_on_disk: path_on_disk.into(),
+            has_images: true,
+            has_plain_ids: true,
+            ..DiskRecord::default()
+        };
+        self.write(None, record);
+    }
+
+    /// Writes the file for driver versions without pools from the record of the default pool.
+    /// Removes that file if the default pool has no images.
+    fn update_legacy_file(&self, record: &DiskRecord) {
+        let file = self.legacy_file();
+        if !record.has_images {
+            log_failure(&file, remove_if_exists(&file));
+            return;
+        }
+        let lines = [&record.dir, &record.path_on_disk].map(|path| path.as_os_str().as_bytes());
+        let text = lines.join(&b'\n');
+        if !fs::read(&file).is_ok_and(|old_text| old_text == text) {
+            log_failure(&file, save_file(&file, &text));
         }
     }
 
     /// Writes a cached record to the file `name`, unless records are kept only in memory.
     fn save_record(&self, name: &str, cached: &mut CachedRecord) -> io::Result<()> {
-        if self.has_files.load(Ordering::SeqCst) {
-            save(&self.dir.join(name), &serde_json::to_vec(&*cached.record)?)?;
-            cached.file = version(&self.dir.join(name));
+        if self.files_enabled.load(Ordering::SeqCst) {
+            let file = self.dir.join(name);
+            save_file(&file, &serde_json::to_vec(&*cached.record)?)?;
+            cached.file_version = read_file_version(&file);
         }
         Ok(())
     }
 
-    fn mark_forgotten(&self, disk: &str) -> io::Result<()> {
-        if is_disk_id(disk) { save(&self.forgotten_file(disk), b"") } else { Ok(()) }
+    /// Creates the file that marks a disk as forgotten. Does nothing for a disk that has no ID.
+    fn mark_forgotten(&self, disk_id: &str) -> io::Result<()> {
+        if is_disk_id(disk_id) { save_file(&self.forgotten_file(disk_id), b"") } else { Ok(()) }
     }
 
-    fn forgotten_file(&self, disk: &str) -> PathBuf {
-        self.dir.join(format!(".forgotten-{disk}"))
+    fn forgotten_file(&self, disk_id: &str) -> PathBuf {
+        self.dir.join(format!(".forgotten-{disk_id}"))
     }
 
     fn confirmation_file(&self, pool: &str) -> PathBuf {
@@ -372,15 +431,20 @@ impl RecordStore {
     }
 }
 
-fn file_name(disk: Option<&str>, pool: &str) -> String {
-    disk.map_or_else(|| format!("_{pool}"), str::to_owned)
+/// Returns the file name of a disk record: the disk ID, or `_POOL` if the disk has no ID.
+fn record_file_name(disk_id: Option<&str>, pool: &str) -> String {
+    match disk_id {
+        Some(disk_id) => disk_id.to_owned(),
+        None => format!("_{pool}"),
+    }
 }
 
-fn version(file: &Path) -> Option<FileVersion> {
-    fs::metadata(file).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
+fn read_file_version(file: &Path) -> Option<FileVersion> {
+    fs::metadata(file).ok().as_ref().map(FileVersion::from_metadata)
 }
 
-fn save(file: &Path, content: &[u8]) -> io::Result<()> {
+/// Writes a file atomically and durably, and creates its directory first if necessary.
+fn save_file(file: &Path, content: &[u8]) -> io::Result<()> {
     let dir = file.with_file_name("");
     if !dir.try_exists()? {
         fs::create_dir_all(&dir)?;
@@ -389,15 +453,17 @@ fn save(file: &Path, content: &[u8]) -> io::Result<()> {
     replace_file(file, content)
 }
 
-fn remove(file: &Path) -> io::Result<()> {
+fn remove_if_exists(file: &Path) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }
 
-/// Volumes have to work also while the kubelet's disk is full.
-fn report(file: &Path, result: io::Result<()>) {
+/// Logs a warning if a record file could not be updated.
+///
+/// The error is not returned, because volumes must also work while the kubelet's disk is full.
+fn log_failure(file: &Path, result: io::Result<()>) {
     if let Err(error) = result {
         tracing::warn!(file = %file.display(), %error, "cannot update the node's record of its disks");
     }

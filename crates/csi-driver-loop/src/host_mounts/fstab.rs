@@ -4,15 +4,20 @@ use std::path::PathBuf;
 
 /// Returns the mount points in the text of an `/etc/fstab`, except `/` and entries with `noauto`.
 pub(super) fn mount_points(text: &str) -> impl Iterator<Item = PathBuf> {
-    text.lines().filter_map(|line| {
-        let mut fields = line.split([' ', '\t']).filter(|field| !field.is_empty());
-        let (source, point) = (fields.next()?, fields.next()?);
-        let is_manual =
-            fields.nth(1).is_some_and(|list| list.split(',').any(|option| option == "noauto"));
-        let point = PathBuf::from(point.replace(r"\040", " ").replace(r"\011", "\t"));
-        let is_expected = !source.starts_with('#') && !is_manual;
-        (is_expected && point.is_absolute() && point.parent().is_some()).then_some(point)
-    })
+    text.lines().filter_map(parse_mount_point)
+}
+
+/// Returns the mount point in a line of `/etc/fstab`, if the line mounts a disk below `/` at boot.
+fn parse_mount_point(line: &str) -> Option<PathBuf> {
+    let mut fields = line.split([' ', '\t']).filter(|field| !field.is_empty());
+    let source = fields.next()?;
+    let escaped_point = fields.next()?;
+    let options = fields.nth(1);
+    let is_comment = source.starts_with('#');
+    let is_manual = options.is_some_and(|list| list.split(',').any(|option| option == "noauto"));
+    let point = PathBuf::from(escaped_point.replace(r"\040", " ").replace(r"\011", "\t"));
+    let is_below_root = point.is_absolute() && point.parent().is_some();
+    (!is_comment && !is_manual && is_below_root).then_some(point)
 }
 
 #[cfg(test)]

@@ -14,8 +14,11 @@ use std::sync::{Arc, LazyLock};
 use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 use tonic::Status;
 
-/// With our process ID instead of `self`, the paths also work for tools such as `mkfs`.
-static OPEN_FILES: LazyLock<PathBuf> = LazyLock::new(|| {
+/// The directory `/proc/PID/fd` of this process.
+///
+/// The path has the process ID instead of `self`, so that it also works for child processes such as
+/// `mkfs`.
+static PROC_FD_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     Path::new("/proc").join(fs::read_link("/proc/self").unwrap_or("self".into())).join("fd")
 });
 
@@ -28,54 +31,62 @@ static OPEN_FILES: LazyLock<PathBuf> = LazyLock::new(|| {
 /// [`display_path`](Self::display_path) in messages.
 #[derive(Clone)]
 pub(crate) struct PinnedPath {
-    dir: Arc<File>,
-    path: PathBuf,
-    shown: PathBuf,
+    /// The open directory or file at which the path starts.
+    handle: Arc<File>,
+    /// The path for system calls, such as `/proc/7/fd/12/volumes`.
+    proc_path: PathBuf,
+    /// The path for messages, such as `/mnt/fast/volumes`.
+    display_path: PathBuf,
 }
 
 impl PinnedPath {
-    pub(crate) fn new(dir: File, shown: &Path) -> Self {
-        let path = OPEN_FILES.join(dir.as_raw_fd().to_string());
-        Self { dir: Arc::new(dir), path, shown: shown.to_owned() }
+    /// Creates the path of an open directory or file. Messages show `display_path` instead.
+    pub(crate) fn new(handle: File, display_path: &Path) -> Self {
+        let proc_path = PROC_FD_DIR.join(handle.as_raw_fd().to_string());
+        Self { handle: Arc::new(handle), proc_path, display_path: display_path.to_owned() }
     }
 
     pub(crate) fn join(&self, name: impl AsRef<Path>) -> Self {
-        let (path, shown) = (self.path.join(&name), self.shown.join(&name));
-        Self { dir: Arc::clone(&self.dir), path, shown }
+        Self {
+            handle: Arc::clone(&self.handle),
+            proc_path: self.proc_path.join(&name),
+            display_path: self.display_path.join(&name),
+        }
     }
 
     /// Returns the path that operators see on the node, for use in messages.
     pub(crate) fn display_path(&self) -> &Path {
-        &self.shown
+        &self.display_path
     }
 
-    pub(crate) fn with_display_path(self, shown: &Path) -> Self {
-        Self { shown: shown.to_owned(), ..self }
+    pub(crate) fn with_display_path(self, display_path: &Path) -> Self {
+        Self { display_path: display_path.to_owned(), ..self }
     }
 
     /// Replaces the `/proc` path in an error message with the path that operators see on the node.
     pub(crate) fn rewrite_error(&self, error: &Status) -> Status {
-        let message = error.message().replace(&*self.path.to_string_lossy(), &self.to_string());
+        let proc_path = self.proc_path.to_string_lossy();
+        let message = error.message().replace(&*proc_path, &self.to_string());
         Status::new(error.code(), message)
     }
 
-    /// The directory that was opened.
-    pub(crate) fn dir(&self) -> &File {
-        &self.dir
+    /// Returns the open directory at which this path starts.
+    pub(crate) fn handle(&self) -> &File {
+        &self.handle
     }
 
     /// Returns whether the open directory at which this path starts is the root of a mount.
     pub(crate) fn is_mount_point(&self) -> io::Result<bool> {
-        let found = statx(self.dir(), "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;
-        Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        let stat = statx(self.handle(), "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;
+        Ok(stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
     }
 
     /// Returns whether two open directories are the same directory on the same mount.
     pub(crate) fn is_same_dir(&self, other: &Self) -> io::Result<bool> {
         let identity = |path: &Self| {
-            let wanted = StatxFlags::INO | StatxFlags::MNT_ID;
-            let found = statx(path.dir(), "", AtFlags::EMPTY_PATH, wanted)?;
-            io::Result::Ok((found.stx_mnt_id, found.stx_dev_minor, found.stx_ino))
+            let fields = StatxFlags::INO | StatxFlags::MNT_ID;
+            let stat = statx(path.handle(), "", AtFlags::EMPTY_PATH, fields)?;
+            io::Result::Ok((stat.stx_mnt_id, stat.stx_dev_minor, stat.stx_ino))
         };
         Ok(identity(self)? == identity(other)?)
     }
@@ -85,18 +96,18 @@ impl Deref for PinnedPath {
     type Target = Path;
 
     fn deref(&self) -> &Path {
-        &self.path
+        &self.proc_path
     }
 }
 
 impl AsRef<Path> for PinnedPath {
     fn as_ref(&self) -> &Path {
-        &self.path
+        &self.proc_path
     }
 }
 
 impl Display for PinnedPath {
     fn fmt(&self, formatter: &mut Formatter) -> fmt::Result {
-        self.shown.display().fmt(formatter)
+        self.display_path.display().fmt(formatter)
     }
 }

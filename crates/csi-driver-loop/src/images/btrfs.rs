@@ -10,22 +10,25 @@ use tonic::Status;
 
 use super::ImageDir;
 
-/// Turns copy-on-write off. Otherwise each write takes new blocks, and a full disk stops volumes that
-/// have their space.
+/// Sets the attribute `C` (no copy-on-write) on the `volumes` and `snapshots` directories of a
+/// pool. Returns whether both directories have the attribute.
 ///
-/// Images with and without this attribute cannot share blocks, so it needs two empty directories.
-/// Returns whether both directories have the attribute.
-pub(crate) fn disable_copy_on_write(all: &[ImageDir; 2]) -> Result<bool, Status> {
-    let are_new = all[0].is_empty()? && all[1].is_empty()?;
-    let mut is_set = true;
-    for ImageDir { dir, .. } in all {
-        let flags = ioctl_getflags(dir.dir()).at(dir.display_path())?;
-        if !flags.contains(IFlags::NOCOW)
-            && (!are_new || ioctl_setflags(dir.dir(), flags | IFlags::NOCOW).is_err())
-        {
-            is_set = false;
+/// With copy-on-write, each write needs new blocks, so a full disk would stop even thick volumes.
+/// Images with and without the attribute cannot share blocks, so this function sets the attribute
+/// only if both directories are empty.
+pub(crate) fn disable_copy_on_write(image_dirs: &[ImageDir; 2]) -> Result<bool, Status> {
+    let are_empty = image_dirs[0].is_empty()? && image_dirs[1].is_empty()?;
+    let mut is_disabled = true;
+    for ImageDir { dir, .. } in image_dirs {
+        let flags = ioctl_getflags(dir.handle()).at(dir.display_path())?;
+        if flags.contains(IFlags::NOCOW) {
+            continue;
+        }
+        let was_set = are_empty && ioctl_setflags(dir.handle(), flags | IFlags::NOCOW).is_ok();
+        if !was_set {
+            is_disabled = false;
             tracing::warn!(%dir, "the Btrfs attribute C is not set; writes can fail on a full disk");
         }
     }
-    Ok(is_set)
+    Ok(is_disabled)
 }

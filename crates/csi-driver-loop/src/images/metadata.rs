@@ -55,9 +55,9 @@ pub(crate) struct ImageMetadata {
     /// The original itself has `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) family: Option<String>,
-    /// The PVC or VolumeSnapshot that it was created for, as `namespace/name`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) claim: Option<String>,
+    /// The PVC or VolumeSnapshot that the image was created for, as `namespace/name`.
+    #[serde(default, rename = "claim", skip_serializing_if = "Option::is_none")]
+    pub(crate) created_for: Option<String>,
 }
 
 /// The CSI ID of the volume or snapshot that an image was copied from.
@@ -73,18 +73,23 @@ impl ImageMetadata {
         Self { fs, thin, source, created: Some(SystemTime::now()), ..Self::default() }
     }
 
-    /// Records that a new image has got the blocks of another image.
-    pub(crate) fn share_blocks_of(&mut self, source: &Image) {
+    /// Records that this new image is a reflink of `source`, and so shares disk blocks with it.
+    pub(crate) fn mark_as_reflink_of(&mut self, source: &Image) {
         self.shares_blocks = true;
         self.reserved = if source.metadata.thin && self.thin { 0 } else { source.size };
         self.family = Some(source.metadata.family(&source.name).to_owned());
     }
 
-    /// The family of the image with this name.
-    pub(crate) fn family<'a>(&'a self, name: &'a str) -> &'a str {
-        let source =
-            self.source.as_ref().filter(|_| self.has_unknown_family()).map(ImageSource::name);
-        self.family.as_deref().or(source).unwrap_or(name)
+    /// Returns the name of the image's family, which is the group of images that may share disk
+    /// blocks with this image. `own_name` is the name of this image.
+    pub(crate) fn family<'a>(&'a self, own_name: &'a str) -> &'a str {
+        if let Some(family) = &self.family {
+            return family;
+        }
+        match &self.source {
+            Some(source) if self.has_unknown_family() => source.name(),
+            _ => own_name,
+        }
     }
 
     /// Returns whether the image is a reflink from an earlier driver version, which did not record

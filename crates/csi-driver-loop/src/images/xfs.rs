@@ -31,14 +31,14 @@ struct FsXattr {
 /// blocks that a pod overwrites. Does nothing on other filesystems.
 #[expect(unsafe_code, reason = "no crate has a safe form of FS_IOC_FSSETXATTR")]
 pub(crate) fn limit_copy_on_write(image: &File) -> io::Result<()> {
-    let disk = fstatfs(image)?;
-    if disk.f_type as u32 != XFS_SUPER_MAGIC {
+    let filesystem = fstatfs(image)?;
+    if filesystem.f_type as u32 != XFS_SUPER_MAGIC {
         return Ok(());
     }
     // SAFETY: this request fills one `struct fsxattr`.
     let mut attributes = unsafe { ioctl(image, Getter::<FS_IOC_FSGETXATTR, FsXattr>::new()) }?;
     attributes.xflags |= FS_XFLAG_COWEXTSIZE;
-    attributes.cowextsize = disk.f_bsize as u32;
+    attributes.cowextsize = filesystem.f_bsize as u32;
     // SAFETY: this request reads one `struct fsxattr`.
     Ok(unsafe { ioctl(image, Setter::<FS_IOC_FSSETXATTR, FsXattr>::new(attributes)) }?)
 }

@@ -10,22 +10,23 @@ use tonic::Status;
 
 use super::{LoopDevice, ioctls};
 
-const LIMIT: &str = "queue/discard_max_bytes";
+/// The sysfs file with the maximum size of a discard. The value 0 turns discards off.
+const DISCARD_LIMIT_FILE: &str = "queue/discard_max_bytes";
 
 /// Makes a loop device reject discards, so that its image keeps all allocated blocks.
 pub(crate) fn turn_off(device: LoopDevice) -> Result<(), Status> {
-    // The kernel stops the device for a moment to change it.
-    if device.read(LIMIT).is_some_and(|limit| limit == "0") {
+    // The limit is written only if necessary, because the kernel briefly stops the device for that.
+    if is_zero(device, DISCARD_LIMIT_FILE) {
         return Ok(());
     }
-    fs::write(device.sysfs(LIMIT), "0").at(device.sysfs(LIMIT))
+    let path = device.sysfs_path(DISCARD_LIMIT_FILE);
+    fs::write(&path, "0").at(path)
 }
 
 /// Returns whether discards have been turned off on a loop device. Returns false if the disk of the
 /// device's image cannot punch holes anyway.
 pub(crate) fn is_turned_off(device: LoopDevice) -> bool {
-    let is_zero = |file| device.read(file).is_some_and(|limit| limit == "0");
-    is_zero(LIMIT) && !is_zero("queue/discard_max_hw_bytes")
+    is_zero(device, DISCARD_LIMIT_FILE) && !is_zero(device, "queue/discard_max_hw_bytes")
 }
 
 /// Turns discards on again for a free loop device, by removing the device and creating it again.
@@ -51,8 +52,14 @@ pub(crate) fn restore(device: LoopDevice) {
                 sleep(attempt * Duration::from_millis(5));
             }
             Err(error) => {
-                return tracing::debug!(device = device.0, %error, "cannot replace loop device");
+                tracing::debug!(device = device.number, %error, "cannot replace loop device");
+                return;
             }
         }
     }
+}
+
+/// Returns whether a sysfs file of a loop device contains the value 0.
+fn is_zero(device: LoopDevice, sysfs_file: &str) -> bool {
+    device.read_sysfs(sysfs_file).is_some_and(|value| value == "0")
 }

@@ -21,10 +21,11 @@ use linux_raw_sys::loop_device::{
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Ioctl, IoctlOutput, Opcode, ioctl};
 
-use super::LoopDevice;
+use super::{FileId, LoopDevice};
 
-/// Other programs and other calls compete for the same free device.
-const ATTEMPTS: u64 = 200;
+/// How often the driver tries to attach an image. Other programs and other calls compete for the
+/// same free loop device.
+const ATTACH_ATTEMPTS: u64 = 200;
 
 /// The settings with which an image is attached to a loop device.
 #[derive(Clone, Copy)]
@@ -47,69 +48,68 @@ enum LoopRequest {
 /// device. Retries if another program takes the free device first.
 pub(super) fn attach(
     image: &File,
-    name: &Path,
+    display_path: &Path,
     settings: LoopSettings,
 ) -> io::Result<(LoopDevice, File)> {
-    let attempt = || {
-        let device = LoopDevice(control(LoopRequest::GetFree)?.cast_unsigned());
-        let writable =
+    let try_attach = || {
+        let device = LoopDevice { number: send_to_control(LoopRequest::GetFree)?.cast_unsigned() };
+        let writable_file =
             File::options().read(true).write(!settings.is_read_only).open(device.path())?;
-        send(&writable, LoopRequest::Configure(Box::new(config(image, name, settings))))?;
+        let config = build_config(image, display_path, settings);
+        send(&writable_file, LoopRequest::Configure(Box::new(config)))?;
         // Some kernels do not mount a device that is open for writing.
         io::Result::Ok((device, File::open(device.path())?))
     };
-    for pause in 1..ATTEMPTS {
-        match attempt() {
-            Err(error) if is_taken(&error) => sleep(Duration::from_millis(pause.min(20))),
+    for attempt in 1..ATTACH_ATTEMPTS {
+        match try_attach() {
+            Err(error) if is_device_taken(&error) => sleep(Duration::from_millis(attempt.min(20))),
             result => return result,
         }
     }
-    attempt()
+    try_attach()
 }
 
-/// The device and inode number of the file that a loop device shows.
+/// Returns the device and inode number of the file that is attached to a loop device.
 #[expect(unsafe_code, reason = "see `send`")]
-pub(super) fn backing_file(device: &File) -> io::Result<(u64, u64)> {
+pub(super) fn backing_file(device: &File) -> io::Result<FileId> {
     // SAFETY: <linux/loop.h> defines that this request fills a `loop_info64`.
     let info =
         unsafe { ioctl(device, Getter::<{ LOOP_GET_STATUS64 as Opcode }, loop_info64>::new()) }?;
-    Ok((info.lo_device, info.lo_inode))
+    Ok(FileId { device: info.lo_device, inode: info.lo_inode })
 }
 
 /// Creates a loop device with the given number in the kernel.
 pub(super) fn add(device: LoopDevice) -> io::Result<()> {
-    control(LoopRequest::Add(device)).map(drop)
+    send_to_control(LoopRequest::Add(device)).map(drop)
 }
 
 /// Removes a free loop device from the kernel.
 pub(super) fn remove(device: LoopDevice) -> io::Result<()> {
-    control(LoopRequest::Remove(device)).map(drop)
+    send_to_control(LoopRequest::Remove(device)).map(drop)
 }
 
-/// Whether somebody else has taken or replaced the free device.
-fn is_taken(error: &io::Error) -> bool {
+/// Returns whether an error means that another program has taken or replaced the free loop device.
+fn is_device_taken(error: &io::Error) -> bool {
     error.kind() == ErrorKind::NotFound
         || matches!(Errno::from_io_error(error), Some(Errno::BUSY | Errno::NXIO | Errno::AGAIN))
 }
 
-fn config(image: &File, name: &Path, settings: LoopSettings) -> loop_config {
+/// Builds the argument of the `LOOP_CONFIGURE` ioctl for an image.
+fn build_config(image: &File, display_path: &Path, settings: LoopSettings) -> loop_config {
     let mut lo_file_name = [0; 64];
-    lo_file_name[..63]
-        .iter_mut()
-        .zip(name.as_os_str().as_bytes())
-        .for_each(|(to, byte)| *to = *byte);
-    let flags = [
-        // Otherwise direct I/O depends on the disk, and on whether the image shares blocks.
-        (LO_FLAGS_DIRECT_IO, true),
-        (LO_FLAGS_READ_ONLY, settings.is_read_only),
-        (LO_FLAGS_AUTOCLEAR, settings.is_autoclear),
-    ];
+    for (target, byte) in lo_file_name[..63].iter_mut().zip(display_path.as_os_str().as_bytes()) {
+        *target = *byte;
+    }
+    // Without this flag, direct I/O depends on the disk, and on whether the image shares blocks.
+    let mut lo_flags = LO_FLAGS_DIRECT_IO as u32;
+    if settings.is_read_only {
+        lo_flags |= LO_FLAGS_READ_ONLY as u32;
+    }
+    if settings.is_autoclear {
+        lo_flags |= LO_FLAGS_AUTOCLEAR as u32;
+    }
     let info = loop_info64 {
-        lo_flags: flags
-            .into_iter()
-            .filter(|(_, is_set)| *is_set)
-            .map(|(flag, _)| flag as u32)
-            .sum(),
+        lo_flags,
         lo_file_name,
         lo_device: 0,
         lo_inode: 0,
@@ -123,11 +123,12 @@ fn config(image: &File, name: &Path, settings: LoopSettings) -> loop_config {
         lo_encrypt_key: [0; 32],
         lo_init: [0; 2],
     };
-    let (fd, block_size) = (image.as_raw_fd().cast_unsigned(), settings.sector_size);
-    loop_config { fd, block_size, info, __reserved: [0; 8] }
+    let fd = image.as_raw_fd().cast_unsigned();
+    loop_config { fd, block_size: settings.sector_size, info, __reserved: [0; 8] }
 }
 
-fn control(request: LoopRequest) -> io::Result<IoctlOutput> {
+/// Sends an ioctl to `/dev/loop-control`.
+fn send_to_control(request: LoopRequest) -> io::Result<IoctlOutput> {
     send(&File::open("/dev/loop-control")?, request)
 }
 
@@ -159,7 +160,7 @@ unsafe impl Ioctl for LoopRequest {
         match self {
             Self::GetFree => ptr::null_mut(),
             Self::Add(device) | Self::Remove(device) => {
-                ptr::without_provenance_mut(device.0 as usize)
+                ptr::without_provenance_mut(device.number as usize)
             }
             Self::Configure(config) => ptr::from_mut(&mut **config).cast(),
         }

@@ -19,40 +19,45 @@ use crate::images::{Image, xfs};
 use crate::loop_device::LoopDevice;
 use crate::space::Reservation;
 
-/// A copy gives back its reservation in steps of this size, as the free space falls.
-const PIECE: u64 = 64 << 20;
+/// The number of bytes that a full copy writes before it reduces its space reservation.
+const COPY_STEP: u64 = 64 << 20;
 
 /// The empty file that receives a copy of an image, and the disk space that is reserved for it.
 pub(super) struct CopyTarget<'a, 'b> {
     pub(super) file: &'a File,
     /// The size of the new image if it is a thick volume, or `None` if it is thin.
     pub(super) thick_size: Option<u64>,
-    /// Whether the reservation covers sharing the blocks of the source.
-    pub(super) may_share: bool,
+    /// Whether enough space is reserved to make the copy a reflink.
+    pub(super) may_reflink: bool,
     pub(super) reservation: &'a mut Reservation<'b>,
 }
 
-/// Makes a point-in-time copy of an image. Returns whether the copy shares the blocks of the source.
-pub(super) fn copy(from: &FoundImage, mut to: CopyTarget) -> Result<bool, Status> {
-    let FoundImage { store, image, .. } = from;
-    // One copy at a time: the end of the first copy would thaw the file system for the others.
-    let source = store.freezes.lock(&image.path)?;
-    match LoopDevice::of(&image.path)? {
-        Some(device) if image.metadata.fs.is_some() => {
-            let copied =
-                source.freeze(device).and_then(|()| match to.share(from, &source, true)? {
-                    true => Ok(true),
-                    false => copy_frozen(image, &source, device, &mut to).map(|()| false),
-                });
-            source.thaw(device).and(copied)
-        }
-        device if to.share(from, &source, device.is_some())? => Ok(true),
-        Some(_) => Err(Status::failed_precondition(format!(
+/// Makes a point-in-time copy of an image. Returns true if the copy is a reflink, which shares the
+/// blocks of the source.
+pub(super) fn copy_image(source: &FoundImage, mut target: CopyTarget) -> Result<bool, Status> {
+    let image = &source.image;
+    // Only one copy of an image runs at a time, because the end of the first copy would thaw the
+    // filesystem during the other copies.
+    let locked = source.pool.freezer.lock(&image.path)?;
+    let device = LoopDevice::for_image(&image.path)?;
+    if let Some(device) = device
+        && image.metadata.fs.is_some()
+    {
+        let result = freeze_and_copy(source, &locked, device, &mut target);
+        locked.thaw(device)?;
+        return result;
+    }
+    if target.try_reflink(source, &locked, device.is_some())? {
+        return Ok(true);
+    }
+    if device.is_some() {
+        return Err(Status::failed_precondition(format!(
             "{} is a raw block volume in use, so a snapshot or clone needs a disk with reflinks",
             image.id
-        ))),
-        None => to.fill(image, &source.file).map(|()| false),
+        )));
     }
+    target.copy_data(image, &locked.file)?;
+    Ok(false)
 }
 
 /// Returns the number of bytes of an image that contain written data. A thin copy needs this much
@@ -61,87 +66,101 @@ pub(super) fn data_bytes(image: &Image) -> Result<u64, Status> {
     let file = File::open(&image.path).at(image.path.display_path())?;
     // Unwritten blocks count as data while they are in the page cache.
     _ = fadvise(&file, 0, None, Advice::DontNeed);
-    Ok(length(&data(&file).at(image.path.display_path())?))
+    let ranges = data_ranges(&file).at(image.path.display_path())?;
+    Ok(total_length(&ranges))
 }
 
 impl CopyTarget<'_, '_> {
-    /// Returns false if the blocks cannot be shared.
-    fn share(
+    /// Tries to make the target file a reflink of the source. Returns false if a reflink is not
+    /// possible, so that the caller has to copy the data.
+    fn try_reflink(
         &self,
-        from: &FoundImage,
-        source: &LockedImage,
+        source: &FoundImage,
+        locked: &LockedImage,
         is_attached: bool,
     ) -> Result<bool, Status> {
-        if !self.may_share {
+        if !self.may_reflink {
             return Ok(false);
         }
-        // What a pod has written to shared blocks since the reservation becomes shared again.
-        if is_attached && !from.image.metadata.thin && !self.reservation.is_covered()? {
-            let id = &from.image.id;
+        // A pod may have overwritten shared blocks since the space was reserved. The reflink shares
+        // these new blocks too, so the free space has to be checked again.
+        if is_attached && !source.image.metadata.thin && !self.reservation.is_covered()? {
+            let id = &source.image.id;
             return Err(Status::aborted(format!("the free space to copy {id} was just used up")));
         }
-        if ioctl_ficlone(self.file, &source.file).is_err() {
+        if ioctl_ficlone(self.file, &locked.file).is_err() {
             return Ok(false);
         }
-        if let Err(error) =
-            [self.file, &source.file].into_iter().try_for_each(xfs::limit_copy_on_write)
-        {
-            tracing::warn!(image = from.image.id, %error, "cannot set cowextsize");
+        let files = [self.file, &locked.file];
+        if let Err(error) = files.into_iter().try_for_each(xfs::limit_copy_on_write) {
+            tracing::warn!(image = source.image.id, %error, "cannot set cowextsize");
         }
         Ok(true)
     }
 
-    /// Copies what was written. The rest stays a hole.
-    fn fill(&mut self, image: &Image, from: &File) -> Result<(), Status> {
-        let ranges = data(from).at(image.path.display_path())?;
-        self.reservation.raise_to(self.thick_size.unwrap_or(length(&ranges)))?;
+    /// Copies the written parts of the source image to the target file. All other parts stay holes.
+    fn copy_data(&mut self, source: &Image, source_file: &File) -> Result<(), Status> {
+        let ranges = data_ranges(source_file).at(source.path.display_path())?;
+        self.reservation.raise_to(self.thick_size.unwrap_or(total_length(&ranges)))?;
         for range in ranges {
-            for start in range.clone().step_by(PIECE as usize) {
-                let piece = start..range.end.min(start + PIECE);
-                copy_range(from, self.file, &piece).at(image.path.display_path())?;
-                self.reservation.spend(piece.end - piece.start);
+            for start in range.clone().step_by(COPY_STEP as usize) {
+                let step = start..range.end.min(start + COPY_STEP);
+                copy_range(source_file, self.file, &step).at(source.path.display_path())?;
+                self.reservation.mark_allocated(step.end - step.start);
             }
         }
-        // The next copy would take what was read ahead for data.
-        _ = fadvise(from, 0, None, Advice::DontNeed);
+        // The next copy would mistake blocks that the kernel has read ahead for written data.
+        _ = fadvise(source_file, 0, None, Advice::DontNeed);
         Ok(())
     }
 }
 
-/// Anybody can thaw a file system, and the copy would then mix two moments.
-fn copy_frozen(
-    from: &Image,
-    source: &LockedImage,
+/// Freezes the filesystem of an attached volume and copies the volume. Returns true if the copy is
+/// a reflink. The caller must thaw the filesystem, even after an error.
+///
+/// A full copy fails with ABORTED if the volume is written during the copy. Any program can thaw a
+/// filesystem, and the copy would then mix data from two points in time.
+fn freeze_and_copy(
+    source: &FoundImage,
+    locked: &LockedImage,
     device: LoopDevice,
-    to: &mut CopyTarget,
-) -> Result<(), Status> {
-    let before = source.writes(device);
-    to.fill(from, &source.file)?;
-    // Writes that are not complete yet leave what a power cut would.
-    if source.writes(device) == before {
-        return Ok(());
+    target: &mut CopyTarget,
+) -> Result<bool, Status> {
+    locked.freeze(device)?;
+    if target.try_reflink(source, locked, true)? {
+        return Ok(true);
+    }
+    let writes_before = locked.write_counter(device);
+    target.copy_data(&source.image, &locked.file)?;
+    // The counter omits writes that are not complete yet. Such writes leave the copy in the same
+    // state as a power cut would.
+    if locked.write_counter(device) == writes_before {
+        return Ok(false);
     }
     Err(Status::aborted(format!(
         "{} was written during the copy: it was thawed, or only another container has it mounted",
-        from.id
+        source.image.id
     )))
 }
 
-/// The parts of a file that were written. Reading the file can add to them, so they are listed first.
-fn data(file: &File) -> io::Result<Vec<Range<u64>>> {
-    let (mut ranges, mut end) = (Vec::new(), 0);
+/// Returns the byte ranges of a file that contain data and are not holes.
+///
+/// Call this before reading the file, because reading can make unwritten blocks count as data.
+fn data_ranges(file: &File) -> io::Result<Vec<Range<u64>>> {
+    let mut ranges = Vec::new();
+    let mut end = 0;
     loop {
         let start = match seek(file, SeekFrom::Data(end)) {
             // Only holes follow.
             Err(Errno::NXIO) => return Ok(ranges),
-            start => start?,
+            result => result?,
         };
         end = seek(file, SeekFrom::Hole(start))?;
         ranges.push(start..end);
     }
 }
 
-fn length(ranges: &[Range<u64>]) -> u64 {
+fn total_length(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
 }
 
@@ -168,7 +187,9 @@ mod tests {
         from.set_len(64 << 20).unwrap();
         from.write_all_at(b"start", 0).unwrap();
         from.write_all_at(b"middle", 32 << 20).unwrap();
-        data(&from).unwrap().iter().for_each(|range| copy_range(&from, &to, range).unwrap());
+        for range in &data_ranges(&from).unwrap() {
+            copy_range(&from, &to, range).unwrap();
+        }
         let mut text = [0; 6];
         to.read_exact_at(&mut text, 32 << 20).unwrap();
         assert_eq!(&text, b"middle");

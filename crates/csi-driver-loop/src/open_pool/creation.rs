@@ -8,12 +8,12 @@ use std::fs::File;
 use csi_node::At;
 use tonic::Status;
 
-use super::copy::{CopyTarget, copy, data_bytes};
-use super::{FoundImage, OpenPool, check_size};
+use super::copy::{CopyTarget, copy_image, data_bytes};
+use super::{FoundImage, OpenPool, check_thin_size};
 use crate::host_mounts::PinnedPath;
 use crate::image_id::DEFAULT_POOL;
 use crate::images::metadata::ImageMetadata;
-use crate::images::{Image, ImageKind, check_name, extend};
+use crate::images::{Image, ImageKind, check_name, extend_file};
 use crate::space::Reservation;
 
 /// The description of a volume or snapshot that is to be created.
@@ -22,7 +22,8 @@ pub(crate) struct NewImage<'a> {
     pub(crate) name: &'a str,
     pub(crate) size: u64,
     pub(crate) metadata: ImageMetadata,
-    pub(crate) from: Option<&'a FoundImage>,
+    /// The volume or snapshot to copy, or `None` for an empty volume.
+    pub(crate) source: Option<&'a FoundImage>,
 }
 
 impl OpenPool {
@@ -33,54 +34,62 @@ impl OpenPool {
     pub(crate) fn create(
         &self,
         mut new: NewImage,
-        check: impl FnOnce(&mut Reservation) -> Result<(), Status>,
+        precheck: impl FnOnce(&mut Reservation) -> Result<(), Status>,
     ) -> Result<Image, Status> {
         let NewImage { kind, name, .. } = new;
         check_name(name)?;
-        check_size(new.size, new.metadata.thin && kind == ImageKind::Volume)?;
-        // IDs in the default pool stay as earlier versions expect them.
-        if self.pool != DEFAULT_POOL {
-            let failed =
-                || Status::resource_exhausted(format!("cannot write to pool {}", self.pool));
-            new.metadata.disk = Some(self.identity.disk_id().ok_or_else(failed)?.to_owned());
+        check_thin_size(new.size, new.metadata.thin && kind == ImageKind::Volume)?;
+        // IDs in the default pool contain no disk ID, because earlier versions expect that form.
+        if self.name != DEFAULT_POOL {
+            let Some(disk_id) = self.identity.disk_id() else {
+                let reason = format!("cannot write to pool {}", self.name);
+                return Err(Status::resource_exhausted(reason));
+            };
+            new.metadata.disk = Some(disk_id.to_owned());
         }
         if self.images(kind).get(name)?.is_some() {
-            return Err(Status::aborted(format!("{name} has just appeared in pool {}", self.pool)));
+            return Err(Status::aborted(format!("{name} has just appeared in pool {}", self.name)));
         }
         new.metadata.min_size = Some(new.size);
-        let (mut reservation, may_share) = self.reserve_for(&new)?;
-        check(&mut reservation)?;
-        let created = self.write_image(new, &mut reservation, may_share);
+        let (mut reservation, may_reflink) = self.reserve_for(&new)?;
+        precheck(&mut reservation)?;
+        let result = self.write_image(new, &mut reservation, may_reflink);
         drop(reservation);
         self.update_spare_file();
-        self.commit().and(created)
+        self.commit()?;
+        result
     }
 
     /// Reserves the disk space for a new image. Returns the reservation, and whether the
     /// reservation allows a reflink of the source instead of a full copy.
     fn reserve_for(&self, new: &NewImage) -> Result<(Reservation<'_>, bool), Status> {
         let NewImage { size, ref metadata, .. } = *new;
-        let Some(from) = new.from else {
-            let when_thin = metadata.fs.map_or(0, |fs| fs.overhead(size));
-            return Ok((self.space.reserve(if metadata.thin { when_thin } else { size })?, false));
+        let Some(source) = new.source else {
+            let format_overhead = metadata.fs.map_or(0, |fs_type| fs_type.format_overhead(size));
+            let bytes = if metadata.thin { format_overhead } else { size };
+            return Ok((self.space.reserve(bytes)?, false));
         };
-        if self.space.may_share_with(&from.store.space) {
-            from.store.index.refresh(from.kind, &from.image.name);
-            let source =
-                from.store.index.footprint(from.kind, &from.image.name).unwrap_or_default();
-            // A thick copy reserves its size, and allocates the blocks that it does not share.
-            let bytes = match metadata.thin {
-                true => 0,
-                false => size.saturating_add(size.saturating_sub(data_bytes(&from.image)?)),
+        if self.space.may_share_blocks_with(&source.pool.space) {
+            let source_index = &source.pool.index;
+            source_index.refresh(source.kind, &source.image.name);
+            let footprint =
+                source_index.footprint(source.kind, &source.image.name).unwrap_or_default();
+            let bytes = if metadata.thin {
+                0
+            } else {
+                // A thick reflink needs its size for later overwrites, and also allocates the
+                // blocks that it does not share.
+                let unshared_bytes = size.saturating_sub(data_bytes(&source.image)?);
+                size.saturating_add(unshared_bytes)
             };
-            match self.space.reserve_in_family(bytes, Some(source.family)) {
+            match self.space.reserve_in_family(bytes, Some(footprint.family)) {
                 Ok(reservation) => return Ok((reservation, true)),
-                // It cannot be frozen for a full copy.
-                Err(error) if from.is_raw_and_attached()? => return Err(error),
+                // A full copy is no alternative, because a raw block volume cannot be frozen.
+                Err(error) if source.is_raw_and_attached()? => return Err(error),
                 Err(_) => {}
             }
         }
-        let bytes = if metadata.thin { data_bytes(&from.image)? } else { size };
+        let bytes = if metadata.thin { data_bytes(&source.image)? } else { size };
         Ok((self.space.reserve(bytes)?, false))
     }
 
@@ -89,28 +98,36 @@ impl OpenPool {
         &self,
         new: NewImage,
         reservation: &mut Reservation,
-        may_share: bool,
+        may_reflink: bool,
     ) -> Result<Image, Status> {
-        let NewImage { kind, name, size, metadata, from } = new;
-        // If the node reboots now and the disk is late, the retry must not get a final error.
-        let _announced = self.index.announce(kind, name, metadata.disk.is_none());
+        let NewImage { kind, name, size, metadata, source } = new;
+        // The record lists the image before the image exists. If the node reboots now and the disk
+        // is mounted late, the retry must not get a final error.
+        let _announcement = self.index.announce(kind, name, metadata.disk.is_none());
         self.commit()?;
         let fill = |file: &File, path: &PinnedPath, metadata: &mut ImageMetadata| {
             let thick_size = (!metadata.thin).then_some(size);
-            if let Some(from) = from
-                && copy(from, CopyTarget { file, thick_size, may_share, reservation })?
-            {
-                metadata.share_blocks_of(&from.image);
+            if let Some(source) = source {
+                let target = CopyTarget { file, thick_size, may_reflink, reservation };
+                let is_reflink = copy_image(source, target)?;
+                if is_reflink {
+                    metadata.mark_as_reflink_of(&source.image);
+                }
             }
-            extend(file, size, metadata.thin).at(path.display_path())?;
-            if from.is_none() {
-                reservation.spend(thick_size.unwrap_or(0));
-                metadata.fs.map_or(Ok(()), |fs| fs.make(path, size, metadata.thin))?;
+            extend_file(file, size, metadata.thin).at(path.display_path())?;
+            if source.is_none() {
+                reservation.mark_allocated(thick_size.unwrap_or(0));
+                if let Some(fs_type) = metadata.fs {
+                    fs_type.format(path, size, metadata.thin)?;
+                }
             }
             Ok(())
         };
-        let created = self.images(kind).create(name, metadata, fill);
+        let result = self.images(kind).create(name, metadata, fill);
         self.index.refresh(kind, name);
-        created.inspect(|_| self.index.count_change())
+        if result.is_ok() {
+            self.index.count_change();
+        }
+        result
     }
 }

@@ -29,12 +29,20 @@ use super::OpenPool;
 use super::index::AttachState;
 use crate::disk_check::observation::DiskObservation;
 use crate::host_mounts::PinnedPath;
-use crate::images::{Image, ImageEntry, ImageKind, ImageState};
+use crate::images::{Image, ImageKind, ImageState};
 use crate::loop_device::{AttachedDevices, Attachment, LoopDevice, LoopSettings, discard};
 use crate::os_util::is_present;
 
-/// How many free loop devices are tried for a thin volume.
-const ATTEMPTS: usize = 8;
+/// How many free loop devices the driver tries when it looks for a device that supports the
+/// discards of a thin volume.
+const THIN_ATTACH_ATTEMPTS: usize = 8;
+
+/// The properties of a volume that the driver needs to adopt its loop device after a restart.
+struct VolumeSummary {
+    name: String,
+    is_thick: bool,
+    has_filesystem: bool,
+}
 
 impl OpenPool {
     /// Attaches a volume to a loop device, and returns the device and an open file for the device.
@@ -45,37 +53,43 @@ impl OpenPool {
         image: &Image,
         settings: LoopSettings,
     ) -> Result<(LoopDevice, File), Status> {
-        if let Err(error) = image.reallocate_holes(self.space.spare()?) {
+        if let Err(error) = image.reallocate_holes(self.space.available_for_holes()?) {
             tracing::warn!(volume = image.id, error = error.message(), "preallocation failed");
         }
         self.images(ImageKind::Volume).record_size(&image.name);
         self.index.refresh(ImageKind::Volume, &image.name);
-        // The record has to say so before the first write.
-        if self.index.used(&image.name) == AttachState::Idle {
-            self.index.set_used(&image.name, AttachState::Attaching);
+        // The disk record must show the volume as attached before the first write.
+        if self.index.attach_state(&image.name) == AttachState::Idle {
+            self.index.set_attach_state(&image.name, AttachState::Attaching);
         }
-        let attached = self.commit().and_then(|()| self.attach_image(image, settings));
-        match &attached {
-            Ok(_) => self.track(&image.name)?,
-            Err(_) => _ = self.track(&image.name),
-        }
-        attached
+        let attach_result = self.commit().and_then(|()| self.attach_image(image, settings));
+        let update_result = self.update_attach_state(&image.name);
+        let attached = attach_result?;
+        update_result?;
+        Ok(attached)
     }
 
-    /// The loop device of a volume, also if its image file was moved or replaced.
-    pub(crate) fn device(&self, volume: &str) -> Result<Option<LoopDevice>, Status> {
-        let own = LoopDevice::of(&self.images(ImageKind::Volume).path(volume))?;
-        Ok(own.or_else(|| Some(self.previous_device(volume)?.device)))
+    /// Returns the loop device of a volume, even if its image file was moved or replaced.
+    pub(crate) fn loop_device(&self, volume: &str) -> Result<Option<LoopDevice>, Status> {
+        if let Some(device) = LoopDevice::for_image(&self.volume_path(volume))? {
+            return Ok(Some(device));
+        }
+        Ok(self.replaced_file_attachment(volume).map(|attachment| attachment.device))
     }
 
     /// Detaches a volume from its loop device after the volume's last use.
     pub(crate) fn release(&self, volume: &str) -> Result<(), Status> {
-        self.thick.forget(volume);
-        self.previous_device(volume).map_or(Ok(()), Attachment::release)?;
-        let device = LoopDevice::release(&self.images(ImageKind::Volume).path(volume))?;
-        device.into_iter().for_each(discard::restore);
-        // Pods have to terminate in any case. The pool's thread or the next start repeats this.
-        if let Err(error) = self.track(volume).and_then(|()| self.commit()) {
+        self.thick_volumes.remove(volume);
+        if let Some(attachment) = self.replaced_file_attachment(volume) {
+            attachment.release()?;
+        }
+        let device = LoopDevice::release(&self.volume_path(volume))?;
+        if let Some(device) = device {
+            discard::restore(device);
+        }
+        // An error is only logged, because pods must be able to terminate in any case. The pool's
+        // thread or the next start of the driver records the release later.
+        if let Err(error) = self.update_attach_state(volume).and_then(|()| self.commit()) {
             tracing::debug!(volume, error = error.message(), "cannot record the release");
         }
         Ok(())
@@ -84,43 +98,49 @@ impl OpenPool {
     /// Fails with UNAVAILABLE if the image file of a volume was moved or replaced while a pod could
     /// write to it.
     pub(crate) fn check_not_replaced(&self, volume: &str) -> Result<(), Status> {
-        let previous = self.previous_device(volume);
-        if self.index.used(volume) != AttachState::Unconfirmed {
+        let is_still_attached = self.replaced_file_attachment(volume).is_some();
+        if self.index.attach_state(volume) != AttachState::Unconfirmed {
             return Ok(());
         }
-        let first =
-            if previous.is_some() { "save the data from its pod, stop the pod, and " } else { "" };
+        let first_steps =
+            if is_still_attached { "save the data from its pod, stop the pod, and " } else { "" };
         Err(Status::unavailable(format!(
             "the image of {volume} was moved or replaced while in use, so the driver cannot tell \
-             whether it is up to date; {first}run `csi-driver-loop confirm-disk {}` to use it",
-            self.pool
+             whether it is up to date; {first_steps}run `csi-driver-loop confirm-disk {}` to use it",
+            self.name
         )))
     }
 
-    /// The loop device that still shows an earlier image file of a volume.
-    pub(crate) fn previous_device(&self, volume: &str) -> Option<Attachment> {
+    /// Returns the loop device that is still attached to a volume's old image file, if that file
+    /// was moved or replaced while in use.
+    pub(crate) fn replaced_file_attachment(&self, volume: &str) -> Option<Attachment> {
         self.index.refresh(ImageKind::Volume, volume);
-        let previous = self.index.previous(volume).filter(|previous| previous.is_current())?;
-        // The same file may have been renamed back.
-        if Attachment::of(&self.images(ImageKind::Volume).path(volume)).ok() == Some(Some(previous))
-        {
-            self.index.set_used(volume, AttachState::Attached(previous));
+        let attachment = self.index.replaced_file_attachment(volume)?;
+        if !attachment.is_current() {
             return None;
         }
-        Some(previous)
+        // Somebody may have renamed the same file back.
+        if let Ok(Some(current)) = Attachment::for_image(&self.volume_path(volume))
+            && current == attachment
+        {
+            self.index.set_attach_state(volume, AttachState::Attached(attachment));
+            return None;
+        }
+        Some(attachment)
     }
 
     /// Thaws the volumes that are frozen for a running copy, because the driver is stopping.
     pub(crate) fn end_freezes(&self) {
-        self.freezes.stop(self.images(ImageKind::Volume));
+        self.freezer.thaw_all_for_shutdown(self.images(ImageKind::Volume));
     }
 
-    /// Whether the crash of an earlier version may have left a volume frozen, without a marker file.
-    pub(super) fn was_copying(&self) -> Result<bool, Status> {
-        let is_first = self.freezes.create_dir();
-        let [volumes, snapshots] =
-            ImageKind::ALL.map(|kind| self.images(kind).was_copying(is_first));
-        Ok(volumes? || snapshots?)
+    /// Returns whether an earlier driver version may have crashed and left a volume frozen. Those
+    /// versions wrote no freeze notes. The function also creates the directory for the notes.
+    pub(super) fn may_have_legacy_freeze(&self) -> Result<bool, Status> {
+        let is_first_start = self.freezer.create_notes_dir();
+        let [in_volumes, in_snapshots] =
+            ImageKind::ALL.map(|kind| self.images(kind).has_unfinished_legacy_copy(is_first_start));
+        Ok(in_volumes? || in_snapshots?)
     }
 
     /// Adopts the loop devices that are still attached when the pool is opened, and thaws the
@@ -128,87 +148,100 @@ impl OpenPool {
     pub(super) fn recover_devices(
         &self,
         observed: &DiskObservation,
-        was_copying: bool,
+        has_legacy_freeze: bool,
     ) -> Result<(), Status> {
         let devices = AttachedDevices::read();
-        let describe = |kind, ImageEntry { name, metadata, .. }: &ImageEntry, _| {
-            let metadata = metadata.as_ref().map(|metadata| (metadata.thin, metadata.fs.is_some()));
-            (kind == ImageKind::Volume).then(|| (name.clone(), metadata))
-        };
-        for (name, metadata) in self.index.map(describe).into_iter().flatten() {
-            let image = self.images(ImageKind::Volume).path(&name);
-            let Ok(Some(attachment @ Attachment { device, .. })) = devices.of(&image) else {
-                continue;
-            };
-            self.index.set_used(&name, AttachState::Attached(attachment));
-            self.images(ImageKind::Volume).record_size(&name);
-            let (is_thin, has_fs) = metadata.unwrap_or((true, false));
-            if !is_thin {
-                self.thick.keep(&name, &image, device);
+        for volume in self.volume_summaries() {
+            let image = self.volume_path(&volume.name);
+            let Ok(Some(attachment)) = devices.find_by_image(&image) else { continue };
+            let device = attachment.device;
+            self.index.set_attach_state(&volume.name, AttachState::Attached(attachment));
+            self.images(ImageKind::Volume).record_size(&volume.name);
+            if volume.is_thick {
+                self.thick_volumes.add(&volume.name, &image, device);
             }
-            // An earlier version has attached it and not yet mounted it. Raw block volumes stay until
-            // they are unstaged.
-            if has_fs
+            // An earlier version has attached this filesystem volume, and may not have mounted it
+            // yet. Raw block volumes stay attached until they are unstaged.
+            if volume.has_filesystem
                 && !device.is_autoclear()
                 && let Err(error) = device.detach()
             {
-                // The other volumes of the node are worth more than this one.
-                tracing::warn!(volume = name, error = error.message(), "cannot detach volume");
+                // One volume must not keep the pool's other volumes from working.
+                let error = error.message();
+                tracing::warn!(volume = volume.name, error, "cannot detach volume");
             }
-            if was_copying && let Err(error) = self.freezes.thaw_without_note(&image, device) {
+            if has_legacy_freeze && let Err(error) = self.freezer.thaw_without_note(&image, device)
+            {
                 tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
             }
         }
-        self.find_replaced_images(observed, &devices);
-        self.freezes
-            .images(self.images(ImageKind::Volume))
-            .into_iter()
-            .try_for_each(|volume| self.thaw(volume))
+        self.mark_replaced_volumes(observed, &devices);
+        for image in self.freezer.images_with_notes(self.images(ImageKind::Volume)) {
+            self.thaw_in_background(image)?;
+        }
+        Ok(())
     }
 
-    /// A freeze that is still under way must not delay the other volumes.
-    fn thaw(&self, image: PinnedPath) -> Result<(), Status> {
-        let freezes = self.freezes.clone();
-        let recover = move || match freezes.recover(&image) {
+    /// Returns the name and type of each volume in the index. A volume with a damaged metadata file
+    /// counts as a thin raw block volume.
+    fn volume_summaries(&self) -> Vec<VolumeSummary> {
+        let summaries = self.index.map_images(|kind, entry, _| {
+            let metadata = entry.metadata.as_ref();
+            (kind == ImageKind::Volume).then(|| VolumeSummary {
+                name: entry.name.clone(),
+                is_thick: metadata.is_some_and(|metadata| !metadata.thin),
+                has_filesystem: metadata.is_some_and(|metadata| metadata.fs.is_some()),
+            })
+        });
+        summaries.into_iter().flatten().collect()
+    }
+
+    /// Starts a thread that thaws a volume which a crashed driver may have left frozen.
+    ///
+    /// The kernel may still be busy with the freeze, and that must not delay the other volumes.
+    fn thaw_in_background(&self, image: PinnedPath) -> Result<(), Status> {
+        let freezer = self.freezer.clone();
+        let thaw = move || match freezer.thaw_after_crash(&image) {
             Ok(()) => tracing::info!(%image, "cleaned up after an interrupted freeze"),
             Err(error) => {
                 tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
             }
         };
-        thread::Builder::new().name("thaw".into()).spawn(recover).map(drop).at("thread")
+        thread::Builder::new().name("thaw".into()).spawn(thaw).map(drop).at("thread")
     }
 
-    /// Marks the volumes that were in use, and whose image file is gone or is another file now.
-    fn find_replaced_images(&self, observed: &DiskObservation, devices: &AttachedDevices) {
-        for (key, state) in observed.own_record().iter().flat_map(|record| record.all_images()) {
-            let Some((kind, name)) =
-                ImageKind::parse_record_key(key).filter(|_| state.may_lack_writes())
-            else {
-                continue;
-            };
-            if self.index.used(name) != AttachState::Idle {
+    /// Sets the state `Unconfirmed` for each volume that was in use according to the disk record,
+    /// and whose image file has since been removed or replaced.
+    fn mark_replaced_volumes(&self, observed: &DiskObservation, devices: &AttachedDevices) {
+        let Some(record) = observed.disk_record() else { return };
+        for (key, state) in record.all_images() {
+            let Some((kind, name)) = ImageKind::parse_record_key(key) else { continue };
+            if !state.may_lack_writes() || self.index.attach_state(name) != AttachState::Idle {
                 continue;
             }
-            let previous = devices.named(name).find(|other| !other.is_unrelated_read_only());
-            let was_replaced =
-                *state == ImageState::Unconfirmed || !is_present(&self.images(kind).path(name));
-            // A device that returns errors is from before the same disk was reconnected.
-            if previous.is_some_and(Attachment::is_readable)
+            let old_attachment = devices
+                .find_by_volume_name(name)
+                .find(|attachment| !attachment.is_unrelated_read_only());
+            let was_replaced = *state == ImageState::Unconfirmed
+                || !is_present(&self.images(kind).image_path(name));
+            // A device that returns errors dates from before the same disk was reconnected, so it
+            // does not show that the file was replaced.
+            if old_attachment.is_some_and(Attachment::is_readable)
                 || (was_replaced && !observed.is_confirmed)
             {
-                self.index.set_used(name, AttachState::Unconfirmed);
+                self.index.set_attach_state(name, AttachState::Unconfirmed);
             }
-            self.index.set_previous(name, previous);
+            self.index.set_replaced_file_attachment(name, old_attachment);
         }
     }
 
-    /// Lets the index know whether a volume is attached now.
-    fn track(&self, volume: &str) -> Result<(), Status> {
-        let attachment = Attachment::of(&self.images(ImageKind::Volume).path(volume))?;
+    /// Asks the kernel whether a volume is attached now, and stores the result in the index.
+    fn update_attach_state(&self, volume: &str) -> Result<(), Status> {
+        let attachment = Attachment::for_image(&self.volume_path(volume))?;
         self.index.refresh(ImageKind::Volume, volume);
-        if self.index.used(volume) != AttachState::Unconfirmed {
-            self.index
-                .set_used(volume, attachment.map_or(AttachState::Idle, AttachState::Attached));
+        if self.index.attach_state(volume) != AttachState::Unconfirmed {
+            let state = attachment.map_or(AttachState::Idle, AttachState::Attached);
+            self.index.set_attach_state(volume, state);
         }
         Ok(())
     }
@@ -220,19 +253,19 @@ impl OpenPool {
         image: &Image,
         settings: LoopSettings,
     ) -> Result<(LoopDevice, File), Status> {
-        let attach = || LoopDevice::attach(&image.path, settings);
         if !image.metadata.thin {
-            return attach()
-                .inspect(|(device, _)| self.thick.keep(&image.name, &image.path, *device));
+            let (device, device_file) = LoopDevice::attach(&image.path, settings)?;
+            self.thick_volumes.add(&image.name, &image.path, device);
+            return Ok((device, device_file));
         }
-        // A thick volume may have had the device a moment ago.
-        for _ in 0..ATTEMPTS {
-            let is_new = LoopDevice::of(&image.path)?.is_none();
-            let (device, file) = attach()?;
-            if !is_new || !discard::is_turned_off(device) {
-                return Ok((device, file));
+        // A thick volume may have had the device a moment ago, and have left discards turned off.
+        for _ in 0..THIN_ATTACH_ATTEMPTS {
+            let was_attached = LoopDevice::for_image(&image.path)?.is_some();
+            let (device, device_file) = LoopDevice::attach(&image.path, settings)?;
+            if was_attached || !discard::is_turned_off(device) {
+                return Ok((device, device_file));
             }
-            drop(file);
+            drop(device_file);
             LoopDevice::release(&image.path)?;
             discard::restore(device);
         }
@@ -240,6 +273,11 @@ impl OpenPool {
             volume = image.id,
             "no loop device supports discards; the thin volume cannot release space"
         );
-        attach()
+        LoopDevice::attach(&image.path, settings)
+    }
+
+    /// Returns the path of a volume's image file. The file may not exist.
+    pub(crate) fn volume_path(&self, volume: &str) -> PinnedPath {
+        self.images(ImageKind::Volume).image_path(volume)
     }
 }

@@ -21,26 +21,31 @@ use tonic::Status;
 use super::FoundImage;
 use super::copy::data_bytes;
 use super::index::LastWriter;
-use crate::images::holes;
+use crate::images::hole_bytes;
+use crate::os_util::FileVersion;
 
 /// How long an image must stay unchanged after another process has written to it.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Waits until a foreign write is long enough ago. Fails as soon as the image changes again.
-pub(super) fn wait_for_end(FoundImage { store, kind, image }: &FoundImage) -> Result<(), Status> {
+/// Waits until no other process, such as a backup tool, has written to an image for [`QUIET_TIME`].
+///
+/// Fails with UNAVAILABLE as soon as the image changes again, or if a restore is clearly
+/// unfinished.
+pub(super) fn wait_until_restored(found: &FoundImage) -> Result<(), Status> {
+    let FoundImage { pool, kind, image } = found;
     let path = &image.path;
     let before = fs::metadata(path).at(path.display_path())?;
-    if !ends_with_write(&before) {
+    if !last_change_was_write(&before) {
         return Ok(());
     }
-    store.index.refresh(*kind, &image.name);
-    let writer = store.index.last_writer(*kind, &image.name);
+    pool.index.refresh(*kind, &image.name);
+    let writer = pool.index.last_writer(*kind, &image.name);
     if writer == LastWriter::DriverOrPod {
         return Ok(());
     }
     if writer == LastWriter::OtherInNewFile
-        && holes(&before) == 0
+        && hole_bytes(&before) == 0
         && data_bytes(image)? < before.len()
     {
         return Err(Status::unavailable(format!(
@@ -52,7 +57,8 @@ pub(super) fn wait_for_end(FoundImage { store, kind, image }: &FoundImage) -> Re
     let deadline = Instant::now() + QUIET_TIME.saturating_sub(age);
     while Instant::now() < deadline {
         sleep(POLL_INTERVAL);
-        if version(&fs::metadata(path).at(path.display_path())?) != version(&before) {
+        let current = fs::metadata(path).at(path.display_path())?;
+        if FileVersion::from_metadata(&current) != FileVersion::from_metadata(&before) {
             let reason = format!("another process is writing {path}; wait for it, or stop it");
             return Err(Status::unavailable(reason));
         }
@@ -60,11 +66,8 @@ pub(super) fn wait_for_end(FoundImage { store, kind, image }: &FoundImage) -> Re
     Ok(())
 }
 
-/// Whether the last change of a file was a write, and not a rename or a change of its times or mode.
-fn ends_with_write(file: &Metadata) -> bool {
-    (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec())
-}
-
-fn version(file: &Metadata) -> (u64, i64, i64) {
-    (file.ino(), file.ctime(), file.ctime_nsec())
+/// Returns whether the last change to a file was a write, and not a rename or a change of the
+/// file's times or mode.
+fn last_change_was_write(stat: &Metadata) -> bool {
+    stat.mtime() == stat.ctime() && stat.mtime_nsec() == stat.ctime_nsec()
 }

@@ -40,20 +40,24 @@ use csi_node::At;
 use tonic::Status;
 
 use crate::host_mounts::PinnedPath;
-use crate::images::ImageDir;
+use crate::images::{ImageDir, remove_if_exists};
 use crate::loop_device::LoopDevice;
-use crate::os_util::{is_absent, mounts};
+use crate::os_util::{is_absent, read_mounts};
 
-/// With the wait for running calls, this is within the 30 s after which Kubernetes kills the driver.
-const STOP_LIMIT: Duration = Duration::from_secs(15);
-const INTERVAL: Duration = Duration::from_millis(100);
+/// How long a stopping driver tries to thaw its frozen volumes.
+///
+/// Together with the wait for running calls, this stays within the 30 s after which Kubernetes
+/// kills the driver.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const FROZEN: &str = "\nfrozen\n";
+/// The text that the driver appends to a freeze note after `fsfreeze` has succeeded.
+const FROZEN_MARKER: &str = "\nfrozen\n";
 
 /// Freezes and thaws the volumes of one pool, and keeps a note file for each freeze.
 #[derive(Clone)]
 pub(super) struct Freezer {
-    dir: PinnedPath,
+    notes_dir: PinnedPath,
     /// Whether the driver is shutting down, and must therefore start no new freeze.
     is_stopping: Arc<AtomicBool>,
 }
@@ -71,64 +75,63 @@ pub(super) struct LockedImage {
 }
 
 impl Freezer {
-    pub(super) fn new(dir: PinnedPath) -> Self {
-        Self { dir, is_stopping: Arc::default() }
+    pub(super) fn new(notes_dir: PinnedPath) -> Self {
+        Self { notes_dir, is_stopping: Arc::default() }
     }
 
-    /// Returns whether no version with notes has run here before.
-    pub(super) fn create_dir(&self) -> bool {
-        let is_new = is_absent(&self.dir);
+    /// Creates the directory for freeze notes. Returns true if the directory did not exist, which
+    /// means that only earlier driver versions have used this pool.
+    pub(super) fn create_notes_dir(&self) -> bool {
+        let is_new = is_absent(&self.notes_dir);
         // If the disk is full, the first copy tries again.
-        let _ = fs::create_dir(&self.dir);
+        let _ = fs::create_dir(&self.notes_dir);
         is_new
     }
 
-    /// The volumes that we may have frozen.
-    pub(super) fn images(&self, volumes: &ImageDir) -> Vec<PinnedPath> {
-        let notes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        notes.map(|note| volumes.follow(note.file_name())).collect()
+    /// Returns the image path of each volume that has a freeze note, and so may be frozen by the
+    /// driver.
+    pub(super) fn images_with_notes(&self, volumes: &ImageDir) -> Vec<PinnedPath> {
+        let notes = fs::read_dir(&self.notes_dir).into_iter().flatten().flatten();
+        notes.map(|note| volumes.resolve_file(note.file_name())).collect()
     }
 
     /// Opens an image file and locks it exclusively. Waits while another copy holds the lock.
     pub(super) fn lock(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
-        let locked = self.open(image)?;
+        let locked = self.open_without_lock(image)?;
         locked.file.lock().at(image.display_path())?;
         Ok(locked)
     }
 
-    /// Ends a freeze that a killed driver has left. The kernel may still be busy with it.
-    pub(super) fn recover(&self, image: &PinnedPath) -> Result<(), Status> {
+    /// Thaws a volume that a killed driver has left frozen, and removes its freeze note.
+    ///
+    /// The function waits if the kernel is still busy with the freeze.
+    pub(super) fn thaw_after_crash(&self, image: &PinnedPath) -> Result<(), Status> {
         if is_absent(image) {
-            return remove_note(&self.note(image));
+            return remove_if_exists(&self.note_path(image));
         }
         let locked = self.lock(image)?;
-        match LoopDevice::of(image)? {
+        match LoopDevice::for_image(image)? {
             Some(device) => locked.thaw(device),
-            None => remove_note(&locked.note),
+            None => remove_if_exists(&locked.note),
         }
     }
 
-    /// Ends the freezes of copies that still run. These fail if a pod writes before they end.
-    pub(super) fn stop(&self, volumes: &ImageDir) {
+    /// Prevents new freezes, and thaws the volumes that are frozen for a running copy.
+    ///
+    /// Such a copy fails if a pod writes to the volume before the copy ends.
+    pub(super) fn thaw_all_for_shutdown(&self, volumes: &ImageDir) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        for locked in self.images(volumes).iter().filter_map(|image| self.open(image).ok()) {
-            // A freeze that is not complete cannot be thawed yet, or lets the thaw hang.
-            let _ = thread::Builder::new().spawn(move || {
-                while !is_absent(&locked.note) {
-                    if let Ok(Some(device)) = LoopDevice::of(&locked.image)
-                        && locked.unfreeze(device).is_ok_and(|was_frozen| was_frozen)
-                    {
-                        let _ = fs::remove_file(&locked.note);
-                    }
-                    thread::sleep(INTERVAL);
-                }
-            });
+        for image in &self.images_with_notes(volumes) {
+            let Ok(opened) = self.open_without_lock(image) else { continue };
+            // Each volume gets a thread. While a freeze is still in progress, a thaw fails or
+            // hangs.
+            let _ = thread::Builder::new().spawn(move || opened.thaw_until_note_is_gone());
         }
         let start = Instant::now();
-        while !self.images(volumes).is_empty() && start.elapsed() < STOP_LIMIT {
-            thread::sleep(INTERVAL);
+        while !self.images_with_notes(volumes).is_empty() && start.elapsed() < SHUTDOWN_TIMEOUT {
+            thread::sleep(POLL_INTERVAL);
         }
-        for image in self.images(volumes) {
+        for image in self.images_with_notes(volumes) {
             tracing::warn!(%image, "the filesystem may stay frozen until the driver runs again");
         }
     }
@@ -140,17 +143,20 @@ impl Freezer {
         image: &PinnedPath,
         device: LoopDevice,
     ) -> Result<(), Status> {
-        self.open(image)?.thaw_any(device).map(drop)
+        self.open_without_lock(image)?.unfreeze(device).map(drop)
     }
 
-    fn open(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
-        let (file, is_stopping) =
-            (File::open(image).at(image.display_path())?, Arc::clone(&self.is_stopping));
-        Ok(LockedImage { file, image: image.clone(), note: self.note(image), is_stopping })
+    fn open_without_lock(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
+        Ok(LockedImage {
+            file: File::open(image).at(image.display_path())?,
+            image: image.clone(),
+            note: self.note_path(image),
+            is_stopping: Arc::clone(&self.is_stopping),
+        })
     }
 
-    fn note(&self, image: &PinnedPath) -> PinnedPath {
-        self.dir.join(image.display_path().file_name().unwrap_or_default())
+    fn note_path(&self, image: &PinnedPath) -> PinnedPath {
+        self.notes_dir.join(image.display_path().file_name().unwrap_or_default())
     }
 }
 
@@ -163,19 +169,19 @@ impl LockedImage {
     /// [`write_counter`](Self::write_counter).
     pub(super) fn freeze(&self, device: LoopDevice) -> Result<(), Status> {
         self.thaw(device)?;
-        let Some(point) = mount_point(device)? else { return Ok(()) };
-        fs::create_dir_all(self.note.parent().unwrap_or(&self.note))
-            .at(self.note.display_path())?;
-        let mut note = File::create(&self.note).at(self.note.display_path())?;
-        note.write_all(self.counters(device).as_bytes()).at(self.note.display_path())?;
+        let Some(mount_point) = find_writable_mount(device)? else { return Ok(()) };
+        let note_path = self.note.display_path();
+        fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(note_path)?;
+        let mut note = File::create(&self.note).at(note_path)?;
+        note.write_all(self.freeze_counters(device).as_bytes()).at(note_path)?;
         if self.is_stopping.load(Ordering::SeqCst) {
             return Err(Status::unavailable("the driver is stopping"));
         }
-        if self.fsfreeze("--freeze", &point, "Device or resource busy")? {
-            note.write_all(FROZEN.as_bytes()).at(self.note.display_path())
+        if self.run_fsfreeze("--freeze", &mount_point, "Device or resource busy")? {
+            note.write_all(FROZEN_MARKER.as_bytes()).at(note_path)
         } else {
             tracing::info!(image = %self.image, "filesystem already frozen; copying it as it is");
-            fs::remove_file(&self.note).at(self.note.display_path())
+            fs::remove_file(&self.note).at(note_path)
         }
     }
 
@@ -187,75 +193,101 @@ impl LockedImage {
         if is_absent(&self.note) {
             return Ok(());
         }
-        self.unfreeze(device)?;
-        remove_note(&self.note)
+        self.unfreeze_if_frozen_by_driver(device)?;
+        remove_if_exists(&self.note)
     }
 
-    /// Changes with each write to the image. A frozen ext4 goes on discarding what it has freed.
-    pub(super) fn writes(&self, device: LoopDevice) -> String {
-        let counts =
-            device.read("stat").filter(|_| device.read("queue/iostats").as_deref() != Some("0"));
-        match counts.as_ref().and_then(|counts| counts.split_whitespace().nth(6)) {
-            Some(sectors) => sectors.to_owned(),
-            None => {
-                format!("{:?}", self.file.metadata().map(|it| (it.mtime(), it.mtime_nsec())).ok())
+    /// Returns a value that changes with each write to the image.
+    ///
+    /// The value is the loop device's count of written sectors, or the image's modification time if
+    /// the device has no statistics. The count is better, because it ignores the discards that a
+    /// frozen ext4 continues to send.
+    pub(super) fn write_counter(&self, device: LoopDevice) -> String {
+        if let Some(statistics) = device.read_sysfs("stat")
+            && device.read_sysfs("queue/iostats").as_deref() != Some("0")
+            && let Some(sectors_written) = statistics.split_whitespace().nth(6)
+        {
+            return sectors_written.to_owned();
+        }
+        let modified = self.file.metadata().map(|stat| (stat.mtime(), stat.mtime_nsec())).ok();
+        format!("{modified:?}")
+    }
+
+    /// Tries repeatedly to thaw the volume, until this function or the copy removes the freeze
+    /// note.
+    fn thaw_until_note_is_gone(&self) {
+        while !is_absent(&self.note) {
+            if let Ok(Some(device)) = LoopDevice::for_image(&self.image)
+                && self.unfreeze_if_frozen_by_driver(device).is_ok_and(|was_frozen| was_frozen)
+            {
+                let _ = fs::remove_file(&self.note);
             }
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Returns whether it has thawed the file system.
-    fn unfreeze(&self, device: LoopDevice) -> Result<bool, Status> {
-        let is_ours = match fs::read_to_string(&self.note) {
-            Ok(note) => !note.is_empty() && note != self.counters(device),
+    /// Unfreezes the volume's filesystem if the freeze note shows that the driver has frozen it.
+    /// Returns whether the function has unfrozen the filesystem.
+    fn unfreeze_if_frozen_by_driver(&self, device: LoopDevice) -> Result<bool, Status> {
+        let is_frozen_by_driver = match fs::read_to_string(&self.note) {
+            Ok(note) => !note.is_empty() && note != self.freeze_counters(device),
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
-        Ok(is_ours && self.thaw_any(device)?)
+        Ok(is_frozen_by_driver && self.unfreeze(device)?)
     }
 
-    fn thaw_any(&self, device: LoopDevice) -> Result<bool, Status> {
-        let point = mount_point(device)?;
-        point.map_or(Ok(false), |point| self.fsfreeze("--unfreeze", &point, "Invalid argument"))
+    /// Unfreezes the volume's filesystem, whoever has frozen it. Returns whether it was frozen.
+    fn unfreeze(&self, device: LoopDevice) -> Result<bool, Status> {
+        let Some(mount_point) = find_writable_mount(device)? else { return Ok(false) };
+        self.run_fsfreeze("--unfreeze", &mount_point, "Invalid argument")
     }
 
-    /// They change when a file system freezes, and not while it is frozen. An ext4 writes its superblock.
-    /// An idle XFS writes nothing, but counts that it has flushed its log.
-    fn counters(&self, device: LoopDevice) -> String {
-        let stats = fs::read_to_string(format!("/sys/fs/xfs/loop{}/stats/stats", device.0));
-        let stats = stats.unwrap_or_default();
-        let log = stats.lines().find(|line| line.starts_with("log "));
-        format!("{} {log:?}", self.writes(device))
+    /// Returns I/O counters that change when the filesystem is frozen, and then stay the same while
+    /// it remains frozen.
+    ///
+    /// An ext4 writes its superblock when it is frozen. An idle XFS writes nothing, but counts a
+    /// flush of its log.
+    fn freeze_counters(&self, device: LoopDevice) -> String {
+        let xfs_stats_path = format!("/sys/fs/xfs/loop{}/stats/stats", device.number);
+        let xfs_stats = fs::read_to_string(xfs_stats_path).unwrap_or_default();
+        let xfs_log_line = xfs_stats.lines().find(|line| line.starts_with("log "));
+        format!("{} {xfs_log_line:?}", self.write_counter(device))
     }
 
-    /// Returns false if the file system is in that state already, which the tool reports with `refusal`.
-    fn fsfreeze(&self, flag: &str, point: &Path, refusal: &str) -> Result<bool, Status> {
-        let mut tool = Command::new("fsfreeze");
-        // The kernel finishes a freeze although the tool is killed. So it has no time limit, and keeps
-        // our lock until then.
-        tool.arg(flag)
-            .arg(point)
-            .env("LC_ALL", "C")
-            .stdin(self.file.try_clone().at(self.image.display_path())?);
-        let output = tool.output().at("fsfreeze")?;
+    /// Runs `fsfreeze` with `--freeze` or `--unfreeze`. Returns false if the filesystem is already
+    /// in that state, which `fsfreeze` reports with the text `already_done_message`.
+    fn run_fsfreeze(
+        &self,
+        flag: &str,
+        mount_point: &Path,
+        already_done_message: &str,
+    ) -> Result<bool, Status> {
+        let mut command = Command::new("fsfreeze");
+        command.arg(flag).arg(mount_point).env("LC_ALL", "C");
+        // The kernel finishes a freeze even if `fsfreeze` is killed. So the command has no timeout,
+        // and it holds the image's lock through its standard input until the freeze is complete.
+        command.stdin(self.file.try_clone().at(self.image.display_path())?);
+        let output = command.output().at("fsfreeze")?;
         let message = String::from_utf8_lossy(&output.stderr);
-        if output.status.success() || message.contains(refusal) {
-            return Ok(output.status.success());
+        if output.status.success() {
+            return Ok(true);
+        }
+        if message.contains(already_done_message) {
+            return Ok(false);
         }
         Err(Status::internal(format!("fsfreeze: {}: {}", output.status, message.trim())))
     }
 }
 
-fn remove_note(note: &PinnedPath) -> Result<(), Status> {
-    match fs::remove_file(note) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).at(note.display_path()),
-        _ => Ok(()),
-    }
-}
-
-/// One place where the file system on a device is mounted for writing, and can be reached.
-fn mount_point(device: LoopDevice) -> Result<Option<PathBuf>, Status> {
-    let (path, mounts) = (device.path(), mounts()?);
-    let number = fs::metadata(&path).at(&path)?.rdev();
-    let mut own = mounts.iter().filter(|it| it.device == number && it.root.parent().is_none());
-    let mount = own.find(|it| it.has_fs_option("rw") && mounts.at(&it.point) == Some(it));
+/// Returns a mount point at which the whole filesystem on a loop device is mounted read-write, and
+/// which no other mount hides.
+fn find_writable_mount(device: LoopDevice) -> Result<Option<PathBuf>, Status> {
+    let device_path = device.path();
+    let mounts = read_mounts()?;
+    let device_number = fs::metadata(&device_path).at(&device_path)?.rdev();
+    let mount = mounts.iter().find(|mount| {
+        let is_whole_filesystem = mount.device == device_number && mount.root.parent().is_none();
+        is_whole_filesystem && mount.has_fs_option("rw") && mounts.at(&mount.point) == Some(mount)
+    });
     Ok(mount.map(|mount| mount.point.clone()))
 }

@@ -30,23 +30,26 @@ use tonic::Status;
 
 use crate::disk_check::records::{DiskRecord, ImageStates};
 use crate::images::metadata::ImageMetadata;
-use crate::images::{ImageDir, ImageEntry, ImageKind, ImageState};
+use crate::images::{FileTime, ImageDir, ImageEntry, ImageKind, ImageState, SizeAndTime};
 use crate::loop_device::Attachment;
 use crate::space::LedgerAccount;
 use crate::space::needs::{CopyOnWrite, Footprint};
 
-/// Two changes to a directory within this time may get the same modification time.
-const TIME_STEP: Duration = Duration::from_secs(2);
+/// The coarsest resolution of modification times that the driver expects from a filesystem. Two
+/// changes to a directory within this time may get the same modification time.
+const MTIME_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// The in-memory list of all volumes and snapshots of one pool, with the state of each image.
 pub(crate) struct ImageIndex {
-    images: [ImageDir; 2],
+    /// The directory of volumes and the directory of snapshots, in the order of [`ImageKind::ALL`].
+    image_dirs: [ImageDir; 2],
     copy_on_write: CopyOnWrite,
     /// The contents of the index. This lock is never held during I/O, so that a disk that hangs
     /// blocks no other pool.
     state: Mutex<IndexState>,
-    /// Keeps an older read from overwriting a newer read.
-    reading: Mutex<()>,
+    /// The lock that a thread holds while it reads an image's files into the index. Without this
+    /// lock, an older result could overwrite a newer result.
+    refresh_lock: Mutex<()>,
 }
 
 /// Whether a volume is attached to a loop device, so that a pod may write to it.
@@ -78,7 +81,12 @@ pub(super) struct Announcement<'a> {
     key: ImageKey,
 }
 
-type ImageKey = (ImageKind, String);
+/// The kind and name that identify an image within a pool.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ImageKey {
+    kind: ImageKind,
+    name: String,
+}
 
 /// The mutable contents of an [`ImageIndex`].
 #[derive(Default)]
@@ -86,12 +94,14 @@ struct IndexState {
     images: BTreeMap<ImageKey, IndexedImage>,
     /// The images that are being created. The value is true if the image's CSI ID has no disk ID.
     announced: BTreeMap<ImageKey, bool>,
-    /// The modification time of each directory when it was last listed.
-    listed: [Option<SystemTime>; 2],
+    /// The modification times of the volume directory and the snapshot directory when each was last
+    /// listed. `None` means that the directory must be listed again.
+    listed_mtimes: [Option<SystemTime>; 2],
     /// A counter that increases with every change to the index.
     version: u64,
-    /// Counts the changes that make earlier copies of the pool outdated.
-    changes: u64,
+    /// The number of changes that make earlier copies of the disk outdated. A commit advances the
+    /// disk's generation if this number has increased.
+    change_count: u64,
     /// Whether an attached image has changed since the last [`ImageIndex::update`].
     has_writes: bool,
 }
@@ -102,27 +112,42 @@ struct IndexedImage {
     /// The result of the last read of the image's files, or `None` if the image file does not
     /// exist.
     entry: Option<ImageEntry>,
-    /// The size and modification time when the image was last complete.
-    last_complete: Option<(u64, i64)>,
-    /// The modification time after the last write of the driver or a pod.
-    own_write: Option<(i64, i64)>,
+    /// The size and modification time that the image had when it was last complete.
+    last_complete: Option<SizeAndTime>,
+    /// The modification time of the image file after the last write by the driver or a pod.
+    own_write_time: Option<FileTime>,
     /// Whether another process has replaced the image file since the last write by the driver or a
     /// pod.
     is_new_file: bool,
-    used: AttachState,
-    /// The loop device of an image file that was moved or replaced.
-    previous: Option<Attachment>,
-    /// False while somebody may still be writing the files.
-    is_settled: bool,
+    attach_state: AttachState,
+    /// The loop device of the volume's old image file, if that file was moved or replaced in use.
+    replaced_file_attachment: Option<Attachment>,
+    /// Whether the last two reads of the image's files had the same result. If they did not,
+    /// another process may still be writing the files.
+    is_stable: bool,
+}
+
+impl ImageKey {
+    fn new(kind: ImageKind, name: &str) -> Self {
+        Self { kind, name: name.to_owned() }
+    }
+
+    fn volume(name: &str) -> Self {
+        Self::new(ImageKind::Volume, name)
+    }
+
+    fn to_record_key(&self) -> String {
+        self.kind.record_key(&self.name)
+    }
 }
 
 impl ImageIndex {
-    pub(super) fn new(images: [ImageDir; 2], copy_on_write: CopyOnWrite) -> Self {
-        Self { images, copy_on_write, state: Mutex::default(), reading: Mutex::default() }
+    pub(super) fn new(image_dirs: [ImageDir; 2], copy_on_write: CopyOnWrite) -> Self {
+        Self { image_dirs, copy_on_write, state: Mutex::default(), refresh_lock: Mutex::default() }
     }
 
     pub(super) fn images(&self, kind: ImageKind) -> &ImageDir {
-        &self.images[kind as usize]
+        &self.image_dirs[kind as usize]
     }
 
     /// Returns a counter that increases whenever the index changes.
@@ -130,30 +155,34 @@ impl ImageIndex {
         self.state.lock().version
     }
 
-    /// Also true for a missing image.
-    pub(crate) fn has(&self, kind: ImageKind, name: &str) -> bool {
-        self.read(kind, name, |_| ()).is_some()
+    /// Returns whether the index lists an image, even if the image's files are missing.
+    pub(crate) fn contains(&self, kind: ImageKind, name: &str) -> bool {
+        self.state.lock().images.contains_key(&ImageKey::new(kind, name))
     }
 
-    /// The last state of an image that somebody has removed or damaged.
-    pub(crate) fn missing(&self, kind: ImageKind, name: &str) -> Option<ImageState> {
-        self.read(kind, name, |image| image.is_missing().then(|| image.state()))?
+    /// Returns the last known state of an image whose files somebody has removed or damaged.
+    /// Returns `None` for any other image.
+    pub(crate) fn missing_image_state(&self, kind: ImageKind, name: &str) -> Option<ImageState> {
+        self.with_image(kind, name, |image| image.is_missing().then(|| image.state())).flatten()
     }
 
-    pub(super) fn last_size(&self, kind: ImageKind, name: &str) -> Option<u64> {
-        Some(self.read(kind, name, |image| image.last_complete)??.0)
+    /// Returns the size that an image had when it was last complete.
+    pub(super) fn last_complete_size(&self, kind: ImageKind, name: &str) -> Option<u64> {
+        let last_complete = self.with_image(kind, name, |image| image.last_complete).flatten()?;
+        Some(last_complete.size)
     }
 
     /// Returns which kind of process has made the last write to an image.
     pub(super) fn last_writer(&self, kind: ImageKind, name: &str) -> LastWriter {
-        self.read(kind, name, IndexedImage::last_writer).unwrap_or(LastWriter::Other)
+        self.with_image(kind, name, IndexedImage::last_writer).unwrap_or(LastWriter::Other)
     }
 
     /// Records that the last known write to a volume came from the driver, and not from a backup
     /// tool.
     pub(super) fn mark_own_write(&self, volume: &str) {
-        let key = (ImageKind::Volume, volume.to_owned());
-        self.state.lock().images.entry(key).and_modify(IndexedImage::mark_own_write);
+        if let Some(image) = self.state.lock().images.get_mut(&ImageKey::volume(volume)) {
+            image.mark_own_write();
+        }
     }
 
     /// Attributes the last write of each image to the driver or a pod, when the pool is opened.
@@ -161,13 +190,14 @@ impl ImageIndex {
     /// The exceptions are images that the disk record lists as missing, and images that have
     /// changed although the record lists them as idle.
     pub(super) fn assume_own_writes(&self, record: Option<&DiskRecord>) {
-        for ((kind, name), image) in &mut self.state.lock().images {
-            let key = kind.key(name);
-            let recorded = record.and_then(|record| record.images.as_ref()?.get(&key));
-            let modified = image.entry.as_ref().map(|entry| entry.modified.0);
+        for (key, image) in &mut self.state.lock().images {
+            let record_key = key.to_record_key();
+            let recorded = record.and_then(|record| record.images.as_ref()?.get(&record_key));
+            let modified = image.entry.as_ref().map(|entry| entry.modified.seconds);
             let has_changed =
                 matches!(recorded, Some(ImageState::Idle(_, time)) if Some(*time) != modified);
-            image.is_new_file = record.is_some_and(|record| record.missing.contains_key(&key));
+            image.is_new_file =
+                record.is_some_and(|record| record.missing.contains_key(&record_key));
             if !image.is_new_file && !has_changed {
                 image.mark_own_write();
             }
@@ -176,11 +206,10 @@ impl ImageIndex {
 
     /// Returns whether the pool has at least one thin volume with a filesystem.
     pub(super) fn has_thin_filesystem(&self) -> bool {
-        let state = self.state.lock();
-        let volumes = state.images.iter().filter(|((kind, _), _)| *kind == ImageKind::Volume);
-        volumes
-            .filter_map(|(_, image)| image.metadata())
-            .any(|metadata| metadata.thin && metadata.fs.is_some())
+        self.state.lock().images.iter().any(|(key, image)| {
+            key.kind == ImageKind::Volume
+                && image.metadata().is_some_and(|metadata| metadata.thin && metadata.fs.is_some())
+        })
     }
 
     /// Returns whether the pool may have an image whose CSI ID contains no disk ID.
@@ -190,82 +219,101 @@ impl ImageIndex {
 
     /// Returns the size and allocation of an image, or `None` if the image file does not exist.
     pub(super) fn footprint(&self, kind: ImageKind, name: &str) -> Option<Footprint> {
-        self.read(kind, name, |image| Some(self.footprint_of(kind, image.entry.as_ref()?)))?
+        let footprint = |image: &IndexedImage| {
+            image.entry.as_ref().map(|entry| self.footprint_of_entry(kind, entry))
+        };
+        self.with_image(kind, name, footprint).flatten()
     }
 
-    /// Calls a function, which must not block, for each image file.
-    pub(super) fn map<T>(
+    /// Calls a function for each image whose file exists, and returns the results.
+    ///
+    /// The function must not block, because it runs while the index is locked.
+    pub(super) fn map_images<T>(
         &self,
         function: impl Fn(ImageKind, &ImageEntry, Footprint) -> T,
     ) -> Vec<T> {
-        let state = self.state.lock();
-        let files =
-            state.images.iter().filter_map(|(key, image)| Some((key.0, image.entry.as_ref()?)));
-        files.map(|(kind, entry)| function(kind, entry, self.footprint_of(kind, entry))).collect()
+        let mut results = Vec::new();
+        for (key, image) in &self.state.lock().images {
+            if let Some(entry) = &image.entry {
+                results.push(function(key.kind, entry, self.footprint_of_entry(key.kind, entry)));
+            }
+        }
+        results
     }
 
-    /// Adds the idle images of a record, before the directories are first read.
-    pub(super) fn expect(&self, record: &DiskRecord, is_expected: impl Fn(&str) -> bool) {
-        for (key, recorded) in record.all_images().filter(|(key, _)| is_expected(key)) {
-            if let (Some((kind, name)), ImageState::Idle(size, time)) =
-                (ImageKind::parse_record_key(key), *recorded)
+    /// Adds the idle images of a disk record to the index, so that an image counts as missing if
+    /// its files are gone. Call this before the first [`update`](Self::update).
+    ///
+    /// `is_expected` receives the record key of each image, and selects the images to add.
+    pub(super) fn add_recorded_images(
+        &self,
+        record: &DiskRecord,
+        is_expected: impl Fn(&str) -> bool,
+    ) {
+        for (record_key, recorded) in record.all_images() {
+            if is_expected(record_key)
+                && let Some((kind, name)) = ImageKind::parse_record_key(record_key)
+                && let ImageState::Idle(size, modified) = *recorded
             {
-                let image =
-                    IndexedImage { last_complete: Some((size, time)), ..IndexedImage::default() };
-                self.state.lock().images.insert((kind, name.to_owned()), image);
+                let last_complete = Some(SizeAndTime { size, modified });
+                let image = IndexedImage { last_complete, ..IndexedImage::default() };
+                self.state.lock().images.insert(ImageKey::new(kind, name), image);
             }
         }
     }
 
-    /// Writes the images into a record. Returns the number of changes so far.
-    pub(super) fn describe(&self, record: &mut DiskRecord) -> u64 {
+    /// Copies the state of all images into a disk record. Returns the total number of changes so
+    /// far that require a new generation.
+    pub(super) fn copy_into_record(&self, record: &mut DiskRecord) -> u64 {
         let state = self.state.lock();
         let mut present = ImageStates::new();
         record.missing.clear();
-        for ((kind, name), image) in &state.images {
+        for (key, image) in &state.images {
             let states = if image.is_missing() { &mut record.missing } else { &mut present };
-            states.insert(kind.key(name), image.state());
+            states.insert(key.to_record_key(), image.state());
         }
-        // A power cut can still undo these images.
-        present.extend(
-            state.announced.keys().map(|(kind, name)| (kind.key(name), ImageState::Incomplete)),
-        );
+        // An image that is being created counts as incomplete, because a power cut can still undo
+        // it.
+        for key in state.announced.keys() {
+            present.insert(key.to_record_key(), ImageState::Incomplete);
+        }
         record.has_images = !present.is_empty() || !record.missing.is_empty();
         record.has_plain_ids = state.has_plain_ids();
         record.images = Some(present);
-        state.changes
+        state.change_count
     }
 
     /// Reads the files of one image, and updates the image in the index.
     pub(crate) fn refresh(&self, kind: ImageKind, name: &str) {
-        let _reading = self.reading.lock();
+        let _refreshing = self.refresh_lock.lock();
         let entry = match self.images(kind).entry(name) {
-            // The last known size and time are better than none.
-            Err(_) if self.has(kind, name) => return,
-            Err(_) => self.images(kind).entry_or_damaged(name),
+            // After a read error, the index keeps the last known size and time.
+            Err(_) if self.contains(kind, name) => return,
+            Err(_) => self.images(kind).entry_or_placeholder(name),
             Ok(entry) => entry,
         };
         let mut state = self.state.lock();
-        let key = (kind, name.to_owned());
+        let key = ImageKey::new(kind, name);
         let is_being_created = state.announced.contains_key(&key);
         let image = state.images.entry(key.clone()).or_default();
-        let has_changed = image.apply(name, entry);
-        if is_being_created
-            || matches!(image.used, AttachState::Attaching | AttachState::Attached(_))
-        {
+        let has_changed = image.set_entry(name, entry);
+        let is_attached = matches!(image.attach_state, AttachState::Attached(_));
+        if is_being_created || is_attached || image.attach_state == AttachState::Attaching {
             image.mark_own_write();
         }
-        let is_attached = matches!(image.used, AttachState::Attached(_));
         if image.entry.is_none() && !image.is_missing() {
             state.images.remove(&key);
         }
-        state.version += u64::from(has_changed);
-        state.has_writes |= has_changed && is_attached;
+        if has_changed {
+            state.version += 1;
+            state.has_writes |= is_attached;
+        }
     }
 
-    pub(super) fn forget(&self, kind: ImageKind, name: &str) {
-        let _reading = self.reading.lock();
-        self.state.lock().images.remove(&(kind, name.to_owned()));
+    /// Removes an image from the index, so that it does not count as missing.
+    pub(super) fn remove(&self, kind: ImageKind, name: &str) {
+        let _refreshing = self.refresh_lock.lock();
+        self.state.lock().images.remove(&ImageKey::new(kind, name));
         self.count_change();
     }
 
@@ -273,7 +321,7 @@ impl ImageIndex {
     /// generation.
     pub(super) fn count_change(&self) {
         let mut state = self.state.lock();
-        state.changes += 1;
+        state.change_count += 1;
         state.version += 1;
     }
 
@@ -282,65 +330,58 @@ impl ImageIndex {
     ///
     /// For an idle pool, the function reads only the modification times of two directories.
     pub(super) fn update(&self) -> Result<bool, Status> {
-        let mut due = BTreeSet::new();
+        let mut to_refresh = BTreeSet::new();
         for kind in ImageKind::ALL {
-            due.extend(self.changed_files(kind)?);
+            to_refresh.extend(self.changed_files(kind)?);
         }
-        let mut attached = Vec::new();
+        let mut attached_volumes = Vec::new();
         for (key, image) in &self.state.lock().images {
-            if let AttachState::Attached(attachment) = image.used {
-                attached.push((key.1.clone(), attachment));
-            } else if image.entry.is_some() && !(image.is_settled && image.is_complete()) {
-                due.insert(key.clone());
+            if let AttachState::Attached(attachment) = image.attach_state {
+                attached_volumes.push((key.name.clone(), attachment));
+            } else if image.entry.is_some() && !(image.is_stable && image.is_complete()) {
+                to_refresh.insert(key.clone());
             }
         }
-        for (kind, name) in due {
-            self.refresh(kind, &name);
+        for key in to_refresh {
+            self.refresh(key.kind, &key.name);
         }
-        for (name, attachment) in attached {
-            // The last write comes before the end of the attachment.
-            let has_ended = !attachment.is_current();
-            self.refresh(ImageKind::Volume, &name);
-            let mut state = self.state.lock();
-            let key = (ImageKind::Volume, name);
-            if has_ended
-                && state
-                    .images
-                    .get(&key)
-                    .is_some_and(|image| image.used == AttachState::Attached(attachment))
-            {
-                state.set_used(key, AttachState::Idle);
-            }
+        for (name, attachment) in attached_volumes {
+            self.refresh_attached_volume(&name, attachment);
         }
         Ok(std::mem::take(&mut self.state.lock().has_writes))
     }
 
-    pub(super) fn used(&self, volume: &str) -> AttachState {
-        self.read(ImageKind::Volume, volume, |image| image.used).unwrap_or_default()
+    /// Returns whether a volume is attached. A volume that is not in the index counts as idle.
+    pub(super) fn attach_state(&self, volume: &str) -> AttachState {
+        self.with_image(ImageKind::Volume, volume, |image| image.attach_state).unwrap_or_default()
     }
 
-    pub(super) fn set_used(&self, volume: &str, used: AttachState) {
-        if self.used(volume) != used {
-            self.state.lock().set_used((ImageKind::Volume, volume.to_owned()), used);
+    pub(super) fn set_attach_state(&self, volume: &str, attach_state: AttachState) {
+        if self.attach_state(volume) != attach_state {
+            self.state.lock().set_attach_state(ImageKey::volume(volume), attach_state);
         }
     }
 
-    pub(super) fn previous(&self, volume: &str) -> Option<Attachment> {
-        self.read(ImageKind::Volume, volume, |image| image.previous)?
+    /// Returns the loop device that a volume had when its image file was moved or replaced. The
+    /// device may have been detached since.
+    pub(super) fn replaced_file_attachment(&self, volume: &str) -> Option<Attachment> {
+        self.with_image(ImageKind::Volume, volume, |image| image.replaced_file_attachment).flatten()
     }
 
-    pub(super) fn set_previous(&self, volume: &str, previous: Option<Attachment>) {
-        let key = (ImageKind::Volume, volume.to_owned());
-        self.state.lock().images.entry(key).and_modify(|image| image.previous = previous);
+    pub(super) fn set_replaced_file_attachment(
+        &self,
+        volume: &str,
+        attachment: Option<Attachment>,
+    ) {
+        if let Some(image) = self.state.lock().images.get_mut(&ImageKey::volume(volume)) {
+            image.replaced_file_attachment = attachment;
+        }
     }
 
     /// Returns whether at least one volume of the pool is attached to a loop device.
     pub(super) fn has_attached(&self) -> bool {
-        self.state
-            .lock()
-            .images
-            .values()
-            .any(|image| matches!(image.used, AttachState::Attached(_)))
+        let state = self.state.lock();
+        state.images.values().any(|image| matches!(image.attach_state, AttachState::Attached(_)))
     }
 
     /// Lists an image as "being created", so that the next commit adds the image to the disk record
@@ -352,54 +393,76 @@ impl ImageIndex {
         has_plain_id: bool,
     ) -> Announcement<'_> {
         let mut state = self.state.lock();
-        let key = (kind, name.to_owned());
+        let key = ImageKey::new(kind, name);
         state.announced.insert(key.clone(), has_plain_id);
         state.version += 1;
         Announcement { index: self, key }
     }
 
-    fn read<T>(
+    /// Calls a function with an image while the index is locked. Returns `None` if the image is not
+    /// in the index.
+    fn with_image<T>(
         &self,
         kind: ImageKind,
         name: &str,
-        read: impl FnOnce(&IndexedImage) -> T,
+        function: impl FnOnce(&IndexedImage) -> T,
     ) -> Option<T> {
-        self.state.lock().images.get(&(kind, name.to_owned())).map(read)
+        self.state.lock().images.get(&ImageKey::new(kind, name)).map(function)
+    }
+
+    /// Refreshes an attached volume, and marks it as idle if the kernel has detached its device.
+    fn refresh_attached_volume(&self, name: &str, attachment: Attachment) {
+        // The device is checked before the file, so that the refresh includes the last write of a
+        // volume that becomes idle.
+        let is_detached = !attachment.is_current();
+        self.refresh(ImageKind::Volume, name);
+        let mut state = self.state.lock();
+        let key = ImageKey::volume(name);
+        if is_detached
+            && let Some(image) = state.images.get(&key)
+            && image.attach_state == AttachState::Attached(attachment)
+        {
+            state.set_attach_state(key, AttachState::Idle);
+        }
     }
 
     /// Returns the images whose file was added, removed or replaced since the index last read it.
     fn changed_files(&self, kind: ImageKind) -> Result<Vec<ImageKey>, Status> {
         let modified = self.images(kind).modified()?;
-        if self.state.lock().listed[kind as usize] == Some(modified) {
+        if self.state.lock().listed_mtimes[kind as usize] == Some(modified) {
             return Ok(Vec::new());
         }
-        let is_final = !modified.elapsed().is_ok_and(|age| age < TIME_STEP);
-        let mut found = self.images(kind).names()?;
+        // After a recent change, another change could leave the modification time as it is.
+        let is_recent = modified.elapsed().is_ok_and(|age| age < MTIME_RESOLUTION);
+        let mut inodes = self.images(kind).inodes_by_name()?;
         let mut state = self.state.lock();
-        state.listed[kind as usize] = is_final.then_some(modified);
+        state.listed_mtimes[kind as usize] = if is_recent { None } else { Some(modified) };
         let mut changed = Vec::new();
-        for (key, image) in state.images.iter().filter(|(key, _)| key.0 == kind) {
-            if found.remove(&key.1) != image.entry.as_ref().map(|entry| entry.inode) {
+        for (key, image) in state.images.iter().filter(|(key, _)| key.kind == kind) {
+            if inodes.remove(&key.name) != image.inode() {
                 changed.push(key.clone());
             }
         }
-        changed.extend(found.into_keys().map(|name| (kind, name)));
+        // The remaining files are not in the index yet.
+        changed.extend(inodes.into_keys().map(|name| ImageKey { kind, name }));
         Ok(changed)
     }
 
-    fn footprint_of(&self, kind: ImageKind, entry: &ImageEntry) -> Footprint {
+    /// Returns the properties of an image that determine how much more disk space it may need.
+    fn footprint_of_entry(&self, kind: ImageKind, entry: &ImageEntry) -> Footprint {
         let metadata = entry.metadata.as_ref();
-        // Two families with the same hash count as one, which only raises the needs.
-        let mut family = DefaultHasher::new();
-        metadata.map_or(&*entry.name, |metadata| metadata.family(&entry.name)).hash(&mut family);
+        let family_name = metadata.map_or(&*entry.name, |metadata| metadata.family(&entry.name));
+        // Two families with the same hash count as one family, which only increases their needs.
+        let mut family_hasher = DefaultHasher::new();
+        family_name.hash(&mut family_hasher);
         let copy_on_write = match self.copy_on_write {
             CopyOnWrite::WhileShared if metadata.is_some_and(ImageMetadata::has_unknown_family) => {
                 CopyOnWrite::Always
             }
-            of_pool => of_pool,
+            pool_default => pool_default,
         };
         Footprint {
-            family: family.finish(),
+            family: family_hasher.finish(),
             copy_on_write,
             is_thick: kind == ImageKind::Volume && metadata.is_some_and(|metadata| !metadata.thin),
             size: entry.size,
@@ -410,58 +473,67 @@ impl ImageIndex {
 
 impl LedgerAccount for ImageIndex {
     fn footprints(&self) -> Vec<Footprint> {
-        self.map(|_, _, footprint| footprint)
+        self.map_images(|_, _, footprint| footprint)
     }
 }
 
 impl IndexState {
-    fn set_used(&mut self, key: ImageKey, used: AttachState) {
+    /// Sets the attach state of a volume. A change from or to `Idle` requires a new generation.
+    fn set_attach_state(&mut self, key: ImageKey, attach_state: AttachState) {
         let image = self.images.entry(key).or_default();
-        self.changes += u64::from(image.used == AttachState::Idle || used == AttachState::Idle);
+        if image.attach_state == AttachState::Idle || attach_state == AttachState::Idle {
+            self.change_count += 1;
+        }
         self.version += 1;
-        image.used = used;
+        image.attach_state = attach_state;
     }
 
     /// Returns whether any image may have a CSI ID without a disk ID. An image without readable
     /// metadata may have such an ID.
     fn has_plain_ids(&self) -> bool {
-        let is_plain =
+        let may_have_plain_id =
             |image: &IndexedImage| image.metadata().is_none_or(|metadata| metadata.disk.is_none());
-        self.announced.values().any(|is_plain| *is_plain) || self.images.values().any(is_plain)
+        self.announced.values().any(|has_plain_id| *has_plain_id)
+            || self.images.values().any(may_have_plain_id)
     }
 }
 
 impl IndexedImage {
-    /// Returns whether the files have changed.
-    fn apply(&mut self, name: &str, entry: Option<ImageEntry>) -> bool {
-        let inode = |entry: &Option<ImageEntry>| entry.as_ref().map(|entry| entry.inode);
-        if let AttachState::Attached(attachment) = self.used
-            && inode(&entry) != inode(&self.entry)
-        {
+    /// Stores the result of reading the image's files. Returns whether the files have changed.
+    ///
+    /// If the file of an attached volume was moved or replaced, the volume becomes `Unconfirmed`.
+    fn set_entry(&mut self, name: &str, entry: Option<ImageEntry>) -> bool {
+        let is_other_file = entry.as_ref().map(|entry| entry.inode) != self.inode();
+        if is_other_file && let AttachState::Attached(attachment) = self.attach_state {
             tracing::warn!(
                 volume = name,
                 "image moved or replaced while in use; its pod still writes to the old file"
             );
-            self.used = AttachState::Unconfirmed;
-            self.previous = Some(attachment);
+            self.attach_state = AttachState::Unconfirmed;
+            self.replaced_file_attachment = Some(attachment);
         }
-        self.is_new_file |= self.last_complete.is_some() && inode(&entry) != inode(&self.entry);
-        self.is_settled = self.entry == entry;
+        if is_other_file && self.last_complete.is_some() {
+            self.is_new_file = true;
+        }
+        self.is_stable = self.entry == entry;
         self.entry = entry;
-        if self.is_complete() {
-            self.last_complete = self.entry.as_ref().map(|entry| (entry.size, entry.modified.0));
+        if self.is_complete()
+            && let Some(entry) = &self.entry
+        {
+            self.last_complete =
+                Some(SizeAndTime { size: entry.size, modified: entry.modified.seconds });
         }
-        !self.is_settled
+        !self.is_stable
     }
 
     /// Records that the last known write to the image came from the driver or a pod.
     fn mark_own_write(&mut self) {
-        self.own_write = self.entry.as_ref().map(|entry| entry.modified);
+        self.own_write_time = self.entry.as_ref().map(|entry| entry.modified);
         self.is_new_file = false;
     }
 
     fn last_writer(&self) -> LastWriter {
-        if self.own_write == self.entry.as_ref().map(|entry| entry.modified) {
+        if self.own_write_time == self.entry.as_ref().map(|entry| entry.modified) {
             LastWriter::DriverOrPod
         } else if self.is_new_file {
             LastWriter::OtherInNewFile
@@ -470,15 +542,20 @@ impl IndexedImage {
         }
     }
 
+    fn inode(&self) -> Option<u64> {
+        self.entry.as_ref().map(|entry| entry.inode)
+    }
+
     fn metadata(&self) -> Option<&ImageMetadata> {
         self.entry.as_ref()?.metadata.as_ref()
     }
 
     /// Returns whether both files of the image are readable, and the image file has its full size.
     fn is_complete(&self) -> bool {
-        let size = self.entry.as_ref().map(|entry| entry.size);
-        let last_size = self.last_complete.map(|(size, _)| size);
-        self.metadata().is_some_and(|metadata| metadata.min_size.or(last_size) <= size)
+        let Some(entry) = &self.entry else { return false };
+        let Some(metadata) = &entry.metadata else { return false };
+        let last_size = self.last_complete.map(|last_complete| last_complete.size);
+        metadata.min_size.or(last_size).is_none_or(|min_size| min_size <= entry.size)
     }
 
     /// Returns whether the image was once complete or attached, but is now removed or damaged.
@@ -489,10 +566,10 @@ impl IndexedImage {
     /// Returns the state of the image for the disk record. For a missing image, this is its last
     /// known state.
     fn state(&self) -> ImageState {
-        match (self.used, self.last_complete) {
+        match (self.attach_state, self.last_complete) {
             (AttachState::Attaching | AttachState::Attached(_), _) => ImageState::Attached,
             (AttachState::Unconfirmed, _) => ImageState::Unconfirmed,
-            (AttachState::Idle, Some((size, time))) => ImageState::Idle(size, time),
+            (AttachState::Idle, Some(last)) => ImageState::Idle(last.size, last.modified),
             (AttachState::Idle, None) => ImageState::Incomplete,
         }
     }

@@ -13,13 +13,12 @@ use csi_node::At;
 use tonic::Status;
 
 use super::OpenPool;
-use crate::images::extend;
-use crate::space::FreeSpace;
+use crate::images::extend_file;
 
-const FILE: &str = "spare-space";
-const MIN_SIZE: u64 = 16 << 20;
-/// The largest journal of an ext4 volume.
-const MAX_SIZE: u64 = 128 << 20;
+const SPARE_FILE: &str = "spare-space";
+const MIN_SPARE_SIZE: u64 = 16 << 20;
+/// The maximum size of the file `spare-space`, which equals the largest journal of an ext4 volume.
+const MAX_SPARE_SIZE: u64 = 128 << 20;
 /// How long the driver waits after it has failed to create the file `spare-space`. The wait is
 /// long, because some filesystems can never allocate space in advance.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
@@ -28,16 +27,16 @@ impl OpenPool {
     /// Creates the file `spare-space` if the pool has a thin volume with a filesystem, and enough
     /// free space. Removes the file when the pool has no such volume.
     pub(super) fn update_spare_file(&self) {
-        let Some(mut failed_at) = self.spare_failure.try_lock() else { return };
+        let Some(mut failed_at) = self.spare_file_failed_at.try_lock() else { return };
         if !self.index.has_thin_filesystem() {
             if self.spare_bytes().is_some() {
-                _ = fs::remove_file(self.dir.join(FILE));
-                self.space.settle();
+                _ = fs::remove_file(self.dir.join(SPARE_FILE));
+                self.space.sync_free_space();
             }
             return;
         }
-        let has_failed = failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL);
-        if has_failed || self.spare_bytes() >= Some(MIN_SIZE) {
+        let has_just_failed = failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL);
+        if has_just_failed || self.spare_bytes().is_some_and(|bytes| bytes >= MIN_SPARE_SIZE) {
             return;
         }
         if let Err(error) = self.create_spare_file() {
@@ -50,41 +49,40 @@ impl OpenPool {
     /// that a thin volume cannot be mounted. Returns `None` unless the disk is almost full.
     pub(crate) fn advice_for_full_disk(&self) -> Option<String> {
         let bytes = self.spare_bytes().filter(|bytes| *bytes > 0)?;
-        let is_almost_full = self.space.free_space().ok()?.free < bytes;
-        is_almost_full.then(|| {
-            format!(
-                "pool {} is full: run `rm {}` on the node to free {} MiB, and then delete files in the volume",
-                self.pool,
-                self.dir.join(FILE),
-                bytes >> 20
-            )
-        })
+        let free_space = self.space.free_space().ok()?;
+        if free_space.free >= bytes {
+            return None;
+        }
+        Some(format!(
+            "pool {} is full: run `rm {}` on the node to free {} MiB, and then delete files in the volume",
+            self.name,
+            self.dir.join(SPARE_FILE),
+            bytes >> 20
+        ))
     }
 
     /// Returns the number of bytes that the file `spare-space` uses on the disk, or `None` if that
     /// file does not exist.
     fn spare_bytes(&self) -> Option<u64> {
-        fs::metadata(self.dir.join(FILE)).ok().map(|file| file.blocks() * 512)
+        fs::metadata(self.dir.join(SPARE_FILE)).ok().map(|stat| stat.blocks() * 512)
     }
 
     /// Creates and allocates the file `spare-space`. Does nothing if little space is free.
     fn create_spare_file(&self) -> Result<(), Status> {
         let free_space = self.space.free_space()?;
-        let size = spare_size(free_space);
+        let size = (free_space.size >> 10).clamp(MIN_SPARE_SIZE, MAX_SPARE_SIZE);
         // The space that an operator has just freed by deleting the file must stay free.
         if free_space.capacity() < 4 * size {
             return Ok(());
         }
         let _reservation = self.space.reserve(size)?;
-        let path = self.dir.join(FILE);
-        File::create(&path).and_then(|file| extend(&file, size, false)).at(path.display_path())?;
-        if self.spare_bytes() < Some(size) {
+        let path = self.dir.join(SPARE_FILE);
+        File::create(&path)
+            .and_then(|file| extend_file(&file, size, false))
+            .at(path.display_path())?;
+        if self.spare_bytes().is_none_or(|bytes| bytes < size) {
             return Err(Status::internal(format!("{path} takes no space on the disk")));
         }
         Ok(())
     }
-}
-
-fn spare_size(disk: FreeSpace) -> u64 {
-    (disk.size >> 10).clamp(MIN_SIZE, MAX_SIZE)
 }

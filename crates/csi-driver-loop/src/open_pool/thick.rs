@@ -16,78 +16,104 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::host_mounts::PinnedPath;
-use crate::images::{allocate, holes};
+use crate::images::{allocate, hole_bytes};
 use crate::loop_device::{LoopDevice, discard};
 use crate::space::PoolSpace;
 
-/// The images that keep their space, with what is known about their holes.
+/// The attached thick volumes of a pool, by name. The driver regularly allocates their holes again.
 #[derive(Default)]
-pub(super) struct ThickVolumes(Mutex<HashMap<String, (PinnedPath, RefillState)>>);
+pub(super) struct ThickVolumes(Mutex<HashMap<String, ThickVolume>>);
+
+#[derive(Clone)]
+struct ThickVolume {
+    image: PinnedPath,
+    refill_state: RefillState,
+}
 
 /// The result of the last attempt to allocate the holes of an image.
 #[derive(Clone, Copy, Default)]
 struct RefillState {
-    /// The blocks of the image after it was last filled. On a disk that compresses, holes remain.
-    filled: u64,
-    is_reported: bool,
+    /// The image's block count at which allocating has had no effect, or 0.
+    ///
+    /// On a filesystem with compression, an image seems to have holes even after allocation. The
+    /// driver does not try again until the block count changes.
+    unchanged_blocks: u64,
+    /// Whether the last attempt has failed and was logged, so that further failures are not logged.
+    is_failure_logged: bool,
 }
 
 impl ThickVolumes {
-    /// Fills the holes that have come since the last time.
-    pub(super) fn refill(&self, space: &PoolSpace, is_attached: impl Fn(&str) -> bool) {
-        let mut images = self.0.lock().clone();
-        images.retain(|name, _| is_attached(name));
-        for (name, (image, before)) in images {
-            let after = before.refill(&image, space);
-            self.0.lock().entry(name).and_modify(|(_, holes)| *holes = after);
+    /// Allocates disk space for the holes that have appeared in attached thick volumes.
+    pub(super) fn refill_holes(&self, space: &PoolSpace, is_attached: impl Fn(&str) -> bool) {
+        let mut volumes = self.0.lock().clone();
+        volumes.retain(|name, _| is_attached(name));
+        for (name, volume) in volumes {
+            let refill_state = volume.refill_holes(space);
+            if let Some(volume) = self.0.lock().get_mut(&name) {
+                volume.refill_state = refill_state;
+            }
         }
     }
 
-    pub(super) fn keep(&self, name: &str, image: &PinnedPath, device: LoopDevice) {
+    /// Turns discards off for the loop device of a thick volume, and starts watching the volume for
+    /// holes.
+    pub(super) fn add(&self, name: &str, image: &PinnedPath, device: LoopDevice) {
         if let Err(error) = discard::turn_off(device) {
             let error = error.message();
             tracing::warn!(%image, error, "cannot turn discards off; fstrim can briefly free space");
         }
-        self.0.lock().insert(name.to_owned(), (image.clone(), RefillState::default()));
+        let volume = ThickVolume { image: image.clone(), refill_state: RefillState::default() };
+        self.0.lock().insert(name.to_owned(), volume);
     }
 
-    pub(super) fn forget(&self, name: &str) {
+    pub(super) fn remove(&self, name: &str) {
         self.0.lock().remove(name);
     }
 }
 
-impl RefillState {
-    fn refill(self, image: &PinnedPath, space: &PoolSpace) -> Self {
-        if !fs::metadata(image).is_ok_and(|file| holes(&file) > 0 && file.blocks() != self.filled) {
-            return self;
+impl ThickVolume {
+    /// Allocates the holes of the volume if it has new holes, and returns the result of the
+    /// attempt.
+    fn refill_holes(&self, space: &PoolSpace) -> RefillState {
+        let Self { image, refill_state } = self;
+        let has_new_holes = fs::metadata(image).is_ok_and(|stat| {
+            hole_bytes(&stat) > 0 && stat.blocks() != refill_state.unchanged_blocks
+        });
+        if !has_new_holes {
+            return *refill_state;
         }
-        match fill(image, space) {
-            Ok(filled) => Self { filled, is_reported: false },
+        match allocate_holes(image, space) {
+            Ok(unchanged_blocks) => RefillState { unchanged_blocks, is_failure_logged: false },
             Err(error) => {
-                if !self.is_reported {
+                if !refill_state.is_failure_logged {
                     let error = error.message();
                     tracing::warn!(%image, error, "preallocation failed");
                 }
-                Self { filled: 0, is_reported: true }
+                RefillState { unchanged_blocks: 0, is_failure_logged: true }
             }
         }
     }
 }
 
-/// Returns the blocks that the image has afterwards, or 0 if this has to wait.
-fn fill(image: &PinnedPath, space: &PoolSpace) -> Result<u64, Status> {
+/// Allocates disk space for all holes of an image.
+///
+/// Returns the image's block count if allocating has had no effect. Returns 0 if the image should
+/// be checked again at the next poll.
+fn allocate_holes(image: &PinnedPath, space: &PoolSpace) -> Result<u64, Status> {
     let file = File::options().write(true).open(image).at(image.display_path())?;
     // A running copy holds this lock, and would mistake the allocation for a write.
     if file.try_lock().is_err() {
         return Ok(0);
     }
-    let (before, available) = (file.metadata().at(image.display_path())?, space.spare()?);
-    if holes(&before) > available {
-        let reason = format!("{} bytes are needed, but only {available} are free", holes(&before));
+    let before = file.metadata().at(image.display_path())?;
+    let available = space.available_for_holes()?;
+    let needed = hole_bytes(&before);
+    if needed > available {
+        let reason = format!("{needed} bytes are needed, but only {available} are free");
         return Err(Status::resource_exhausted(reason));
     }
     allocate(&file, before.len()).at(image.display_path())?;
-    let after = file.metadata().at(image.display_path())?.blocks();
-    // If this has helped, what is left may be a new hole.
-    Ok(if after == before.blocks() { after } else { 0 })
+    let blocks_after = file.metadata().at(image.display_path())?.blocks();
+    // If allocating has added blocks, any remaining hole may be new, and needs another attempt.
+    Ok(if blocks_after == before.blocks() { blocks_after } else { 0 })
 }

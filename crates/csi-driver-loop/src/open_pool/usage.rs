@@ -1,16 +1,16 @@
 //! Sums up how much disk space the images of a pool use and may still use, for the metrics.
 
 use super::OpenPool;
-use crate::images::{ImageEntry, ImageKind};
+use crate::images::ImageKind;
 use crate::space::LedgerAccount;
-use crate::space::needs::{Footprint, needed, needs};
+use crate::space::needs::{Footprint, need_per_image, total_need};
 
 /// The disk usage of a pool and of each of its volumes, for the metrics. All sizes are in bytes.
 pub(crate) struct PoolUsage {
-    /// Of the index.
-    pub(crate) version: u64,
+    /// The version of the pool's image index from which these numbers were calculated.
+    pub(crate) index_version: u64,
     pub(crate) volumes: Vec<VolumeUsage>,
-    pub(crate) snapshots: usize,
+    pub(crate) snapshot_count: usize,
     /// The disk space that the pool's images use, as `du` shows it. A shared block counts once for
     /// each image that shares it.
     pub(crate) allocated: u64,
@@ -21,7 +21,8 @@ pub(crate) struct PoolUsage {
 /// The size and disk usage of one volume in bytes, for the metrics.
 pub(crate) struct VolumeUsage {
     pub(crate) name: String,
-    pub(crate) claim: Option<String>,
+    /// The PVC that the volume was created for, as `namespace/name`.
+    pub(crate) pvc: Option<String>,
     pub(crate) size: u64,
     pub(crate) allocated: u64,
 }
@@ -29,30 +30,33 @@ pub(crate) struct VolumeUsage {
 impl OpenPool {
     /// Calculates the disk usage of the pool from its index, without any I/O.
     pub(crate) fn usage(&self) -> PoolUsage {
-        let version = self.index.version();
-        let volume = |kind, entry: &ImageEntry, _| {
-            let claim = entry.metadata.as_ref().and_then(|metadata| metadata.claim.clone());
-            let ImageEntry { name, size, allocated, .. } = entry;
-            let volume =
-                VolumeUsage { name: name.clone(), claim, size: *size, allocated: *allocated };
-            (kind == ImageKind::Volume).then_some(volume)
-        };
-        let volumes = Vec::from_iter(self.index.map(volume).into_iter().flatten());
-        // What all volumes would need if they were thick
-        let as_thick = |kind, _: &ImageEntry, image| Footprint {
+        let index_version = self.index.version();
+        let volumes = self.index.map_images(|kind, entry, _| {
+            (kind == ImageKind::Volume).then(|| VolumeUsage {
+                name: entry.name.clone(),
+                pvc: entry.metadata.as_ref().and_then(|metadata| metadata.created_for.clone()),
+                size: entry.size,
+                allocated: entry.allocated,
+            })
+        });
+        // Thin volumes count as thick here, because the promise includes their unwritten blocks.
+        let footprints = self.index.map_images(|kind, _, footprint| Footprint {
             is_thick: kind == ImageKind::Volume,
-            ..image
-        };
-        let images = self.index.map(as_thick);
-        let allocated = self.index.map(|_, entry, _| entry.allocated + entry.metadata_bytes);
-        let allocated = allocated.into_iter().sum::<u64>();
-        let needs = needs(&images).zip(&images).map(|(need, image)| need.min(image.size));
+            ..footprint
+        });
+        let allocations =
+            self.index.map_images(|_, entry, _| entry.allocated + entry.metadata_bytes);
+        let allocated = allocations.into_iter().sum::<u64>();
+        let mut promised = allocated;
+        for (need, footprint) in need_per_image(&footprints).zip(&footprints) {
+            promised = promised.saturating_add(need.min(footprint.size));
+        }
         PoolUsage {
-            version,
-            snapshots: images.iter().filter(|image| !image.is_thick).count(),
+            index_version,
+            volumes: volumes.into_iter().flatten().collect(),
+            snapshot_count: footprints.iter().filter(|footprint| !footprint.is_thick).count(),
             allocated,
-            promised: needs.fold(allocated, u64::saturating_add),
-            volumes,
+            promised,
         }
     }
 
@@ -60,8 +64,13 @@ impl OpenPool {
     /// overwrite the whole volume even on a full disk.
     pub(crate) fn is_fully_allocated(&self, volume: &str) -> bool {
         let Some(own) = self.index.footprint(ImageKind::Volume, volume) else { return false };
-        let mut images = self.index.footprints();
-        images.iter_mut().for_each(|image| image.is_thick &= *image == own);
-        own.is_thick && needed(&images) == 0
+        let mut footprints = self.index.footprints();
+        // The other images count as thin, so that the total is only the need of this volume.
+        for footprint in &mut footprints {
+            if *footprint != own {
+                footprint.is_thick = false;
+            }
+        }
+        own.is_thick && total_need(&footprints) == 0
     }
 }

@@ -20,7 +20,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 pub(crate) struct PoolCoordinator {
     state: Mutex<CoordinatorState>,
     changed: Condvar,
-    start: Instant,
+    started_at: Instant,
 }
 
 struct CoordinatorState {
@@ -32,70 +32,84 @@ struct CoordinatorState {
 /// The progress of one pool's thread, and the disk that the thread has found.
 #[derive(Default)]
 struct PollProgress {
-    /// The round in which its last complete poll has begun.
-    round: u64,
+    /// The number of poll requests that had been made when the pool's last finished poll began.
+    finished_round: u64,
     /// The time since which a requested poll of this pool is pending, or `None` if none is pending.
     requested_at: Option<Instant>,
     /// Whether the pool's thread has inspected its directory at least once since the driver
     /// started.
     has_reported: bool,
-    /// The ID of the disk in its directory.
-    disk: Option<String>,
+    /// The ID of the disk in the pool's directory, unless the pool has refused that disk.
+    disk_id: Option<String>,
     /// Whether the pool is open, or has reserved its disk ID in order to open.
     is_open: bool,
 }
 
 impl PoolCoordinator {
-    pub(crate) fn new<'a>(pools: impl Iterator<Item = &'a str>) -> Self {
-        let pools = pools.map(|name| (name.to_owned(), PollProgress::default())).collect();
+    pub(crate) fn new<'a>(pool_names: impl Iterator<Item = &'a str>) -> Self {
+        let pools = pool_names.map(|name| (name.to_owned(), PollProgress::default())).collect();
         let state = Mutex::new(CoordinatorState { round: 0, pools });
-        Self { state, changed: Condvar::new(), start: Instant::now() }
+        Self { state, changed: Condvar::new(), started_at: Instant::now() }
     }
 
-    /// Makes all pools poll their disks now.
-    pub(crate) fn wake(&self) {
+    /// Wakes the threads of all pools, so that they poll their disks now.
+    pub(crate) fn request_poll(&self) {
         let mut state = self.state.lock();
         state.round += 1;
-        for peer in state.pools.values_mut() {
-            peer.requested_at.get_or_insert_with(Instant::now);
+        for progress in state.pools.values_mut() {
+            progress.requested_at.get_or_insert_with(Instant::now);
         }
         self.changed.notify_all();
     }
 
-    /// Waits until all pools have polled since the last [`wake`](Self::wake). A pool that hangs delays
-    /// only the calls of the first seconds.
-    pub(crate) fn wait(&self) {
+    /// Waits until all pools have polled their disks since the last
+    /// [`request_poll`](Self::request_poll).
+    ///
+    /// A pool that hangs delays calls only during the first [`MAX_WAIT`] after the request.
+    pub(crate) fn wait_for_requested_polls(&self) {
         let mut state = self.state.lock();
-        let (round, limit) = (state.round, Instant::now() + MAX_WAIT);
+        let round = state.round;
+        let call_deadline = Instant::now() + MAX_WAIT;
         loop {
-            let late = state.pools.values().filter(|peer| peer.round < round);
-            let deadline =
-                late.filter_map(|peer| peer.requested_at).max().map(|time| time + MAX_WAIT);
-            match deadline {
-                Some(end) if !self.changed.wait_until(&mut state, end.min(limit)).timed_out() => {}
-                _ => return,
+            let pending = state.pools.values().filter(|progress| progress.finished_round < round);
+            let latest_request = pending.filter_map(|progress| progress.requested_at).max();
+            let Some(latest_request) = latest_request else { return };
+            let deadline = call_deadline.min(latest_request + MAX_WAIT);
+            if self.changed.wait_until(&mut state, deadline).timed_out() {
+                return;
             }
         }
     }
 
-    pub(super) fn round(&self) -> u64 {
+    /// Returns how many times all pools have been asked to poll their disks immediately.
+    pub(super) fn current_round(&self) -> u64 {
         self.state.lock().round
     }
 
-    /// Ends a poll that has begun in `round`, and sleeps until the next poll is due.
-    pub(super) fn sleep(&self, pool: &str, round: u64, interval: Duration) {
-        let (mut state, deadline) = (self.state.lock(), Instant::now() + interval);
+    /// Records that a pool has finished a poll, and sleeps for `interval` or until the next poll is
+    /// requested. `round` is the value of [`current_round`](Self::current_round) before the poll.
+    pub(super) fn finish_poll_and_sleep(&self, pool: &str, round: u64, interval: Duration) {
+        let mut state = self.state.lock();
+        let deadline = Instant::now() + interval;
         let requested_at = (state.round > round).then(Instant::now);
-        if let Some(peer) = state.pools.get_mut(pool) {
-            (peer.round, peer.requested_at) = (round, requested_at);
+        if let Some(progress) = state.pools.get_mut(pool) {
+            progress.finished_round = round;
+            progress.requested_at = requested_at;
         }
         self.changed.notify_all();
-        while state.round == round && !self.changed.wait_until(&mut state, deadline).timed_out() {}
+        while state.round == round {
+            if self.changed.wait_until(&mut state, deadline).timed_out() {
+                break;
+            }
+        }
     }
 
-    pub(super) fn report(&self, pool: &str, disk: Option<&str>, is_open: bool) {
-        if let Some(peer) = self.state.lock().pools.get_mut(pool) {
-            (peer.has_reported, peer.disk, peer.is_open) = (true, disk.map(str::to_owned), is_open);
+    /// Records which disk ID a pool has found in its directory, and whether the pool is open.
+    pub(super) fn report_disk(&self, pool: &str, disk_id: Option<&str>, is_open: bool) {
+        if let Some(progress) = self.state.lock().pools.get_mut(pool) {
+            progress.has_reported = true;
+            progress.disk_id = disk_id.map(str::to_owned);
+            progress.is_open = is_open;
         }
         self.changed.notify_all();
     }
@@ -107,23 +121,25 @@ impl PoolCoordinator {
     pub(super) fn reserve_disk_id(
         &self,
         pool: &str,
-        disk: &str,
+        disk_id: &str,
         is_recorded: bool,
     ) -> Result<(), String> {
         let mut state = self.state.lock();
-        while !is_recorded
-            && state.pools.values().any(|peer| !peer.has_reported)
-            && !self.changed.wait_until(&mut state, self.start + MAX_WAIT).timed_out()
-        {}
-        let is_rival = |peer: &PollProgress| {
-            peer.disk.as_deref() == Some(disk) && (peer.is_open || !is_recorded)
-        };
-        if let Some((other, _)) =
-            state.pools.iter().find(|(name, peer)| *name != pool && is_rival(peer))
-        {
-            return Err(other.clone());
+        // At startup, a pool that has not reported yet may have the recorded disk.
+        while !is_recorded && state.pools.values().any(|progress| !progress.has_reported) {
+            if self.changed.wait_until(&mut state, self.started_at + MAX_WAIT).timed_out() {
+                break;
+            }
         }
-        state.pools.entry(pool.to_owned()).and_modify(|peer| peer.is_open = true);
+        for (other_pool, progress) in &state.pools {
+            let has_same_id = other_pool != pool && progress.disk_id.as_deref() == Some(disk_id);
+            if has_same_id && (progress.is_open || !is_recorded) {
+                return Err(other_pool.clone());
+            }
+        }
+        if let Some(progress) = state.pools.get_mut(pool) {
+            progress.is_open = true;
+        }
         Ok(())
     }
 }

@@ -23,16 +23,17 @@ use super::coordinator::PoolCoordinator;
 use super::{Pool, PoolHealth, PoolState, PoolStatus};
 use crate::disk_check::generation::{GENERATION_FILE, write_disk_id};
 use crate::disk_check::observation::DiskObservation;
-use crate::disk_check::probe::read_from_disk;
+use crate::disk_check::probe::check_disk_is_readable;
 use crate::disk_check::verdict::{DiskVerdict, decide};
 use crate::host_mounts::PinnedPath;
 use crate::image_id::new_disk_id;
 use crate::open_pool::{OpenPool, PoolContext};
 use crate::pool_setting::PoolSetting;
 
-const INTERVAL: Duration = Duration::from_secs(2);
-/// The next driver takes over as soon as the previous driver exits.
-const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a pool is polled while another driver has locked its directory. The interval is short,
+/// so that a new driver takes over as soon as the previous driver exits.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for reads that the kernel normally serves from its cache. After this time, the disk
 /// counts as hanging.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,82 +44,92 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state of the thread that polls the disk of one pool, and opens and closes that pool.
 pub(super) struct PoolWatcher {
     pub(super) pool: Arc<Pool>,
-    pub(super) setup: Arc<PoolContext>,
-    pub(super) peers: Arc<PoolCoordinator>,
+    pub(super) context: Arc<PoolContext>,
+    pub(super) coordinator: Arc<PoolCoordinator>,
+}
+
+/// The directory of a pool, with the lock that keeps other drivers out of it.
+struct LockedDir {
+    dir: PinnedPath,
+    lock: File,
 }
 
 impl PoolWatcher {
     /// Polls the pool's disk forever, and publishes the result of each poll.
     pub(super) fn run(self) -> ! {
         loop {
-            let round = self.peers.round();
+            let round = self.coordinator.current_round();
             let status = self.poll().unwrap_or_else(PoolStatus::closed);
-            if matches!(
-                status.health.state,
-                PoolState::Missing | PoolState::Stale | PoolState::Failed
-            ) {
-                self.setup.records.enable_files();
+            let state = status.health.state;
+            if matches!(state, PoolState::Missing | PoolState::Stale | PoolState::Failed) {
+                self.context.records.enable_files();
             }
-            let is_busy = status.health.state == PoolState::Busy;
             self.publish(status);
-            self.peers.sleep(
-                &self.pool.name,
-                round,
-                if is_busy { BUSY_INTERVAL } else { INTERVAL },
-            );
+            let interval =
+                if state == PoolState::Busy { BUSY_POLL_INTERVAL } else { POLL_INTERVAL };
+            self.coordinator.finish_poll_and_sleep(&self.pool.name, round, interval);
         }
     }
 
     /// Opens the pool if necessary, does its maintenance, and returns its new status. The error is
     /// the health of a pool that has to be closed.
     fn poll(&self) -> Result<PoolStatus, PoolHealth> {
-        let PoolStatus { store, usage, .. } = self.pool.status.lock().clone();
+        let PoolStatus { open_pool, mut usage, .. } = self.pool.status.lock().clone();
         self.set_timeout(CACHE_TIMEOUT);
-        let (store, usage) = match store {
-            Some(store) if self.can_keep(&store)? => (store, usage),
-            old => {
-                if let Some(old) = old {
-                    // The old store still locks the directory.
-                    drop(old);
+        let open_pool = match open_pool {
+            Some(open_pool) if self.can_stay_open(&open_pool)? => open_pool,
+            previous => {
+                if let Some(previous) = previous {
+                    // The previous `OpenPool` locks the directory until all references are dropped.
+                    drop(previous);
                     self.publish(PoolStatus::starting(&self.pool.dir));
                     self.set_timeout(CACHE_TIMEOUT);
                 }
-                (Arc::new(self.open()?), None)
+                usage = None;
+                Arc::new(self.open()?)
             }
         };
         let dir = self.pool.dir.display();
-        let health = if !store.is_writable()? {
+        let health = if !open_pool.is_writable()? {
             PoolState::ReadOnly.because(format!("{dir} is read-only"))
-        } else if store.space.free_space()?.is_full() {
+        } else if open_pool.space.free_space()?.is_full() {
             PoolState::Full.because(format!("{dir} is full"))
         } else {
             PoolState::Ready.because("")
         };
 
         self.set_timeout(DISK_TIMEOUT);
-        match store.maintain(health.state.is_up()) {
-            Err(_) if !store.is_still_valid()? => return Ok(PoolStatus::starting(&self.pool.dir)),
-            result => result?,
+        if let Err(error) = open_pool.maintain(health.state.is_up()) {
+            if open_pool.is_still_valid()? {
+                return Err(error.into());
+            }
+            return Ok(PoolStatus::starting(&self.pool.dir));
         }
-        if usage.is_none() {
-            // Other pools on this disk have to be in the ledger before its space is given away.
-            self.peers.wake();
+        let was_just_opened = usage.is_none();
+        if was_just_opened {
+            // Other pools on this disk must join its ledger before new volumes get its free space.
+            self.coordinator.request_poll();
         }
-        let usage = usage.filter(|usage| usage.version == store.index.version());
-        let usage = usage.unwrap_or_else(|| Arc::new(store.usage()));
-        let free_space = Some(store.space.free_space()?);
+        let usage = match usage {
+            Some(usage) if usage.index_version == open_pool.index.version() => usage,
+            _ => Arc::new(open_pool.usage()),
+        };
+        let free_space = Some(open_pool.space.free_space()?);
         Ok(PoolStatus {
             health,
-            store: Some(store),
+            open_pool: Some(open_pool),
             free_space,
             usage: Some(usage),
             deadline: None,
         })
     }
 
-    fn can_keep(&self, store: &OpenPool) -> Result<bool, Status> {
-        self.peers.report(&self.pool.name, store.identity.disk_id(), true);
-        Ok(store.is_still_valid()? && self.setup.records.confirmation(&self.pool.name).is_none())
+    /// Returns whether an open pool can stay open. The pool has to be opened again if its disk has
+    /// changed, or if the operator has run `confirm-disk`.
+    fn can_stay_open(&self, open_pool: &OpenPool) -> Result<bool, Status> {
+        let name = &self.pool.name;
+        self.coordinator.report_disk(name, open_pool.identity.disk_id(), true);
+        Ok(open_pool.is_still_valid()? && self.context.records.confirmation(name).is_none())
     }
 
     /// Checks the disk in the pool's directory, and opens the pool. The error explains why the pool
@@ -127,52 +138,48 @@ impl PoolWatcher {
     /// The function writes nothing to the directory unless the directory has the right disk.
     fn open(&self) -> Result<OpenPool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
-        let accepted = self.accept();
-        let disk = accepted.as_ref().ok().and_then(|(observed, _)| observed.disk.as_deref());
-        self.peers.report(name, disk, false);
-        let (mut observed, locked) = accepted?;
+        let checked = self.lock_and_check_disk();
+        let disk_id = checked.as_ref().ok().and_then(|(observed, _)| observed.disk_id.as_deref());
+        self.coordinator.report_disk(name, disk_id, false);
+        let (mut observed, locked_dir) = checked?;
         let needs_new_id =
             decide(&observed) == DiskVerdict::Cloned || !self.reserve_disk_id(&observed)?;
-        let resolved = self.setup.host.resolve(dir)?;
+        let resolved = self.context.host.resolve(dir)?;
         if observed.location.as_ref() != Some(&resolved.location) {
             // A disk was mounted or unmounted since the check. The next poll starts again.
             return Err(PoolStatus::starting(dir).health);
         }
-        let (pinned, lock) = locked.map_or_else(|| self.lock(resolved.create_dir(dir)?), Ok)?;
-        read_from_disk(&pinned)?;
+        let LockedDir { dir: pool_dir, lock } = match locked_dir {
+            Some(locked_dir) => locked_dir,
+            None => lock_dir(resolved.create_dir(dir)?)?,
+        };
+        check_disk_is_readable(&pool_dir)?;
         if needs_new_id {
-            let id = new_disk_id(name);
-            if observed.generation.take().is_some() {
-                fs::remove_file(pinned.join(GENERATION_FILE)).at(dir)?;
-            }
-            write_disk_id(&pinned, &id).at(dir)?;
-            tracing::warn!(
-                pool = name,
-                old = observed.disk,
-                new = id,
-                "duplicate disk ID replaced"
-            );
-            observed.disk = Some(id);
+            self.replace_disk_id(&pool_dir, &mut observed)?;
         }
-        let store = OpenPool::open(&self.setup, pinned, &resolved, &observed, lock)?;
-        self.peers.report(name, store.identity.disk_id(), true);
+        let open_pool = OpenPool::open(&self.context, pool_dir, &resolved, &observed, lock)?;
+        self.coordinator.report_disk(name, open_pool.identity.disk_id(), true);
         if observed.is_confirmed {
             tracing::warn!(pool = name, "accepting the disk because of confirm-disk");
-            self.setup.records.remove_confirmation(name);
+            self.context.records.remove_confirmation(name);
         }
-        Ok(store)
+        Ok(open_pool)
     }
 
-    /// Locks the directory, if it exists, and fails unless the pool may use it.
-    fn accept(&self) -> Result<(DiskObservation, Option<(PinnedPath, File)>), PoolHealth> {
+    /// Locks the pool's directory if it exists, and reads its contents. Fails if the pool must not
+    /// use the directory.
+    fn lock_and_check_disk(&self) -> Result<(DiskObservation, Option<LockedDir>), PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
-        let PoolContext { host, records, .. } = &*self.setup;
-        let locked = host.find_dir(dir)?.map(|dir| self.lock(dir)).transpose()?;
+        let PoolContext { host, records, .. } = &*self.context;
+        let locked_dir = match host.find_dir(dir)? {
+            Some(pool_dir) => Some(lock_dir(pool_dir)?),
+            None => None,
+        };
         self.set_timeout(DISK_TIMEOUT);
         let had_confirmation = records.confirmation(name).is_some();
         let setting = PoolSetting { name: name.clone(), dir: dir.clone() };
-        let observed =
-            DiskObservation::read(host, records, &setting, locked.as_ref().map(|(dir, _)| dir))?;
+        let pool_dir = locked_dir.as_ref().map(|locked_dir| &locked_dir.dir);
+        let observed = DiskObservation::read(host, records, &setting, pool_dir)?;
         if had_confirmation && !observed.is_confirmed {
             tracing::warn!(
                 pool = name,
@@ -180,7 +187,10 @@ impl PoolWatcher {
             );
             records.remove_confirmation(name);
         }
-        PoolHealth::of(&observed).map_or(Ok((observed, locked)), Err)
+        match PoolHealth::if_refused(&observed) {
+            Some(health) => Err(health),
+            None => Ok((observed, locked_dir)),
+        }
     }
 
     /// Reserves the observed disk ID for this pool, and fails if another pool has the same ID.
@@ -189,43 +199,71 @@ impl PoolWatcher {
     /// failing. The disk then needs a new ID.
     fn reserve_disk_id(&self, observed: &DiskObservation) -> Result<bool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
-        let Some(disk) = &observed.disk else { return Ok(true) };
-        let is_recorded = observed.own_record().is_some_and(|record| record.dir == *dir);
-        match self.peers.reserve_disk_id(name, disk, is_recorded) {
-            Err(other) if !observed.is_confirmed => Err(PoolState::Failed.because(format!(
-                "pool {other} has the same disk-id; unmount the copy, or run \
+        let Some(disk_id) = &observed.disk_id else { return Ok(true) };
+        let is_recorded = observed.disk_record().is_some_and(|record| record.dir == *dir);
+        match self.coordinator.reserve_disk_id(name, disk_id, is_recorded) {
+            Ok(()) => Ok(true),
+            Err(_) if observed.is_confirmed => Ok(false),
+            Err(other_pool) => Err(PoolState::Failed.because(format!(
+                "pool {other_pool} has the same disk-id; unmount the copy, or run \
                  `csi-driver-loop confirm-disk {name}` if these are different disks"
             ))),
-            result => Ok(result.is_ok()),
         }
     }
 
-    fn lock(&self, dir: PinnedPath) -> Result<(PinnedPath, File), PoolHealth> {
-        let lock = File::open(&dir).at(dir.display_path())?;
-        match lock.try_lock() {
-            Ok(()) => Ok((dir, lock)),
-            Err(TryLockError::Error(error)) => Err(error).at(dir.display_path())?,
-            Err(TryLockError::WouldBlock) => {
-                Err(PoolState::Busy.because(format!("another driver uses {dir}")))
-            }
+    /// Gives a new ID to a disk that has the same ID as another disk, and removes its generation
+    /// file.
+    fn replace_disk_id(
+        &self,
+        pool_dir: &PinnedPath,
+        observed: &mut DiskObservation,
+    ) -> Result<(), Status> {
+        let Pool { name, dir, .. } = &*self.pool;
+        let id = new_disk_id(name);
+        if observed.generation.take().is_some() {
+            fs::remove_file(pool_dir.join(GENERATION_FILE)).at(dir)?;
         }
+        write_disk_id(pool_dir, &id).at(dir)?;
+        tracing::warn!(pool = name, old = observed.disk_id, new = id, "duplicate disk ID replaced");
+        observed.disk_id = Some(id);
+        Ok(())
     }
 
     /// Makes a new status of the pool visible to other threads. If the new status has no open pool,
     /// the function closes the previous open pool first.
     fn publish(&self, status: PoolStatus) {
-        let old = self.pool.status.lock().store.clone();
-        if let Some(old) = old.as_ref().filter(|_| status.store.is_none()) {
-            old.close();
+        let previous = self.pool.status.lock().open_pool.clone();
+        if status.open_pool.is_none()
+            && let Some(previous) = &previous
+        {
+            previous.close();
         }
         // Dropping the last reference to an `OpenPool` closes files on its disk, which can hang. So
         // `previous` lives until after the lock is released.
         *self.pool.status.lock() = status;
     }
 
-    /// Sets the timeout of the next steps. After a timeout, the disk counts as hanging until the poll ends.
-    fn set_timeout(&self, limit: Duration) {
-        let (mut status, now) = (self.pool.status.lock(), Instant::now());
-        status.deadline = status.deadline.filter(|deadline| *deadline < now).or(Some(now + limit));
+    /// Sets the time within which the disk must respond to the next steps of the poll.
+    ///
+    /// If an earlier timeout has expired, the disk counts as hanging until the poll ends.
+    fn set_timeout(&self, timeout: Duration) {
+        let mut status = self.pool.status.lock();
+        let now = Instant::now();
+        let has_expired = status.deadline.is_some_and(|deadline| deadline < now);
+        if !has_expired {
+            status.deadline = Some(now + timeout);
+        }
+    }
+}
+
+/// Locks the directory of a pool. Fails with the state `Busy` if another driver holds the lock.
+fn lock_dir(dir: PinnedPath) -> Result<LockedDir, PoolHealth> {
+    let lock = File::open(&dir).at(dir.display_path())?;
+    match lock.try_lock() {
+        Ok(()) => Ok(LockedDir { dir, lock }),
+        Err(TryLockError::Error(error)) => Err(error).at(dir.display_path())?,
+        Err(TryLockError::WouldBlock) => {
+            Err(PoolState::Busy.because(format!("another driver uses {dir}")))
+        }
     }
 }

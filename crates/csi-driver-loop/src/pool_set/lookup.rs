@@ -6,21 +6,42 @@
 
 use crate::disk_check::records::DiskRecord;
 use crate::image_id::ImageId;
-use crate::images::ImageState;
+use crate::images::{ImageState, SizeAndTime};
 
 /// The results of searching all pools and disk records for one image.
 #[derive(Default)]
 pub(super) struct SearchResults<'a> {
-    /// The pools that have the image, and its size and modification time there unless it is damaged.
-    pub(super) holders: Vec<(&'a str, Option<(u64, i64)>)>,
-    /// The open pools from which somebody has removed the image, and its last state there.
-    pub(super) removed: Vec<(&'a str, ImageState)>,
+    /// The copies of the image that were found, one for each open pool that has the image.
+    pub(super) copies: Vec<ImageCopy<'a>>,
+    /// The open pools that had the image until somebody removed its files.
+    pub(super) removed: Vec<RemovedImage<'a>>,
     /// The state of the pool that should have the image according to the image's ID.
     pub(super) expected_pool: ExpectedPool,
-    /// The errors of pools that may have the image, but could not be checked.
-    pub(super) uncertain: Vec<String>,
-    /// The disks that the node remembers and that no pool has open: the ID, the record, and the reason.
-    pub(super) absent: Vec<(&'a str, &'a DiskRecord, String)>,
+    /// The error messages of pools that may have the image, but could not be checked.
+    pub(super) unchecked_errors: Vec<String>,
+    /// The disks that the node has a record of, but that no open pool uses.
+    pub(super) absent_disks: Vec<AbsentDisk<'a>>,
+}
+
+/// An image that a search has found in an open pool.
+pub(super) struct ImageCopy<'a> {
+    pub(super) pool: &'a str,
+    /// The size and modification time of the image file, or `None` if the image is damaged.
+    pub(super) size_and_time: Option<SizeAndTime>,
+}
+
+/// An image whose files somebody has removed from an open pool, with its last state in that pool.
+pub(super) struct RemovedImage<'a> {
+    pub(super) pool: &'a str,
+    pub(super) last_state: ImageState,
+}
+
+/// A disk that the node has a record of, but that no open pool uses.
+pub(super) struct AbsentDisk<'a> {
+    pub(super) id: &'a str,
+    pub(super) record: &'a DiskRecord,
+    /// The message that tells the operator why the disk is not in use.
+    pub(super) reason: String,
 }
 
 /// The state of the pool that should have an image according to the image's ID.
@@ -45,51 +66,83 @@ pub(super) enum LookupOutcome {
     Unknown(String),
 }
 
-/// `key` is the name of the image in records.
-pub(super) fn decide(id: ImageId, key: &str, search: &SearchResults) -> LookupOutcome {
-    let mut relevant = search.absent.iter().filter(|(disk, record, _)| match id.disk {
-        Some(wanted) => *disk == wanted || record.state(key).is_some(),
-        // Earlier versions have recorded no names.
-        None => record.has_plain_ids && (record.images.is_none() || record.state(key).is_some()),
-    });
-    match search.holders[..] {
-        [] => {}
-        [(pool, found)] => {
-            // Somebody has moved the image, or has copied it off a disk that is absent now.
-            let is_newer = |source: ImageState| match source {
-                // A file that is still being copied is new, but too short.
-                ImageState::Idle(size, time) => {
-                    found.is_some_and(|found| found.0 < size || found.1 < time)
-                }
-                other => other.may_lack_writes(),
-            };
-            let absent = relevant.find(|(_, record, _)| record.state(key).is_some_and(is_newer));
-            let step = match (absent, search.removed.iter().find(|(_, state)| is_newer(*state))) {
-                (Some((.., reason)), _) => reason.clone(),
-                (_, Some((source, _))) => format!(
-                    "stop its pods, and run `csi-driver-loop confirm-disk {source}` to use it"
-                ),
-                _ => return LookupOutcome::Found,
-            };
-            return LookupOutcome::Unknown(format!(
-                "the driver cannot tell whether the copy of {key} in pool {pool} is up to date; {step}"
-            ));
-        }
-        [(first, _), (second, _), ..] => {
-            let reason =
-                format!("pools {first} and {second} both have {key}; remove the older image");
-            return LookupOutcome::Unknown(reason);
-        }
+/// Decides from the search results whether an image is found, is certainly gone, or is unknown.
+///
+/// `key` is the name of the image in disk records, such as `volumes/pvc-1`.
+pub(super) fn decide(id: ImageId, key: &str, results: &SearchResults) -> LookupOutcome {
+    let mut absent_disks = Vec::from_iter(&results.absent_disks);
+    absent_disks.retain(|disk| disk.may_have_image(id, key));
+    match &results.copies[..] {
+        [] => decide_without_copy(&absent_disks, results),
+        [copy] => decide_with_one_copy(copy, key, &absent_disks, results),
+        [first, second, ..] => LookupOutcome::Unknown(format!(
+            "pools {} and {} both have {key}; remove the older image",
+            first.pool, second.pool
+        )),
     }
-    let expected_pool = if let ExpectedPool::Unavailable(reason) = &search.expected_pool {
-        Some(reason)
-    } else {
-        None
-    };
-    match relevant.next().map(|(.., reason)| reason).or(expected_pool).or(search.uncertain.first())
-    {
-        Some(reason) => LookupOutcome::Unknown(reason.clone()),
+}
+
+/// Decides whether an image that no open pool has is certainly gone. `absent_disks` are the absent
+/// disks that may have the image.
+fn decide_without_copy(absent_disks: &[&AbsentDisk], results: &SearchResults) -> LookupOutcome {
+    if let Some(disk) = absent_disks.first() {
+        return LookupOutcome::Unknown(disk.reason.clone());
+    }
+    if let ExpectedPool::Unavailable(reason) = &results.expected_pool {
+        return LookupOutcome::Unknown(reason.clone());
+    }
+    match results.unchecked_errors.first() {
+        Some(error) => LookupOutcome::Unknown(error.clone()),
         None => LookupOutcome::Gone,
+    }
+}
+
+/// Decides whether the only copy of an image is up to date.
+///
+/// The copy can be outdated if somebody has moved it from another pool, or has copied it from a
+/// disk that is now absent. `absent_disks` are the absent disks that may have the image.
+fn decide_with_one_copy(
+    copy: &ImageCopy,
+    key: &str,
+    absent_disks: &[&AbsentDisk],
+    results: &SearchResults,
+) -> LookupOutcome {
+    let newer_on_absent_disk = absent_disks.iter().find(|disk| {
+        disk.record.image_state(key).is_some_and(|state| copy.may_be_older_than(state))
+    });
+    let newer_in_former_pool =
+        results.removed.iter().find(|removed| copy.may_be_older_than(removed.last_state));
+    let advice = if let Some(disk) = newer_on_absent_disk {
+        disk.reason.clone()
+    } else if let Some(RemovedImage { pool, .. }) = newer_in_former_pool {
+        format!("stop its pods, and run `csi-driver-loop confirm-disk {pool}` to use it")
+    } else {
+        return LookupOutcome::Found;
+    };
+    let pool = copy.pool;
+    LookupOutcome::Unknown(format!(
+        "the driver cannot tell whether the copy of {key} in pool {pool} is up to date; {advice}"
+    ))
+}
+
+impl ImageCopy<'_> {
+    /// Returns whether this copy may lack data that the image had in the given recorded state.
+    fn may_be_older_than(&self, recorded: ImageState) -> bool {
+        let ImageState::Idle(size, modified) = recorded else { return recorded.may_lack_writes() };
+        // A file that is still being copied has a new modification time, but is too short.
+        self.size_and_time.is_some_and(|found| found.size < size || found.modified < modified)
+    }
+}
+
+impl AbsentDisk<'_> {
+    /// Returns whether this absent disk may have the image with the given ID and record key.
+    fn may_have_image(&self, id: ImageId, key: &str) -> bool {
+        let is_recorded = self.record.image_state(key).is_some();
+        match id.disk {
+            Some(disk_id) => self.id == disk_id || is_recorded,
+            // A record from an earlier version has no image names, so its disk may have any image.
+            None => self.record.has_plain_ids && (self.record.images.is_none() || is_recorded),
+        }
     }
 }
 
@@ -99,34 +152,47 @@ mod tests {
 
     const KEY: &str = "volumes/one";
 
+    /// Returns the record of a disk with one image, or a record without image names for `None`.
+    fn record_with(image: Option<(&str, ImageState)>) -> DiskRecord {
+        let images = image.map(|(key, state)| [(key.to_owned(), state)].into());
+        DiskRecord { has_images: true, has_plain_ids: true, images, ..DiskRecord::default() }
+    }
+
     #[test]
     fn lookup_reports_an_image_as_gone_only_if_no_disk_can_have_the_image() {
-        let with = |states: Option<&[(&str, ImageState)]>| {
-            let images = states.map(|all| all.iter().map(|it| (it.0.to_owned(), it.1)).collect());
-            DiskRecord { has_images: true, has_plain_ids: true, images, ..DiskRecord::default() }
-        };
-        let has_it = with(Some(&[(KEY, ImageState::Idle(4096, 100))]));
-        let in_use = with(Some(&[(KEY, ImageState::Attached)]));
-        let creating = with(Some(&[(KEY, ImageState::Incomplete)]));
-        let (has_others, earlier) =
-            (with(Some(&[("volumes/two", ImageState::Attached)])), with(None));
+        let has_image = record_with(Some((KEY, ImageState::Idle(4096, 100))));
+        let in_use = record_with(Some((KEY, ImageState::Attached)));
+        let creating = record_with(Some((KEY, ImageState::Incomplete)));
+        let has_other_image = record_with(Some(("volumes/two", ImageState::Attached)));
+        let from_earlier_version = record_with(None);
         let absent = |record| SearchResults {
-            absent: vec![("fast-1", record, "absent".into())],
+            absent_disks: vec![AbsentDisk { id: "fast-1", record, reason: "absent".into() }],
             ..SearchResults::default()
         };
-        let held =
-            |time, search| SearchResults { holders: vec![("slow", Some((4096, time)))], ..search };
-        let removed =
-            |state| SearchResults { removed: vec![("fast", state)], ..SearchResults::default() };
+        let copy = |size, modified| ImageCopy {
+            pool: "slow",
+            size_and_time: Some(SizeAndTime { size, modified }),
+        };
+        let with_copy =
+            |modified, results| SearchResults { copies: vec![copy(4096, modified)], ..results };
+        let removed = |last_state| SearchResults {
+            removed: vec![RemovedImage { pool: "fast", last_state }],
+            ..SearchResults::default()
+        };
         let expected_pool =
             |expected_pool| SearchResults { expected_pool, ..SearchResults::default() };
-        let twice =
-            SearchResults { holders: vec![("a", None), ("b", None)], ..SearchResults::default() };
-        let silent = SearchResults { uncertain: vec!["silent".into()], ..SearchResults::default() };
-        // For an ID without a disk, and for an ID with the disk fast-1
-        for (name, search, expected) in [
-            ("in one pool", held(100, SearchResults::default()), ["found", "found"]),
-            ("in two pools", twice, ["unknown", "unknown"]),
+        let damaged_copy = |pool| ImageCopy { pool, size_and_time: None };
+        let two_copies = SearchResults {
+            copies: vec![damaged_copy("a"), damaged_copy("b")],
+            ..SearchResults::default()
+        };
+        let unchecked =
+            SearchResults { unchecked_errors: vec!["silent".into()], ..SearchResults::default() };
+        // Each case has two expected outcomes: for an ID without a disk, and for an ID with the
+        // disk fast-1.
+        for (name, results, expected) in [
+            ("in one pool", with_copy(100, SearchResults::default()), ["found", "found"]),
+            ("in two pools", two_copies, ["unknown", "unknown"]),
             ("nowhere", SearchResults::default(), ["gone", "gone"]),
             ("on a forgotten disk", expected_pool(ExpectedPool::Forgotten), ["gone", "gone"]),
             (
@@ -134,27 +200,35 @@ mod tests {
                 expected_pool(ExpectedPool::Unavailable("down".into())),
                 ["unknown", "unknown"],
             ),
-            ("a pool is silent", silent, ["unknown", "unknown"]),
-            ("on an absent disk", absent(&has_it), ["unknown", "unknown"]),
+            ("a pool is silent", unchecked, ["unknown", "unknown"]),
+            ("on an absent disk", absent(&has_image), ["unknown", "unknown"]),
             ("half created there", absent(&creating), ["unknown", "unknown"]),
-            ("not on the absent disk", absent(&has_others), ["gone", "unknown"]),
-            ("recorded by an earlier version", absent(&earlier), ["unknown", "unknown"]),
-            ("saved from the absent disk", held(100, absent(&has_it)), ["found", "found"]),
-            ("saved before its last write", held(99, absent(&has_it)), ["unknown", "unknown"]),
+            ("not on the absent disk", absent(&has_other_image), ["gone", "unknown"]),
+            (
+                "recorded by an earlier version",
+                absent(&from_earlier_version),
+                ["unknown", "unknown"],
+            ),
+            ("saved from the absent disk", with_copy(100, absent(&has_image)), ["found", "found"]),
+            (
+                "saved before its last write",
+                with_copy(99, absent(&has_image)),
+                ["unknown", "unknown"],
+            ),
             (
                 "half copied",
-                SearchResults { holders: vec![("slow", Some((0, 200)))], ..absent(&has_it) },
+                SearchResults { copies: vec![copy(0, 200)], ..absent(&has_image) },
                 ["unknown", "unknown"],
             ),
-            ("moved", held(100, removed(ImageState::Idle(4096, 100))), ["found", "found"]),
+            ("moved", with_copy(100, removed(ImageState::Idle(4096, 100))), ["found", "found"]),
             (
                 "moved while in use",
-                held(200, removed(ImageState::Unconfirmed)),
+                with_copy(200, removed(ImageState::Unconfirmed)),
                 ["unknown", "unknown"],
             ),
-            ("saved while in use", held(200, absent(&in_use)), ["unknown", "unknown"]),
+            ("saved while in use", with_copy(200, absent(&in_use)), ["unknown", "unknown"]),
         ] {
-            let outcome = |disk| match decide(ImageId { disk, name: "one" }, KEY, &search) {
+            let outcome = |disk| match decide(ImageId { disk, name: "one" }, KEY, &results) {
                 LookupOutcome::Found => "found",
                 LookupOutcome::Gone => "gone",
                 LookupOutcome::Unknown(_) => "unknown",

@@ -33,24 +33,28 @@ pub(crate) enum CopyOnWrite {
     Always,
 }
 
-pub(crate) fn needed(images: &[Footprint]) -> u64 {
-    needs(images).fold(0, u64::saturating_add)
+/// Returns how many more bytes of disk space all the given images may need together.
+pub(crate) fn total_need(images: &[Footprint]) -> u64 {
+    need_per_image(images).fold(0, u64::saturating_add)
 }
 
-/// The need of each image.
-pub(crate) fn needs(images: &[Footprint]) -> impl Iterator<Item = u64> {
-    let mut members = HashMap::<u64, usize>::new();
+/// Returns how many more bytes of disk space each image may need, in the order of `images`.
+pub(crate) fn need_per_image(images: &[Footprint]) -> impl Iterator<Item = u64> {
+    let mut family_sizes = HashMap::<u64, usize>::new();
     for image in images {
-        *members.entry(image.family).or_default() += 1;
+        *family_sizes.entry(image.family).or_default() += 1;
     }
     images.iter().map(move |image| {
-        let holes = image.size.saturating_sub(image.allocated);
-        match image.copy_on_write {
-            _ if !image.is_thick => 0,
-            CopyOnWrite::Never => holes,
-            CopyOnWrite::WhileShared if members[&image.family] == 1 => holes,
-            _ => holes.saturating_add(image.size),
+        if !image.is_thick {
+            return 0;
         }
+        let holes = image.size.saturating_sub(image.allocated);
+        let needs_new_blocks = match image.copy_on_write {
+            CopyOnWrite::Never => false,
+            CopyOnWrite::WhileShared => family_sizes[&image.family] > 1,
+            CopyOnWrite::Always => true,
+        };
+        if needs_new_blocks { holes.saturating_add(image.size) } else { holes }
     })
 }
 
@@ -62,17 +66,17 @@ mod tests {
     fn a_thick_volume_needs_space_for_its_holes_plus_its_size_while_it_shares_blocks() {
         let thick = Footprint { is_thick: true, size: 100, allocated: 100, ..Footprint::default() };
         let snapshot = Footprint { is_thick: false, ..thick };
-        let with = |copy_on_write| Footprint { copy_on_write, ..thick };
+        let thick_with = |copy_on_write| Footprint { copy_on_write, ..thick };
         for (name, images, expected) in [
             ("alone", vec![thick], 0),
             ("with holes", vec![Footprint { allocated: 70, ..thick }], 30),
             ("two snapshots", vec![thick, snapshot, snapshot], 100),
             ("another family", vec![thick, Footprint { family: 1, ..snapshot }], 0),
             ("cloned", vec![thick, thick], 200),
-            ("copied to ext4", vec![with(CopyOnWrite::Never), snapshot], 0),
-            ("on Btrfs without the attribute", vec![with(CopyOnWrite::Always)], 100),
+            ("copied to ext4", vec![thick_with(CopyOnWrite::Never), snapshot], 0),
+            ("on Btrfs without the attribute", vec![thick_with(CopyOnWrite::Always)], 100),
         ] {
-            assert_eq!(needed(&images), expected, "{name}");
+            assert_eq!(total_need(&images), expected, "{name}");
         }
     }
 }
