@@ -286,6 +286,21 @@ async fn a_stale_lookup_after_a_detach_does_not_skip_the_next_attach() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stale_lookup_after_a_detach_that_outlasts_the_lag_does_not_skip_the_next_attach() {
+    let driver = SlowDriver::with_volume();
+    let service = driver.service().remote(Remote::default().lag(Duration::from_secs(2)));
+    attach(&service, "fast/a", "node-1").await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    let attached = driver.state().volumes.get("fast/a").cloned();
+    driver.delay("find", Duration::from_secs(3));
+    detach(&service, "node-1").await.unwrap();
+    driver.delay("find", Duration::ZERO);
+    driver.state().stale_lookups = vec![attached];
+    attach(&service, "fast/a", "node-1").await.unwrap();
+    assert_eq!(driver.call_count("attach"), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stale_lookup_after_a_creation_does_not_create_a_second_volume() {
     let driver = SlowDriver::default();
     driver.state().ids = Some(HashMap::new());

@@ -184,7 +184,7 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         let created = request.create(self.object.take(), token).await?;
         let id = created.id().to_owned();
         self.service.names.release(T::KIND, &id);
-        self.service.recent.add(T::KIND, &id, ChangeEffect::Exists, Instant::now());
+        self.service.recent.add(T::KIND, &id, ChangeEffect::Exists);
         if is_resumed {
             // Until the lag has passed, a lookup may still show the object as unfinished.
             self.service.unconfirmed.record(&id);

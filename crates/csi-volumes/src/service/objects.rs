@@ -189,10 +189,9 @@ impl<V: Volumes> ControllerService<V> {
             return result;
         }
         if result.is_ok() && self.remote.is_some() {
-            let accepted_at = Instant::now();
-            change.accepted_at = Some(accepted_at);
+            change.accepted_at = Some(Instant::now());
             if let Some(ConfirmedChange { kind, effect }) = confirm.await? {
-                self.recent.add(kind, name_or_id, effect, accepted_at);
+                self.recent.add(kind, name_or_id, effect);
             }
             self.list_cache.clear();
         }

@@ -53,20 +53,14 @@ impl RecentEffects {
         Self { lag, ..Self::default() }
     }
 
-    /// Records the effect of a change on a volume or snapshot. The lag starts at `accepted_at`,
-    /// when the backend accepted the change.
-    pub(super) fn add(
-        &self,
-        kind: &'static str,
-        id: &str,
-        effect: ChangeEffect,
-        accepted_at: Instant,
-    ) {
-        let now = Instant::now();
-        let visible_at = accepted_at + self.lag;
-        if visible_at <= now {
+    /// Records the effect of a change on a volume or snapshot. The lag starts now, because the
+    /// backend may have finished the change long after accepting it.
+    pub(super) fn add(&self, kind: &'static str, id: &str, effect: ChangeEffect) {
+        if self.lag.is_zero() {
             return;
         }
+        let now = Instant::now();
+        let visible_at = now + self.lag;
         let is_recent = |timed: &TimedEffect| now < timed.visible_at;
         let mut by_object = self.by_object.lock();
         if by_object.len() == by_object.capacity() {
