@@ -52,14 +52,23 @@ def test_a_pod_waits_while_an_existing_image_is_overwritten_in_pieces(node, stop
     assert node.client.mount(volume).read_bytes() == content
 
 
-def test_a_pod_waits_for_the_paused_restore_of_a_missing_image(node, stopped):
+@pytest.mark.parametrize("start", ["missing", "truncated"])
+def test_a_pod_waits_for_a_paused_restore_even_after_a_restart_of_the_driver(node, stopped, start):
     volume, image, content = stopped
     backup = image.read_bytes()
-    image.unlink()
-    assert soon(lambda: "is missing" in node.refusal(volume))
+    if start == "missing":
+        image.unlink()
+        assert soon(lambda: "is missing" in node.refusal(volume))
+    else:
+        os.truncate(image, 0)
     linux.run("fallocate", f"--length={len(backup)}", image)
     write_piece(image, backup, 0)
     assert "has not finished restoring" in node.refusal(volume)
+    # This call writes the node's record of the disk.
+    node.create(size=8 * MIB, fs=None)
+    node.stop()
+    node.start()
+    assert soon(lambda: "has not finished restoring" in node.refusal(volume))
     image.write_bytes(backup)
     os.utime(image, (0, 0))
     assert node.client.mount(volume).read_bytes() == content

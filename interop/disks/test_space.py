@@ -79,6 +79,29 @@ def test_each_volume_of_a_pool_that_is_60_percent_full_gets_a_snapshot_and_can_b
         overwrite(node.client.mount(volume), 24 * MIB)
 
 
+def test_a_full_copy_on_xfs_takes_no_more_space_than_its_data(node):
+    node.pools["default"] = "mnt/disk"
+    disk = node.add_disk("mnt/disk", "xfs")
+    node.start()
+    volume = node.create(size=128 * MIB, fs=None)
+    overwrite(node.client.mount(volume), 33 * MIB)
+    node.client.unmount(volume)
+    # The reservation for a reflink does not fit in the remaining space.
+    node.create(size=node.client.capacity() - 100 * MIB, fs=None)
+    node.take_snapshot(volume)
+    [snapshot] = (disk.path / "snapshots").glob("*.img")
+    assert snapshot.stat().st_blocks * 512 < 35 * MIB
+
+
+def test_the_first_thin_volume_of_an_almost_full_pool_gets_spare_space(node):
+    node.pools["default"] = "mnt/disk"
+    disk = node.add_disk("mnt/disk")
+    node.start()
+    node.create(size=node.client.capacity() - 40 * MIB, fs=None)
+    node.create(size=64 * MIB, thin=True)
+    assert soon((disk.path / "spare-space").exists)
+
+
 def test_capacity_returns_when_the_snapshot_of_a_running_volume_is_deleted(node):
     node.pools["default"] = "mnt/disk"
     node.add_disk("mnt/disk", "xfs")

@@ -46,7 +46,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi_node::At;
 use parking_lot::Mutex;
@@ -55,6 +55,7 @@ use tonic::Status;
 use self::commit::DiskIdentity;
 use self::freeze::Freezer;
 use self::index::{AttachState, ImageIndex};
+use self::spare_space::SpareFileState;
 use self::thick::ThickVolumes;
 use crate::disk_check::generation::DISK_ID_FILE;
 use crate::disk_check::observation::DiskObservation;
@@ -91,9 +92,8 @@ pub(crate) struct OpenPool {
     freezer: Freezer,
     thick_volumes: ThickVolumes,
     probe: Mutex<DiskProbe>,
-    /// The time at which creating the file `spare-space` last failed. The mutex is held while that
-    /// file is created or removed.
-    spare_file_failed_at: Mutex<Option<Instant>>,
+    /// The state of the file `spare-space`. The mutex is held while that file is created or removed.
+    spare_file: Mutex<SpareFileState>,
     /// The open directory, which holds the lock that keeps other drivers out of the pool.
     _lock: File,
 }
@@ -168,7 +168,7 @@ impl OpenPool {
             freezer: Freezer::new(dir.join("freezes")),
             thick_volumes: ThickVolumes::default(),
             probe: Mutex::new(DiskProbe::new(mount)),
-            spare_file_failed_at: Mutex::default(),
+            spare_file: Mutex::default(),
             name: observed.pool.name.clone(),
             context: Arc::clone(context),
             _lock: lock,

@@ -18,7 +18,7 @@
 //! called. A record that cannot be saved also stays in memory, because volumes must work while the
 //! kubelet's disk is full.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -103,6 +103,10 @@ pub(crate) struct DiskRecord {
     /// damaged.
     #[serde(default)]
     pub(crate) missing: ImageStates,
+    /// The keys of the idle images that another process has replaced or truncated, so that a restore
+    /// may still be running.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) rewritten: BTreeSet<String>,
 }
 
 /// The operator's permission, given with `confirm-disk`, for a pool to use its current directory.

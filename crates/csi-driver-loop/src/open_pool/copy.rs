@@ -66,8 +66,10 @@ pub(super) fn data_bytes(image: &Image) -> Result<u64, Status> {
     let file = File::open(&image.path).at(image.path.display_path())?;
     // Unwritten blocks count as data while they are in the page cache.
     _ = fadvise(&file, 0, None, Advice::DontNeed);
-    let ranges = data_ranges(&file).at(image.path.display_path())?;
-    Ok(total_length(&ranges))
+    let mut bytes = 0;
+    let add_length = |range: Range<u64>| bytes += range.end - range.start;
+    for_each_data_range(&file, add_length).at(image.path.display_path())?;
+    Ok(bytes)
 }
 
 impl CopyTarget<'_, '_> {
@@ -102,6 +104,9 @@ impl CopyTarget<'_, '_> {
     fn copy_data(&mut self, source: &Image, source_file: &File) -> Result<(), Status> {
         let ranges = data_ranges(source_file).at(source.path.display_path())?;
         self.reservation.raise_to(self.thick_size.unwrap_or(total_length(&ranges)))?;
+        // XFS allocates extra blocks at the end of a file that grows, and would keep those blocks.
+        let set_length = || self.file.set_len(source_file.metadata()?.len());
+        set_length().at(source.path.display_path())?;
         for range in ranges {
             for start in range.clone().step_by(COPY_STEP as usize) {
                 let step = start..range.end.min(start + COPY_STEP);
@@ -148,15 +153,21 @@ fn freeze_and_copy(
 /// Call this before reading the file, because reading can make unwritten blocks count as data.
 fn data_ranges(file: &File) -> io::Result<Vec<Range<u64>>> {
     let mut ranges = Vec::new();
+    for_each_data_range(file, |range| ranges.push(range))?;
+    Ok(ranges)
+}
+
+/// Calls `visit` for each byte range of a file that contains data, without storing the ranges.
+fn for_each_data_range(file: &File, mut visit: impl FnMut(Range<u64>)) -> io::Result<()> {
     let mut end = 0;
     loop {
         let start = match seek(file, SeekFrom::Data(end)) {
             // Only holes follow.
-            Err(Errno::NXIO) => return Ok(ranges),
+            Err(Errno::NXIO) => return Ok(()),
             result => result?,
         };
         end = seek(file, SeekFrom::Hole(start))?;
-        ranges.push(start..end);
+        visit(start..end);
     }
 }
 

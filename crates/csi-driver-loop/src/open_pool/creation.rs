@@ -51,6 +51,8 @@ impl OpenPool {
             return Err(Status::aborted(format!("{name} has just appeared in pool {}", self.name)));
         }
         new.metadata.min_size = Some(new.size);
+        // This call notes whether the new image is the pool's first thin volume.
+        self.update_spare_file();
         let (mut reservation, may_reflink) = self.reserve_for(&new)?;
         precheck(&mut reservation)?;
         let result = self.write_image(new, &mut reservation, may_reflink);

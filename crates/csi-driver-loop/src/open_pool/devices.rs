@@ -26,6 +26,7 @@ use csi_node::At;
 use tonic::Status;
 
 use super::OpenPool;
+use super::copy::data_bytes;
 use super::index::AttachState;
 use crate::disk_check::observation::DiskObservation;
 use crate::host_mounts::PinnedPath;
@@ -91,6 +92,9 @@ impl OpenPool {
         // thread or the next start of the driver records the release later.
         if let Err(error) = self.update_attach_state(volume).and_then(|()| self.commit()) {
             tracing::debug!(volume, error = error.message(), "cannot record the release");
+        }
+        if let Ok(Some(image)) = self.images(ImageKind::Volume).get(volume) {
+            self.index.set_released_data_bytes(volume, data_bytes(&image).unwrap_or(0));
         }
         Ok(())
     }

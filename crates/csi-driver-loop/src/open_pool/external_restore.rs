@@ -7,8 +7,8 @@
 //! last step of a restore, such as a rename or setting the file's times, changes only one of them.
 //!
 //! If the last change was a write by another process than the driver or a pod, the image has to
-//! stay unchanged for [`QUIET_TIME`]. If the file is new and still has allocated blocks without
-//! data, the restore counts as unfinished, however long ago the last write was.
+//! stay unchanged for [`QUIET_TIME`]. If the file was replaced or truncated, and still has allocated
+//! blocks without data, the restore counts as unfinished, however long ago the last write was.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -40,14 +40,10 @@ pub(super) fn wait_until_restored(found: &FoundImage) -> Result<(), Status> {
         return Ok(());
     }
     pool.index.refresh(*kind, &image.name);
-    let writer = pool.index.last_writer(*kind, &image.name);
-    if writer == LastWriter::DriverOrPod {
+    if pool.index.last_writer(*kind, &image.name) == LastWriter::DriverOrPod {
         return Ok(());
     }
-    if writer == LastWriter::OtherInNewFile
-        && hole_bytes(&before) == 0
-        && data_bytes(image)? < before.len()
-    {
+    if hole_bytes(&before) == 0 && is_partly_refilled(found, before.len())? {
         return Err(Status::unavailable(format!(
             "another process has not finished restoring {path}; wait for it, or restore the image again; \
              if the image is complete, run `chmod 600 {path}`"
@@ -64,6 +60,16 @@ pub(super) fn wait_until_restored(found: &FoundImage) -> Result<(), Status> {
         }
     }
     Ok(())
+}
+
+/// Returns whether another process has replaced or truncated an image, and has not yet written all
+/// `length` bytes.
+fn is_partly_refilled(found: &FoundImage, length: u64) -> Result<bool, Status> {
+    let FoundImage { pool, kind, image } = found;
+    let written_bytes = data_bytes(image)?;
+    pool.index.detect_truncation(*kind, &image.name, written_bytes);
+    let writer = pool.index.last_writer(*kind, &image.name);
+    Ok(writer == LastWriter::OtherFromScratch && written_bytes < length)
 }
 
 /// Returns whether the last change to a file was a write, and not a rename or a change of the

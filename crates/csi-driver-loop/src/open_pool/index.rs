@@ -69,10 +69,11 @@ pub(super) enum AttachState {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum LastWriter {
     DriverOrPod,
-    /// Another process, such as a backup tool, has written to the existing image file.
+    /// Another process, such as `e2fsck` or a backup tool, has changed parts of the image file.
     Other,
-    /// Another process, such as a backup tool, has created a new file in place of the image file.
-    OtherInNewFile,
+    /// Another process, such as a backup tool, has replaced or truncated the image file, and so has
+    /// to write all of its data again.
+    OtherFromScratch,
 }
 
 /// A guard that lists an image in the index as "being created" until the guard is dropped.
@@ -116,9 +117,12 @@ struct IndexedImage {
     last_complete: Option<SizeAndTime>,
     /// The modification time of the image file after the last write by the driver or a pod.
     own_write_time: Option<FileTime>,
-    /// Whether another process has replaced the image file since the last write by the driver or a
-    /// pod.
-    is_new_file: bool,
+    /// The number of bytes with written data that the image had when it was last released, or 0 if
+    /// that number is unknown.
+    released_data_bytes: u64,
+    /// Whether another process has replaced or truncated the image file since the last write by the
+    /// driver or a pod.
+    is_rewritten: bool,
     attach_state: AttachState,
     /// The loop device of the volume's old image file, if that file was moved or replaced in use.
     replaced_file_attachment: Option<Attachment>,
@@ -185,10 +189,29 @@ impl ImageIndex {
         }
     }
 
+    /// Records how many bytes with written data the image of a volume has at its release.
+    pub(super) fn set_released_data_bytes(&self, volume: &str, bytes: u64) {
+        if let Some(image) = self.state.lock().images.get_mut(&ImageKey::volume(volume)) {
+            image.released_data_bytes = bytes;
+        }
+    }
+
+    /// Marks an image as rewritten if it has fewer bytes with written data than at its last
+    /// release, which shows that another process has truncated the file.
+    pub(super) fn detect_truncation(&self, kind: ImageKind, name: &str, data_bytes: u64) {
+        let mut state = self.state.lock();
+        if let Some(image) = state.images.get_mut(&ImageKey::new(kind, name))
+            && data_bytes < image.released_data_bytes
+        {
+            image.is_rewritten = true;
+            state.version += 1;
+        }
+    }
+
     /// Attributes the last write of each image to the driver or a pod, when the pool is opened.
     ///
-    /// The exceptions are images that the disk record lists as missing, and images that have
-    /// changed although the record lists them as idle.
+    /// The exceptions are images that the disk record lists as missing or rewritten, and images
+    /// that have changed although the record lists them as idle.
     pub(super) fn assume_own_writes(&self, record: Option<&DiskRecord>) {
         for (key, image) in &mut self.state.lock().images {
             let record_key = key.to_record_key();
@@ -196,9 +219,10 @@ impl ImageIndex {
             let modified = image.entry.as_ref().map(|entry| entry.modified.seconds);
             let has_changed =
                 matches!(recorded, Some(ImageState::Idle(_, time)) if Some(*time) != modified);
-            image.is_new_file =
-                record.is_some_and(|record| record.missing.contains_key(&record_key));
-            if !image.is_new_file && !has_changed {
+            image.is_rewritten = record.is_some_and(|record| {
+                record.missing.contains_key(&record_key) || record.rewritten.contains(&record_key)
+            });
+            if !image.is_rewritten && !has_changed {
                 image.mark_own_write();
             }
         }
@@ -268,9 +292,13 @@ impl ImageIndex {
         let state = self.state.lock();
         let mut present = ImageStates::new();
         record.missing.clear();
+        record.rewritten.clear();
         for (key, image) in &state.images {
             let states = if image.is_missing() { &mut record.missing } else { &mut present };
             states.insert(key.to_record_key(), image.state());
+            if image.is_rewritten && image.attach_state == AttachState::Idle {
+                record.rewritten.insert(key.to_record_key());
+            }
         }
         // An image that is being created counts as incomplete, because a power cut can still undo
         // it.
@@ -513,7 +541,7 @@ impl IndexedImage {
             self.replaced_file_attachment = Some(attachment);
         }
         if is_other_file && self.last_complete.is_some() {
-            self.is_new_file = true;
+            self.is_rewritten = true;
         }
         self.is_stable = self.entry == entry;
         self.entry = entry;
@@ -529,14 +557,14 @@ impl IndexedImage {
     /// Records that the last known write to the image came from the driver or a pod.
     fn mark_own_write(&mut self) {
         self.own_write_time = self.entry.as_ref().map(|entry| entry.modified);
-        self.is_new_file = false;
+        self.is_rewritten = false;
     }
 
     fn last_writer(&self) -> LastWriter {
         if self.own_write_time == self.entry.as_ref().map(|entry| entry.modified) {
             LastWriter::DriverOrPod
-        } else if self.is_new_file {
-            LastWriter::OtherInNewFile
+        } else if self.is_rewritten {
+            LastWriter::OtherFromScratch
         } else {
             LastWriter::Other
         }

@@ -23,25 +23,36 @@ const MAX_SPARE_SIZE: u64 = 128 << 20;
 /// long, because some filesystems can never allocate space in advance.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
+/// What the driver remembers about its attempts to create the file `spare-space`.
+#[derive(Default)]
+pub(super) struct SpareFileState {
+    /// The time at which creating the file last failed.
+    failed_at: Option<Instant>,
+    /// Whether the file has not been created since the pool last had no thin volume. In that case,
+    /// no operator has deleted the file to free space.
+    is_first_creation: bool,
+}
+
 impl OpenPool {
     /// Creates the file `spare-space` if the pool has a thin volume with a filesystem, and enough
     /// free space. Removes the file when the pool has no such volume.
     pub(super) fn update_spare_file(&self) {
-        let Some(mut failed_at) = self.spare_file_failed_at.try_lock() else { return };
+        let Some(mut state) = self.spare_file.try_lock() else { return };
         if !self.index.has_thin_filesystem() {
+            state.is_first_creation = true;
             if self.spare_bytes().is_some() {
                 _ = fs::remove_file(self.dir.join(SPARE_FILE));
                 self.space.sync_free_space();
             }
             return;
         }
-        let has_just_failed = failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL);
+        let has_just_failed = state.failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL);
         if has_just_failed || self.spare_bytes().is_some_and(|bytes| bytes >= MIN_SPARE_SIZE) {
             return;
         }
-        if let Err(error) = self.create_spare_file() {
+        if let Err(error) = self.create_spare_file(&mut state) {
             tracing::debug!(error = error.message(), "cannot set space aside for thin volumes");
-            *failed_at = Some(Instant::now());
+            state.failed_at = Some(Instant::now());
         }
     }
 
@@ -68,11 +79,12 @@ impl OpenPool {
     }
 
     /// Creates and allocates the file `spare-space`. Does nothing if little space is free.
-    fn create_spare_file(&self) -> Result<(), Status> {
+    fn create_spare_file(&self, state: &mut SpareFileState) -> Result<(), Status> {
         let free_space = self.space.free_space()?;
         let size = (free_space.size >> 10).clamp(MIN_SPARE_SIZE, MAX_SPARE_SIZE);
         // The space that an operator has just freed by deleting the file must stay free.
-        if free_space.capacity() < 4 * size {
+        let required_capacity = if state.is_first_creation { size } else { 4 * size };
+        if free_space.capacity() < required_capacity {
             return Ok(());
         }
         let _reservation = self.space.reserve(size)?;
@@ -83,6 +95,7 @@ impl OpenPool {
         if self.spare_bytes().is_none_or(|bytes| bytes < size) {
             return Err(Status::internal(format!("{path} takes no space on the disk")));
         }
+        state.is_first_creation = false;
         Ok(())
     }
 }
