@@ -2,7 +2,7 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`controller_selection`] | the public options that say which controllers run, and for which volumes |
+//! | [`controller_selection`] | the public options that select the controllers and their volumes |
 //! | [`selection_flags`] | the command-line flags of those options |
 //! | [`tuning_flags`] | the public limits, intervals and feature gates, each with its flag |
 //! | [`resolved`] | the final value of each setting. The controllers read only these values |

@@ -30,7 +30,7 @@ use crate::supervisor::ControllerSupervisor;
 use crate::{Controller, Options, Settings, node_status};
 
 /// After a panic or another failure of all controllers.
-const BACKOFF: Duration = Duration::from_secs(5);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// Error returned by [`start_with`].
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +103,7 @@ pub async fn start(
     plugin: &csi_identity::Options,
     options: Options,
 ) -> Result<Controllers, StartError> {
-    start_with(monitor(metrics, plugin), plugin, options, Settings::default()).await
+    start_with(new_monitor(metrics, plugin), plugin, options, Settings::default()).await
 }
 
 /// Starts the controllers for a driver that runs in another process. A driver in Rust calls
@@ -123,12 +123,12 @@ pub async fn start_with(
     settings: Settings,
 ) -> Result<Controllers, StartError> {
     let stop = watch::Sender::new(false);
-    let config = configure(plugin, options, settings)?;
+    let config = resolve_and_validate_config(plugin, options, settings)?;
     let has_controllers = !config.controllers.is_empty();
     if !has_controllers && config.identity_options.borrow().is_idle() {
         return Ok(Controllers { stop, config, thread: None });
     }
-    let server = match api_server(&config) {
+    let server = match new_api_server(&config) {
         Ok(server) => server,
         // The driver should not start with controllers that can never work.
         Err(error) if has_controllers => return Err(error),
@@ -153,7 +153,7 @@ pub async fn start_with(
         let run = || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let stop = stopped.subscribe();
-            runtime.block_on(run_until(&config, &server, &monitor, &metrics, &plugin, stop))
+            runtime.block_on(run_until_stopped(&config, &server, &monitor, &metrics, &plugin, stop))
         };
         while !*stopped.borrow() {
             let reason = match catch_unwind(AssertUnwindSafe(run)) {
@@ -164,7 +164,7 @@ pub async fn start_with(
             tracing::error!("{reason}; restarting them");
             config.controllers.iter().for_each(|it| metrics.set_stuck(it.name(), true));
             monitor.set_controller_problem(Some(reason));
-            thread::sleep(BACKOFF);
+            thread::sleep(RESTART_DELAY);
         }
     })?;
     Ok(Controllers { stop, config: shared, thread: Some(thread) })
@@ -182,7 +182,7 @@ pub async fn run(
     plugin: &csi_identity::Options,
     options: &Options,
 ) -> Result<Infallible, StartError> {
-    run_with(monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
+    run_with(new_monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
 }
 
 /// Runs the controllers in the caller's task, until the future is dropped. Tests use this to simulate
@@ -199,23 +199,23 @@ pub async fn run_with(
     options: Options,
     settings: Settings,
 ) -> Result<Infallible, StartError> {
-    let config = configure(plugin, options, settings)?;
+    let config = resolve_and_validate_config(plugin, options, settings)?;
     if config.controllers.is_empty() && config.identity_options.borrow().is_idle() {
         return pending().await;
     }
-    let server = api_server(&config)?;
+    let server = new_api_server(&config)?;
     server.check_credentials().await?;
     let (metrics, never) = (ControllerMetrics::new(&monitor.metrics()), watch::Sender::new(false));
-    run_until(&config, &server, &monitor, &metrics, plugin, never.subscribe()).await?;
+    run_until_stopped(&config, &server, &monitor, &metrics, plugin, never.subscribe()).await?;
     pending().await
 }
 
-fn monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
+fn new_monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
     Monitor::new(plugin.endpoint.clone(), plugin.agent.probe_timeout, metrics)
 }
 
 /// Refuses what can never work, and warns of what is not obeyed.
-fn configure(
+fn resolve_and_validate_config(
     plugin: &csi_identity::Options,
     options: Options,
     settings: Settings,
@@ -235,7 +235,7 @@ fn configure(
 }
 
 /// Runs all that was asked for until `stop` is set.
-async fn run_until(
+async fn run_until_stopped(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
     monitor: &Monitor,
@@ -244,7 +244,7 @@ async fn run_until(
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
     monitor.allow_slow_probes(config.startup_timeout());
-    let identity = run_identity(config, server, monitor, plugin, stop.clone());
+    let identity = run_node_status_until_stopped(config, server, monitor, plugin, stop.clone());
     let controllers = async {
         if config.controllers.is_empty() {
             return Ok(());
@@ -271,7 +271,7 @@ async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible 
 }
 
 /// Publishes the identity and removes the taint, and starts again when their options change.
-async fn run_identity(
+async fn run_node_status_until_stopped(
     config: &ResolvedConfig,
     server: &Arc<ApiServer>,
     monitor: &Monitor,
@@ -362,7 +362,7 @@ async fn run_controllers(
     }
 }
 
-fn api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError> {
+fn new_api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError> {
     let config = config.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
     if config.accept_invalid_certs {
         tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");

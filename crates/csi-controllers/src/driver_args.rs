@@ -90,7 +90,7 @@ impl<R: VolumeScope> Args<R> {
     /// or if the controllers cannot start. Fails later only if [`Plugin::run`] fails. An API server
     /// that is unreachable is not an error, because the controllers retry.
     pub async fn serve(mut self, plugin: Plugin) -> Result<(), ServeError> {
-        if let Some(contradiction) = self.contradiction(&plugin) {
+        if let Some(contradiction) = self.find_contradiction(&plugin) {
             return Err(ServeError::Contradiction(contradiction));
         }
         let plugin = if R::IS_LOCAL { plugin.local_volumes() } else { plugin };
@@ -108,7 +108,7 @@ impl<R: VolumeScope> Args<R> {
         Ok(ended?)
     }
 
-    fn contradiction(&self, plugin: &Plugin) -> Option<&'static str> {
+    fn find_contradiction(&self, plugin: &Plugin) -> Option<&'static str> {
         let Options { controllers, state_dir, cluster, .. } = &self.controllers;
         let local = [
             (
@@ -147,10 +147,10 @@ impl<R: VolumeScope> clap::Args for Args<R> {
             VolumeScopeFlags::<false>::augment_args
         };
         command
-            .args(flags_of(csi_identity::Options::augment_args))
-            .args(flags_of(controllers))
-            .args(flags_of(settings))
-            .args(flags_of(IdentityOptions::augment_args))
+            .args(flags_without_groups(csi_identity::Options::augment_args))
+            .args(flags_without_groups(controllers))
+            .args(flags_without_groups(settings))
+            .args(flags_without_groups(IdentityOptions::augment_args))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -181,7 +181,7 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
 
 /// The flags that `add` declares, without its groups and headings. A group could have the name of one
 /// of the driver's own types, and a heading would also apply to the driver's later flags.
-fn flags_of(add: impl FnOnce(Command) -> Command) -> Vec<Arg> {
+fn flags_without_groups(add: impl FnOnce(Command) -> Command) -> Vec<Arg> {
     add(Command::new("").next_display_order(None)).get_arguments().cloned().collect()
 }
 
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_only_what_applies() {
+    fn help_shows_only_the_flags_that_apply_to_local_or_shared_volumes() {
         let [local, shared] = [DriverArgs::<Local>::command(), DriverArgs::<Shared>::command()]
             .map(|mut it| {
                 it.clone().debug_assert();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_and_file_system_need_no_other_flag() {
+    fn extra_create_metadata_and_default_fstype_work_for_local_and_shared_volumes() {
         fn read<R: VolumeScope>() -> (bool, String, usize) {
             let flags = "--controllers=provisioner --extra-create-metadata --default-fstype=xfs";
             let args = parse::<R>(flags);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn timeout_applies_to_all_controllers_also_with_its_default_value() {
+    fn an_explicit_timeout_flag_applies_to_all_controllers_even_with_its_default_value() {
         for (flags, expected) in [("", 60), ("--timeout=10s", 10), ("--timeout=2m", 120)] {
             let args = parse::<Shared>(flags);
             let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn contradictions_are_refused_with_advice_that_can_be_followed() {
+    async fn serve_rejects_contradictory_flags_and_says_what_to_change() {
         for (ended, expected) in [
             (parse::<Local>("--controllers=attacher").serve(plugin()).await, "remove attacher"),
             (parse::<Local>("--controllers=provisioner").serve(plugin()).await, "set --state-dir"),

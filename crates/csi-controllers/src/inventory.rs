@@ -32,10 +32,10 @@ pub struct ClusterObject {
 /// Fails if a request fails or an object cannot be parsed. Missing snapshot CRDs are not an error.
 pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) -> kube::Result<()> {
     let volumes = Api::<PersistentVolume>::all(client.clone());
-    let add = |volume| of_volume(volume).into_iter().for_each(&mut handle);
-    for_each(&volumes, add).await?;
+    let add = |volume| from_pv(volume).into_iter().for_each(&mut handle);
+    for_each_or_fail(&volumes, add).await?;
     let contents = Api::<SnapshotContent>::all_with(client, &SnapshotKind::Single);
-    match for_each(&contents, |it| handle(of_content(it))).await {
+    match for_each_or_fail(&contents, |it| handle(from_snapshot_content(it))).await {
         // The CRDs are not installed.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => result,
@@ -43,7 +43,10 @@ pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) ->
 }
 
 /// Fails at an object that cannot be parsed, because its volume would look unused.
-async fn for_each<K: ApiObject>(objects: &Api<K>, mut handle: impl FnMut(K)) -> kube::Result<()> {
+async fn for_each_or_fail<K: ApiObject>(
+    objects: &Api<K>,
+    mut handle: impl FnMut(K),
+) -> kube::Result<()> {
     let mut pages = PaginatedList::new(objects, ListParams::default());
     while let Some(mut page) = pages.next_page().await? {
         if let Some(unreadable) = page.unparsable.pop() {
@@ -54,11 +57,11 @@ async fn for_each<K: ApiObject>(objects: &Api<K>, mut handle: impl FnMut(K)) -> 
     Ok(())
 }
 
-fn of_volume(volume: PersistentVolume) -> Option<ClusterObject> {
+fn from_pv(volume: PersistentVolume) -> Option<ClusterObject> {
     let name = volume.name_any();
     let is_bound = volume.status.is_some_and(|it| it.phase.as_deref() == Some("Bound"));
     let spec = volume.spec?;
-    let (csi, user) = (spec.csi?, spec.claim_ref.filter(|_| is_bound).and_then(full_name));
+    let (csi, user) = (spec.csi?, spec.claim_ref.filter(|_| is_bound).and_then(namespaced_name));
     Some(ClusterObject {
         driver: csi.driver,
         handle: csi.volume_handle,
@@ -68,17 +71,19 @@ fn of_volume(volume: PersistentVolume) -> Option<ClusterObject> {
     })
 }
 
-fn of_content(SnapshotContent { metadata, spec, status }: SnapshotContent) -> ClusterObject {
+fn from_snapshot_content(
+    SnapshotContent { metadata, spec, status }: SnapshotContent,
+) -> ClusterObject {
     let handle = status.and_then(|it| it.snapshot_handle).or(spec.source.snapshot_handle);
     ClusterObject {
         driver: spec.driver,
         handle: handle.unwrap_or_default(),
         name: metadata.name.unwrap_or_default(),
         is_snapshot: true,
-        user: full_name(spec.snapshot_ref),
+        user: namespaced_name(spec.snapshot_ref),
     }
 }
 
-fn full_name(object: ObjectReference) -> Option<String> {
+fn namespaced_name(object: ObjectReference) -> Option<String> {
     Some(format!("{}/{}", object.namespace?, object.name?))
 }

@@ -20,7 +20,7 @@ use self::own_pod::OwnPod;
 use self::publisher::IdentityPublisher;
 use self::startup_taint::StartupTaintRemover;
 
-const HEADING: &str = "Identity in the cluster";
+const HELP_HEADING: &str = "Identity in the cluster";
 
 /// Publishes the driver's state on this node, and removes a startup taint. Both are off by default,
 /// because they need RBAC permissions.
@@ -30,10 +30,10 @@ const HEADING: &str = "Identity in the cluster";
 #[non_exhaustive]
 pub struct IdentityOptions {
     /// Publish version, capabilities, readiness and registration in an annotation of the CSINode
-    #[arg(long, help_heading = HEADING)]
+    #[arg(long, help_heading = HELP_HEADING)]
     pub publish_identity: bool,
     /// Remove this taint from the node once the driver is registered and ready
-    #[arg(long, value_name = "KEY", value_parser = parse_taint_key, help_heading = HEADING)]
+    #[arg(long, value_name = "KEY", value_parser = parse_taint_key, help_heading = HELP_HEADING)]
     pub startup_taint: Option<String>,
 }
 
@@ -58,9 +58,9 @@ pub(crate) async fn run_node_status(
     let own_pod = OwnPod::read();
     let pod_name = pod_name.or(own_pod.name.as_deref());
     let find_node = async {
-        match own_pod.node(&client).await {
+        match own_pod.find_node_name(&client).await {
             Some(name) => name,
-            None => observer::node_id(plugin).await,
+            None => observer::wait_for_node_id(plugin).await,
         }
     };
     let node = match node_name {
@@ -83,9 +83,9 @@ pub(crate) async fn run_node_status(
         let (sender, observed) = watch::channel(None);
         let mut publisher = IdentityPublisher::new(csi_node(), observed);
         tokio::select! {
-            never = observer::observe(monitor, plugin, pod.as_deref(), sender) => match never {},
+            never = observer::observe_identity(monitor, plugin, pod.as_deref(), sender) => match never {},
             never = publisher.run() => match never {},
-            () = stopped() => publisher.remove().await,
+            () = stopped() => publisher.remove_annotation().await,
         }
     };
     let remove_taint = async {
@@ -117,7 +117,7 @@ mod tests {
     use super::parse_taint_key;
 
     #[test]
-    fn taint_keys() {
+    fn a_taint_key_is_rejected_if_it_is_invalid_or_managed_by_kubernetes() {
         let of_autoscaler = "startup-taint.cluster-autoscaler.kubernetes.io/disk";
         for key in ["starting", "disk.acme.io/not-ready", of_autoscaler] {
             assert_eq!(parse_taint_key(key).as_deref(), Ok(key));

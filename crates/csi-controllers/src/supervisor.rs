@@ -34,9 +34,9 @@ use crate::volumes::migration::InTreePlugin;
 use crate::{Controller, attacher, resizer, snapshotter};
 
 /// How long a stop waits for running calls. A pod has 30 seconds.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop waits for the release of a Lease.
-const RELEASE_LIMIT: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const IS_STUCK: &str = "the controller is stuck";
 
 /// What outlasts restarts of the driver and changes of the leader.
@@ -64,20 +64,22 @@ impl ControllerSupervisor {
         let controllers = &self.config.controllers;
         if self.config.deployment == DeploymentMode::LeaderElected {
             let identity = unique_holder_identity(&self.config);
-            let leads = controllers.iter().map(|controller| self.lead(controller, &identity));
+            let leads = controllers
+                .iter()
+                .map(|controller| self.run_with_leader_election(controller, &identity));
             join_all(leads).await;
             return;
         }
         // Without a Lease, nobody else can take the work of a stuck controller.
         let is_stuck = Notify::new();
         tokio::select! {
-            never = self.work(controllers, InFlightWork::default(), &is_stuck) => match never {},
-            () = self.stopped() => {}
+            never = self.run_controllers(controllers, InFlightWork::default(), &is_stuck) => match never {},
+            () = self.wait_for_stop() => {}
         }
     }
 
     /// Runs a controller whenever this replica holds its Lease.
-    async fn lead(&self, controller: &Controller, identity: &str) {
+    async fn run_with_leader_election(&self, controller: &Controller, identity: &str) {
         let Self { config, driver_watch, stuck_detector, .. } = self;
         let controllers = slice::from_ref(controller);
         let mut candidate =
@@ -85,7 +87,7 @@ impl ControllerSupervisor {
         loop {
             let driver = tokio::select! {
                 biased;
-                () = self.stopped() => return,
+                () = self.wait_for_stop() => return,
                 driver = driver_watch.wait_for_matching_driver(|_| true) => driver,
             };
             let lease = sanitize_name(&controller.lease_name(&driver.name));
@@ -93,10 +95,10 @@ impl ControllerSupervisor {
             let is_provisioner = *controller == Controller::Provisioner;
             let has_orphans = is_provisioner && self.provisioner.has_orphaned_volumes();
             tokio::select! {
-                never = self.finish_orphans(&driver), if has_orphans => match never {},
+                never = self.finish_orphaned_volumes(&driver), if has_orphans => match never {},
                 () = candidate.acquire(&lease, |reason| stuck_detector.set_stuck_reason(controllers, reason)) => {}
                 () = driver_watch.wait_until_gone(&driver.name) => continue,
-                () = self.stopped() => return,
+                () = self.wait_for_stop() => return,
             }
 
             self.metrics.set_leader(&lease, true);
@@ -104,17 +106,17 @@ impl ControllerSupervisor {
                 (InFlightWork::default(), Notify::new(), Notify::new());
             let drained = async {
                 let reason = tokio::select! {
-                    () = self.stopped() => "stopping",
+                    () = self.wait_for_stop() => "stopping",
                     () = driver_watch.wait_until_gone(&driver.name) => "the driver is unreachable",
-                    () = self.can_hand_over(&successor, &in_flight) => "the driver is not ready",
+                    () = self.wait_for_handover(&successor, &in_flight) => "the driver is not ready",
                     () = is_stuck.notified() => IS_STUCK,
                 };
                 in_flight.drain().await;
                 reason
             };
             let too_late = async {
-                self.stopped().await;
-                sleep(DRAIN_LIMIT).await;
+                self.wait_for_stop().await;
+                sleep(DRAIN_TIMEOUT).await;
                 tracing::warn!(?controller, "calls are still running; letting the Lease expire");
             };
             let reason = tokio::select! {
@@ -122,7 +124,7 @@ impl ControllerSupervisor {
                 () = candidate.keep_renewing(&successor) => None,
                 reason = drained => Some(reason),
                 () = too_late => return,
-                never = self.work(controllers, in_flight.clone(), &is_stuck) => match never {},
+                never = self.run_controllers(controllers, in_flight.clone(), &is_stuck) => match never {},
             };
             self.metrics.set_leader(&lease, false);
             if is_provisioner {
@@ -136,17 +138,17 @@ impl ControllerSupervisor {
             if !*self.stop.borrow() {
                 tokio::select! {
                     () = candidate.release(reason, limit) => continue,
-                    () = self.stopped() => {}
+                    () = self.wait_for_stop() => {}
                 }
             }
             if config.features.release_lease_on_exit {
-                candidate.release(reason, limit.min(RELEASE_LIMIT)).await;
+                candidate.release(reason, limit.min(RELEASE_TIMEOUT)).await;
             }
         }
     }
 
     /// Waits until another replica should lead.
-    async fn can_hand_over(&self, successor: &Notify, in_flight: &InFlightWork) {
+    async fn wait_for_handover(&self, successor: &Notify, in_flight: &InFlightWork) {
         loop {
             successor.notified().await;
             in_flight.drain().await;
@@ -156,16 +158,16 @@ impl ControllerSupervisor {
         }
     }
 
-    async fn finish_orphans(&self, driver: &Arc<DriverInfo>) -> Infallible {
+    async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> Infallible {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
-        let mut watches = self.watches(driver);
-        let context = self.context(Controller::Provisioner, driver, InFlightWork::default());
+        let mut watches = self.new_shared_watches(driver);
+        let context = self.new_context(Controller::Provisioner, driver, InFlightWork::default());
         self.provisioner.finish_orphaned_volumes(&context, &mut watches);
         watches.run().await
     }
 
     /// Runs some controllers, and starts them again if the driver comes back with other capabilities.
-    async fn work(
+    async fn run_controllers(
         &self,
         controllers: &[Controller],
         in_flight: InFlightWork,
@@ -187,10 +189,10 @@ impl ControllerSupervisor {
                      they use the node ID and topology that the kubelet has registered"
                 );
             }
-            let mut watches = self.watches(&driver);
+            let mut watches = self.new_shared_watches(&driver);
             let session = watches.session.clone();
             for &controller in controllers {
-                let context = &self.context(controller, &driver, in_flight.clone());
+                let context = &self.new_context(controller, &driver, in_flight.clone());
                 match controller {
                     Controller::Attacher => attacher::start(context, &mut watches),
                     Controller::Provisioner => self.provisioner.start(context, &mut watches),
@@ -210,18 +212,18 @@ impl ControllerSupervisor {
         }
     }
 
-    fn watches(&self, driver: &Arc<DriverInfo>) -> SharedWatches {
-        let pace = if driver.local_node().is_some() {
+    fn new_shared_watches(&self, driver: &Arc<DriverInfo>) -> SharedWatches {
+        let intervals = if driver.local_node().is_some() {
             WatchIntervals::NODE
         } else {
             WatchIntervals::CLUSTER
         };
         let session =
-            WatchSession::new(Arc::clone(&self.api_server), pace, self.config.resync_period);
+            WatchSession::new(Arc::clone(&self.api_server), intervals, self.config.resync_period);
         SharedWatches::new(self.shared_client.clone(), session, Arc::clone(driver))
     }
 
-    fn context(
+    fn new_context(
         &self,
         controller: Controller,
         driver: &Arc<DriverInfo>,
@@ -250,7 +252,7 @@ impl ControllerSupervisor {
         }
     }
 
-    async fn stopped(&self) {
+    async fn wait_for_stop(&self) {
         // If the sender is gone, the signal can no longer come.
         if self.stop.clone().wait_for(|stop| *stop).await.is_err() {
             pending::<()>().await;

@@ -68,7 +68,7 @@ impl From<kube::Error> for ReconcileError {
             kube::Error::Api(status) if status.is_conflict() => Self::Conflict,
             kube::Error::Api(status) if status.code == 403 => Self::Forbidden(status.message),
             kube::Error::Api(status) if status.code < 500 && status.code != 429 => {
-                Self::refused(&status)
+                Self::from_rejected_request(&status)
             }
             kube::Error::BuildRequest(error) => Self::Failed(format_with_causes(&error)),
             kube::Error::SerdeError(error) => Self::Failed(error.to_string()),
@@ -89,12 +89,12 @@ impl ReconcileError {
     /// causes the same error as a fault of the whole API server, but only for some objects.
     pub(crate) fn from_write_error(error: kube::Error) -> Self {
         match error {
-            kube::Error::Api(status) if status.code == 500 => Self::refused(&status),
+            kube::Error::Api(status) if status.code == 500 => Self::from_rejected_request(&status),
             error => error.into(),
         }
     }
 
-    fn refused(status: &Status) -> Self {
+    fn from_rejected_request(status: &Status) -> Self {
         Self::Failed(format!("API server: {}", status.message))
     }
 }

@@ -23,10 +23,10 @@ use crate::api::objects::Api;
 use crate::api::single_line::to_single_line;
 
 /// The limit of the API server, in bytes.
-const MAX_NAME: usize = 253;
+const MAX_EVENT_NAME_BYTES: usize = 253;
 /// How many events can wait. Further events are dropped, as by the upstream sidecars.
-const MAX_NORMAL: usize = 1000;
-const MAX_WARNINGS: usize = 10_000;
+const MAX_QUEUED_NORMAL_EVENTS: usize = 1000;
+const MAX_QUEUED_WARNINGS: usize = 10_000;
 /// While the API server is unreachable. Some warnings, such as a leak, are reported only once.
 const WARNING_RETRIES: u32 = 12;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ enum EventType {
 /// Writes events in the name of a driver.
 #[derive(Clone)]
 pub(crate) struct EventRecorder {
-    normal: mpsc::Sender<QueuedEvent>,
+    normal_events: mpsc::Sender<QueuedEvent>,
     /// The order in which the `warnings` are written.
     warning_keys: mpsc::UnboundedSender<u64>,
     warnings: QueuedWarnings,
@@ -52,11 +52,11 @@ pub(crate) struct EventRecorder {
 type QueuedWarnings = Arc<Mutex<HashMap<u64, Box<QueuedEvent>>>>;
 
 struct QueuedEvent {
-    about: ObjectReference,
-    kind: EventType,
+    involved_object: ObjectReference,
+    event_type: EventType,
     cause: Option<FailureCause>,
     reason: &'static str,
-    text: String,
+    message: String,
     time: Time,
 }
 
@@ -76,25 +76,30 @@ impl EventRecorder {
             client,
             driver: driver.to_owned(),
             instance: instance.to_owned(),
-            refused: Once::new(),
+            forbidden_warning: Once::new(),
         };
-        let (normal, notes) = mpsc::channel(MAX_NORMAL);
-        tokio::spawn(writer(client).write_normal(notes));
+        let (normal_events, notes) = mpsc::channel(MAX_QUEUED_NORMAL_EVENTS);
+        tokio::spawn(writer(client).write_normal_events(notes));
         let (warning_keys, keys) = mpsc::unbounded_channel();
         let warnings = QueuedWarnings::default();
         tokio::spawn(writer(warning_client).write_warnings(keys, Arc::clone(&warnings)));
-        Self { normal, warning_keys, warnings }
+        Self { normal_events, warning_keys, warnings }
     }
 
-    pub(crate) fn emit_normal(&self, about: ObjectReference, reason: &'static str, text: &str) {
-        if let Ok(slot) = self.normal.try_reserve() {
-            slot.send(QueuedEvent::new(about, EventType::Normal, None, reason, text));
+    pub(crate) fn emit_normal(
+        &self,
+        involved_object: ObjectReference,
+        reason: &'static str,
+        message: &str,
+    ) {
+        if let Ok(slot) = self.normal_events.try_reserve() {
+            slot.send(QueuedEvent::new(involved_object, EventType::Normal, None, reason, message));
         }
     }
 
     pub(crate) fn emit_warning(
         &self,
-        about: ObjectReference,
+        involved_object: ObjectReference,
         reason: &'static str,
         error: &ReconcileError,
     ) {
@@ -103,31 +108,37 @@ impl EventRecorder {
         } else {
             FailureCause::Other
         };
-        let key = hash((&about.uid, &about.name, reason));
+        let key = hash((&involved_object.uid, &involved_object.name, reason));
         self.queue_warning(
             key,
-            QueuedEvent::new(about, EventType::Warning, Some(cause), reason, &error.to_string()),
+            QueuedEvent::new(
+                involved_object,
+                EventType::Warning,
+                Some(cause),
+                reason,
+                &error.to_string(),
+            ),
         );
     }
 
     /// Reports storage that we leave alone, because it may be in use. The text has the ID and what to
     /// do. It is also logged, because the object may be gone, and events expire.
-    pub(crate) fn report_leak(&self, about: ObjectReference, text: &str) {
+    pub(crate) fn report_leak(&self, involved_object: ObjectReference, message: &str) {
         tracing::warn!(
-            kind = about.kind,
-            object = about.name,
+            kind = involved_object.kind,
+            object = involved_object.name,
             "possible leak: {}",
-            to_single_line(text)
+            to_single_line(message)
         );
-        let key = hash((&about.uid, text));
+        let key = hash((&involved_object.uid, message));
         self.queue_warning(
             key,
             QueuedEvent::new(
-                about,
+                involved_object,
                 EventType::Warning,
                 Some(FailureCause::Other),
                 "PossibleLeak",
-                text,
+                message,
             ),
         );
     }
@@ -135,7 +146,7 @@ impl EventRecorder {
     /// Replaces a waiting warning with the same key, so that retries cannot crowd out other objects.
     fn queue_warning(&self, key: u64, note: QueuedEvent) {
         let mut warnings = self.warnings.lock();
-        let has_space = warnings.len() < MAX_WARNINGS || warnings.contains_key(&key);
+        let has_space = warnings.len() < MAX_QUEUED_WARNINGS || warnings.contains_key(&key);
         if has_space && warnings.insert(key, Box::new(note)).is_none() {
             _ = self.warning_keys.send(key);
         }
@@ -144,18 +155,18 @@ impl EventRecorder {
 
 impl QueuedEvent {
     fn new(
-        about: ObjectReference,
-        kind: EventType,
+        involved_object: ObjectReference,
+        event_type: EventType,
         cause: Option<FailureCause>,
         reason: &'static str,
-        text: &str,
+        message: &str,
     ) -> Self {
         Self {
-            about,
-            kind,
+            involved_object,
+            event_type,
             cause,
             reason,
-            text: to_single_line(text),
+            message: to_single_line(message),
             time: Time(Timestamp::now()),
         }
     }
@@ -165,11 +176,11 @@ struct EventWriter {
     client: Client,
     driver: String,
     instance: String,
-    refused: Once,
+    forbidden_warning: Once,
 }
 
 impl EventWriter {
-    async fn write_normal(self, mut notes: mpsc::Receiver<QueuedEvent>) {
+    async fn write_normal_events(self, mut notes: mpsc::Receiver<QueuedEvent>) {
         while let Some(note) = notes.recv().await {
             Box::pin(self.write(note, 0)).await;
         }
@@ -188,8 +199,8 @@ impl EventWriter {
 
     /// If the same event is already there, it counts up.
     async fn write(&self, note: QueuedEvent, mut retries: u32) {
-        let event = self.event(note);
-        while let Err(error) = publish(self.client.clone(), &event).await {
+        let event = self.build_event(note);
+        while let Err(error) = create_or_count_event(self.client.clone(), &event).await {
             // A webhook that fails the events of one namespace must not delay all other warnings.
             let may_retry = retries > 0
                 && !matches!(&error, kube::Error::Api(status) if !OUTAGE_CODES.contains(&status.code));
@@ -199,7 +210,7 @@ impl EventWriter {
                 ReconcileError::Forbidden(message) if !message.contains("being terminated") => {
                     let warn =
                         || tracing::warn!("cannot write events: {}", to_single_line(&message));
-                    return self.refused.call_once(warn);
+                    return self.forbidden_warning.call_once(warn);
                 }
                 error => return tracing::debug!(event.reason, "cannot write an event: {error}"),
             }
@@ -208,15 +219,17 @@ impl EventWriter {
     }
 
     /// The same event always has the same name, so that nothing has to be remembered.
-    fn event(&self, note: QueuedEvent) -> Event {
-        let QueuedEvent { about, kind, cause, reason, text, time: now } = note;
-        let suffix = hash((&about.uid, kind, reason, &text, &self.instance));
-        let object = about.name.as_deref().unwrap_or_default();
-        let object = &object[..object.len().min(MAX_NAME - 17)];
+    fn build_event(&self, note: QueuedEvent) -> Event {
+        let QueuedEvent { involved_object, event_type, cause, reason, message, time: now } = note;
+        let suffix = hash((&involved_object.uid, event_type, reason, &message, &self.instance));
+        let object = involved_object.name.as_deref().unwrap_or_default();
+        let object = &object[..object.len().min(MAX_EVENT_NAME_BYTES - 17)];
         Event {
             metadata: ObjectMeta {
                 name: Some(format!("{}.{suffix:016x}", object.trim_end_matches(['-', '.']))),
-                namespace: Some(about.namespace.clone().unwrap_or_else(|| "default".to_owned())),
+                namespace: Some(
+                    involved_object.namespace.clone().unwrap_or_else(|| "default".to_owned()),
+                ),
                 annotations: cause.map(|it| {
                     [(event_cause::CAUSE_ANNOTATION.to_owned(), it.annotation_value().to_owned())]
                         .into()
@@ -225,21 +238,21 @@ impl EventWriter {
             },
             count: Some(1),
             first_timestamp: Some(now.clone()),
-            involved_object: about,
+            involved_object,
             last_timestamp: Some(now),
-            message: Some(text),
+            message: Some(message),
             reason: Some(reason.to_owned()),
             source: Some(EventSource {
                 component: Some(self.driver.clone()),
                 host: Some(self.instance.clone()),
             }),
-            type_: Some(format!("{kind:?}")),
+            type_: Some(format!("{event_type:?}")),
             ..Event::default()
         }
     }
 }
 
-async fn publish(client: Client, event: &Event) -> kube::Result<()> {
+async fn create_or_count_event(client: Client, event: &Event) -> kube::Result<()> {
     let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
     let name = event.metadata.name.as_deref().unwrap_or_default();
     let events = Api::<Event>::namespaced(client, namespace);
@@ -299,44 +312,44 @@ mod tests {
         (EventRecorder::start(client.clone(), client, "disk.acme.io", "node-1"), warnings)
     }
 
-    fn pvc(name: &str) -> ObjectReference {
+    fn pvc_reference(name: &str) -> ObjectReference {
         ObjectReference { name: Some(name.into()), ..ObjectReference::default() }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_warning_does_not_wait_for_normal_events() {
         let (events, mut warnings) = start(Duration::ZERO, None);
-        for _ in 0..2 * MAX_NORMAL {
-            events.emit_normal(pvc("data"), "Provisioning", "Creating a volume");
+        for _ in 0..2 * MAX_QUEUED_NORMAL_EVENTS {
+            events.emit_normal(pvc_reference("data"), "Provisioning", "Creating a volume");
         }
-        events.emit_warning(pvc("data"), "ProvisioningFailed", &"no space".into());
+        events.emit_warning(pvc_reference("data"), "ProvisioningFailed", &"no space".into());
         let warning = timeout(Duration::from_secs(3), warnings.recv()).await;
         assert_eq!(warning.unwrap().unwrap(), "no space");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_waiting_warning_is_replaced_by_a_newer_warning_but_a_leak_is_not() {
+    async fn a_newer_warning_replaces_a_queued_warning_but_leak_reports_are_all_written() {
         let (events, mut warnings) = start(Duration::ZERO, None);
         for attempt in 1..=20_000 {
             events.emit_warning(
-                pvc("data"),
+                pvc_reference("data"),
                 "ProvisioningFailed",
                 &format!("attempt {attempt}").into(),
             );
         }
-        events.emit_warning(pvc("logs"), "ProvisioningFailed", &"no space".into());
-        events.report_leak(pvc("data"), "volume 1");
-        events.report_leak(pvc("data"), "volume 2");
+        events.emit_warning(pvc_reference("logs"), "ProvisioningFailed", &"no space".into());
+        events.report_leak(pvc_reference("data"), "volume 1");
+        events.report_leak(pvc_reference("data"), "volume 2");
         for expected in ["attempt 20000", "no space", "volume 1", "volume 2"] {
             assert_eq!(warnings.recv().await.unwrap(), expected);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_warning_outlasts_a_short_outage_of_the_api_server() {
+    async fn a_warning_is_written_after_a_short_api_server_outage() {
         for status in [None, Some(429), Some(502), Some(503)] {
             let (events, mut warnings) = start(Duration::from_secs(30), status);
-            events.report_leak(pvc("data"), "volume 1");
+            events.report_leak(pvc_reference("data"), "volume 1");
             let warning = timeout(Duration::from_secs(40), warnings.recv()).await;
             assert_eq!(warning.ok().flatten().as_deref(), Some("volume 1"), "{status:?}");
         }

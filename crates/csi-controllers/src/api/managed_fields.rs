@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_else_is_left_out() {
+    fn labels_and_parameters_named_managed_fields_are_kept() {
         let same_names = json!({"managedFields": "a", "metadata": "b"});
         let metadata = json!({"name": "disk", "managedFields": [{}], "labels": same_names});
         let text = json!({"metadata": metadata, "parameters": same_names}).to_string();

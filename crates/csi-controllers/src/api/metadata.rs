@@ -61,7 +61,7 @@ where
             "resourceVersion": resource_version,
             "finalizers": finalizers,
         }});
-        if is_written(objects.patch(name, &Patch::Merge(patch)).await)? {
+        if is_write_finished(objects.patch(name, &Patch::Merge(patch)).await)? {
             return Ok(());
         }
     }
@@ -84,7 +84,7 @@ pub(crate) async fn update_metadata<K: Resource<DynamicType = ()>>(
         if object.metadata.uid != *uid || !change(&mut object.metadata) {
             return Ok(false);
         }
-        if is_written(objects.replace(&key.name, &object).await)? {
+        if is_write_finished(objects.replace(&key.name, &object).await)? {
             return Ok(true);
         }
     }
@@ -107,7 +107,7 @@ pub(crate) fn change_finalizer(
 }
 
 /// False if somebody else was faster.
-fn is_written<T>(result: kube::Result<T>) -> Result<bool, ReconcileError> {
+fn is_write_finished<T>(result: kube::Result<T>) -> Result<bool, ReconcileError> {
     match result.map_err(ReconcileError::from_write_error) {
         Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(true),
         Err(ReconcileError::Conflict) => Ok(false),

@@ -7,10 +7,10 @@ use kube::core::Status;
 use serde_json::json;
 
 /// The cause that marks a replaced response. The response keeps the usual code and reason.
-const CAUSE: &str = "MissingAPI";
+const MISSING_API_CAUSE: &str = "MissingAPI";
 
 /// The first Kubernetes version with each API that is younger than CSI 1.0 (Kubernetes 1.13).
-const VERSIONS: [(&str, &str, &str); 5] = [
+const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 5] = [
     ("coordination.k8s.io/v1", "leases", "1.14"),
     ("storage.k8s.io/v1", "csinodes", "1.17"),
     ("storage.k8s.io/v1", "csidrivers", "1.18"),
@@ -23,13 +23,16 @@ const SNAPSHOT_GROUPS: [&str; 2] = ["snapshot.storage.k8s.io", "groupsnapshot.st
 
 /// Returns a new body for a 404 response if it is about a whole API. `path` is the request's path,
 /// without the path in the server's URL.
-pub(super) fn explain(path: &str, body: &[u8]) -> Option<String> {
-    let (api, plural) = resource(path)?;
+pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> {
+    let (api, plural) = parse_resource_path(path)?;
     let group = api.split('/').next().unwrap_or_default();
-    if !is_about_path(body, group) {
+    if !is_unknown_api_response(body, group) {
         return None;
     }
-    let advice = match VERSIONS.iter().find(|known| (known.0, known.1) == (api.as_str(), plural)) {
+    let advice = match MIN_KUBERNETES_VERSIONS
+        .iter()
+        .find(|known| (known.0, known.1) == (api.as_str(), plural))
+    {
         Some((.., version)) => format!("; this API needs Kubernetes {version} or later"),
         None if SNAPSHOT_GROUPS.contains(&group) => {
             format!("; install the CRD {plural}.{group} from a current external-snapshotter")
@@ -45,19 +48,23 @@ pub(super) fn explain(path: &str, body: &[u8]) -> Option<String> {
         "code": 404,
         "reason": "NotFound",
         "message": format!("the API server does not serve {plural} in {api}{advice}"),
-        "details": {"causes": [{"reason": CAUSE}]},
+        "details": {"causes": [{"reason": MISSING_API_CAUSE}]},
     });
     Some(status.to_string())
 }
 
 /// Whether the request failed because the cluster does not have its API.
 pub(crate) fn is_missing_api(status: &Status) -> bool {
-    status.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == CAUSE)
+    status
+        .details
+        .iter()
+        .flat_map(|details| &details.causes)
+        .any(|cause| cause.reason == MISSING_API_CAUSE)
 }
 
 /// The server returns plain text for an unknown group, and a Status for an unknown resource in a
 /// known group. The Status of a missing object or namespace has a name.
-fn is_about_path(body: &[u8], group: &str) -> bool {
+fn is_unknown_api_response(body: &[u8], group: &str) -> bool {
     match serde_json::from_slice::<Status>(body) {
         Ok(status) => {
             status.message == "the server could not find the requested resource"
@@ -72,7 +79,7 @@ fn is_about_path(body: &[u8], group: &str) -> bool {
 }
 
 /// The API version and the resource in a path, such as `storage.k8s.io/v1` and `csinodes`.
-fn resource(path: &str) -> Option<(String, &str)> {
+fn parse_resource_path(path: &str) -> Option<(String, &str)> {
     let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     let (api, rest) = match segments.as_slice() {
         ["api", version, rest @ ..] => ((*version).to_owned(), rest),

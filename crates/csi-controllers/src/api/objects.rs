@@ -32,16 +32,16 @@ impl<K: Resource<Scope: 'static> + DeserializeOwned + Send + 'static> ApiObject 
 
 pub(crate) struct Api<K> {
     client: Client,
-    path: Request,
+    requests: Request,
     /// The path of one namespace, if `path` spans all.
-    narrow_path: Option<String>,
+    single_key_path: Option<String>,
     kind: PhantomData<fn() -> K>,
 }
 
 impl<K> Clone for Api<K> {
     fn clone(&self) -> Self {
-        let (client, path) = (self.client.clone(), self.path.clone());
-        Self { client, path, narrow_path: self.narrow_path.clone(), kind: PhantomData }
+        let (client, requests) = (self.client.clone(), self.requests.clone());
+        Self { client, requests, single_key_path: self.single_key_path.clone(), kind: PhantomData }
     }
 }
 
@@ -58,29 +58,34 @@ impl<K: ApiObject<DynamicType = ()>> Api<K> {
 impl<K: ApiObject> Api<K> {
     pub(crate) fn all_with(client: Client, kind: &K::DynamicType) -> Self {
         let has_namespace = TypeId::of::<K::Scope>() == TypeId::of::<NamespaceResourceScope>();
-        let narrow_path = has_namespace.then(|| K::url_path(kind, Some("default")));
-        Self { client, path: Request::new(K::url_path(kind, None)), narrow_path, kind: PhantomData }
+        let single_key_path = has_namespace.then(|| K::url_path(kind, Some("default")));
+        Self {
+            client,
+            requests: Request::new(K::url_path(kind, None)),
+            single_key_path,
+            kind: PhantomData,
+        }
     }
 
     pub(crate) fn namespaced_with(client: Client, namespace: &str, kind: &K::DynamicType) -> Self {
-        let path = Request::new(K::url_path(kind, Some(namespace)));
-        Self { client, path, narrow_path: None, kind: PhantomData }
+        let requests = Request::new(K::url_path(kind, Some(namespace)));
+        Self { client, requests, single_key_path: None, kind: PhantomData }
     }
 
     /// The name of the resource, such as `persistentvolumes`.
     pub(crate) fn plural(&self) -> &str {
-        self.path.url_path.rsplit('/').next().unwrap_or_default()
+        self.requests.url_path.rsplit('/').next().unwrap_or_default()
     }
 
     /// A path in which a name selects one key of etcd.
-    pub(crate) fn narrow_path(&self) -> &str {
-        self.narrow_path.as_ref().unwrap_or(&self.path.url_path)
+    pub(crate) fn single_key_path(&self) -> &str {
+        self.single_key_path.as_ref().unwrap_or(&self.requests.url_path)
     }
 
     pub(crate) async fn get(&self, name: &str) -> kube::Result<K> {
         let build = if K::metadata_api() { Request::get_metadata } else { Request::get };
         parse::parse_object(
-            &send(&self.client, build(&self.path, name, &GetParams::default())).await?,
+            &send_request(&self.client, build(&self.requests, name, &GetParams::default())).await?,
         )
     }
 
@@ -97,7 +102,7 @@ impl<K: ApiObject> Api<K> {
     /// Reads one page. [`pagination`](super::pagination) reads whole lists.
     pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<ListPage<K>> {
         let build = if K::metadata_api() { Request::list_metadata } else { Request::list };
-        parse::parse_list_page(&send(&self.client, build(&self.path, query)).await?)
+        parse::parse_list_page(&send_request(&self.client, build(&self.requests, query)).await?)
     }
 
     /// Starts a watch over the connection of `client`. The server ends it after `seconds`.
@@ -108,7 +113,7 @@ impl<K: ApiObject> Api<K> {
         version: &str,
         seconds: u32,
     ) -> kube::Result<Response<Body>> {
-        let request = self.path.watch(&WatchParams { timeout: None, ..query }, version);
+        let request = self.requests.watch(&WatchParams { timeout: None, ..query }, version);
         let mut request = request.map_err(kube::Error::BuildRequest)?;
         // kube refuses more than 294 s.
         let timeout = format!("timeoutSeconds={seconds}");
@@ -126,17 +131,18 @@ impl<K: ApiObject> Api<K> {
 
     pub(crate) async fn patch(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
         let build = if K::metadata_api() { Request::patch_metadata } else { Request::patch };
-        let request = build(&self.path, name, &PatchParams::default(), patch);
-        parse::parse_object(&send(&self.client, request).await?)
+        let request = build(&self.requests, name, &PatchParams::default(), patch);
+        parse::parse_object(&send_request(&self.client, request).await?)
     }
 
     pub(crate) async fn patch_status(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
-        let request = self.path.patch_subresource("status", name, &PatchParams::default(), patch);
-        parse::parse_object(&send(&self.client, request).await?)
+        let request =
+            self.requests.patch_subresource("status", name, &PatchParams::default(), patch);
+        parse::parse_object(&send_request(&self.client, request).await?)
     }
 
     pub(crate) async fn delete(&self, name: &str, parameters: &DeleteParams) -> kube::Result<()> {
-        send(&self.client, self.path.delete(name, parameters)).await.map(drop)
+        send_request(&self.client, self.requests.delete(name, parameters)).await.map(drop)
     }
 }
 
@@ -155,18 +161,18 @@ impl<K: ApiObject + Serialize> Api<K> {
     /// The API server keeps the `managedFields`, which our objects do not have.
     pub(crate) async fn replace(&self, name: &str, object: &K) -> kube::Result<K> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
-        let request = self.path.replace(name, &PostParams::default(), body);
-        parse::parse_object(&send(&self.client, request).await?)
+        let request = self.requests.replace(name, &PostParams::default(), body);
+        parse::parse_object(&send_request(&self.client, request).await?)
     }
 
     async fn post(&self, object: impl Borrow<K>) -> kube::Result<String> {
         let body = serde_json::to_vec(object.borrow()).map_err(kube::Error::SerdeError)?;
         drop(object);
-        send(&self.client, self.path.create(&PostParams::default(), body)).await
+        send_request(&self.client, self.requests.create(&PostParams::default(), body)).await
     }
 }
 
-pub(super) async fn send(
+pub(super) async fn send_request(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, BuildError>,
 ) -> kube::Result<String> {

@@ -42,7 +42,7 @@ pub(crate) struct MinimalMetadata {
 #[derive(Deserialize)]
 pub(crate) struct WatchLine<'a, T> {
     #[serde(rename = "type", borrow)]
-    pub(crate) change: Cow<'a, str>,
+    pub(crate) event_type: Cow<'a, str>,
     pub(crate) object: T,
 }
 
@@ -83,7 +83,10 @@ pub(crate) fn parse_watch_line<'a, T: Deserialize<'a>>(
 pub(crate) fn parse_item<K: DeserializeOwned>(text: &str) -> Result<K, UnparsableObject> {
     // serde's message can quote a value.
     serde_json::from_str(text).map(|WithoutManagedFields(object)| object).map_err(|error| {
-        UnparsableObject { metadata: parse_minimal_metadata(text), field: last_field(text, &error) }
+        UnparsableObject {
+            metadata: parse_minimal_metadata(text),
+            field: field_before_error(text, &error),
+        }
     })
 }
 
@@ -121,7 +124,7 @@ impl From<UnparsableObject> for kube::Error {
 }
 
 /// The name of the last field before an error, if it looks like a field of the API.
-fn last_field(text: &str, error: &serde_json::Error) -> String {
+fn field_before_error(text: &str, error: &serde_json::Error) -> String {
     let lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
     let position = lines.map(str::len).sum::<usize>() + error.column();
     let before = text[..text.floor_char_boundary(position)].rsplit_once("\":");
@@ -137,16 +140,16 @@ mod tests {
 
     use super::*;
 
-    const FAR: &str = "9999-12-31T23:59:59Z";
+    const UNPARSABLE_TIME: &str = "9999-12-31T23:59:59Z";
 
     #[test]
-    fn a_bad_object_affects_only_itself() {
+    fn an_unparsable_object_does_not_hide_the_other_objects_in_a_list() {
         let deep = format!("{}{{}}{}", r#"{"f:a":"#.repeat(500), "}".repeat(500));
-        let fields = format!(r#"[{{"time": "{FAR}", "fieldsV1": {deep}}}]"#);
+        let fields = format!(r#"[{{"time": "{UNPARSABLE_TIME}", "fieldsV1": {deep}}}]"#);
         let good = format!(r#"{{"metadata": {{"name": "good", "managedFields": {fields}}}}}"#);
         let bad = json!({
             "metadata": {"namespace": "team", "name": "bad", "annotations": {"a": "secret"}},
-            "status": {"conditions": [{"lastProbeTime": FAR}]},
+            "status": {"conditions": [{"lastProbeTime": UNPARSABLE_TIME}]},
         });
         let page: ListPage<Pvc> =
             parse_list_page(&format!(r#"{{"metadata": {{}}, "items": [{bad}, {good}]}}"#)).unwrap();
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_response_is_neither_an_object_nor_an_empty_list() {
+    fn a_response_from_a_proxy_is_an_error_and_not_an_object_or_an_empty_list() {
         for text in ["", "{}", "[]", "<html>secret</html>", r#"{"status": "secret"}"#] {
             for error in [parse_object::<Pvc>(text).err(), parse_list_page::<Pvc>(text).err()] {
                 assert_eq!(
@@ -172,7 +175,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_error_quotes_a_value(value in "(?s).{0,30}", is_pretty: bool) {
+        fn a_parse_error_never_quotes_a_value_of_the_object(value in "(?s).{0,30}", is_pretty: bool) {
             let bad = json!({"metadata": {"name": "a"}, "spec": {"accessModes": value + "secret"}});
             let text = if is_pretty { format!("{bad:#}") } else { bad.to_string() };
             prop_assert!(!parse_object::<Pvc>(&text).unwrap_err().to_string().contains("secret"));

@@ -3,9 +3,9 @@
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 /// Suffixes for powers of 1024.
-const BINARY: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
+const BINARY_SUFFIXES: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
 /// Suffixes for powers of ten. An exponent such as `e9` can stand there too.
-const DECIMAL: [(&str, i32); 10] = [
+const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("n", -9),
     ("u", -6),
     ("m", -3),
@@ -27,12 +27,12 @@ pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
     let digits: i128 = format!("{whole}{fraction}").parse().ok()?;
     let mut exponent = -i32::try_from(fraction.len()).ok()?;
     let mut factor = 1_i128;
-    if let Some(power) = BINARY.iter().position(|it| *it == suffix) {
+    if let Some(power) = BINARY_SUFFIXES.iter().position(|it| *it == suffix) {
         factor = 1 << (10 * power);
     } else if let Some(power) = suffix.strip_prefix(['e', 'E']).and_then(|it| it.parse().ok()) {
         exponent = exponent.checked_add(power)?;
     } else {
-        exponent += DECIMAL.iter().find(|(it, _)| *it == suffix)?.1;
+        exponent += DECIMAL_SUFFIXES.iter().find(|(it, _)| *it == suffix)?.1;
     }
     let scale = 10_i128.checked_pow(exponent.unsigned_abs())?;
     let bytes = digits.checked_mul(factor)?;
@@ -44,11 +44,11 @@ pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
 /// The shortest way to write a size exactly, as the API server does.
 pub(crate) fn bytes_to_quantity(bytes: i64) -> Quantity {
     let (mut rest, mut power) = (bytes, 0);
-    while rest != 0 && rest % 1024 == 0 && power + 1 < BINARY.len() {
+    while rest != 0 && rest % 1024 == 0 && power + 1 < BINARY_SUFFIXES.len() {
         rest /= 1024;
         power += 1;
     }
-    Quantity(format!("{rest}{}", BINARY[power]))
+    Quantity(format!("{rest}{}", BINARY_SUFFIXES[power]))
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn valid_quantities_convert_to_and_from_bytes_and_invalid_quantities_are_rejected() {
         for (text, bytes) in [
             ("0", 0),
             ("50Mi", 52_428_800),

@@ -2,7 +2,7 @@
 
 /// The limit of the API server for the message of an event, in bytes.
 const MAX_BYTES: usize = 1024;
-const GAP: &str = " [...] ";
+const OMISSION_MARK: &str = " [...] ";
 
 /// Escapes line breaks and other control characters, and cuts a long text in the middle. An error
 /// has its subject at the start and its cause at the end.
@@ -18,9 +18,9 @@ pub(crate) fn to_single_line(text: &str) -> String {
     if line.len() <= MAX_BYTES {
         return line;
     }
-    let half = (MAX_BYTES - GAP.len()) / 2;
+    let half = (MAX_BYTES - OMISSION_MARK.len()) / 2;
     let (head, tail) = (line.floor_char_boundary(half), line.ceil_char_boundary(line.len() - half));
-    [&line[..head], GAP, &line[tail..]].concat()
+    [&line[..head], OMISSION_MARK, &line[tail..]].concat()
 }
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_start_and_the_end_stay() {
+    fn control_characters_are_escaped_and_long_text_keeps_its_start_and_end() {
         assert_eq!(to_single_line("a\nb\u{1b}[0m ä"), r"a\nb\u{1b}[0m ä");
         let line = to_single_line(&format!("StorageClass {} does not exist", "x".repeat(60_000)));
         assert!(line.starts_with("StorageClass x") && line.ends_with("x does not exist"));
@@ -38,7 +38,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_becomes_one_short_line(text in "(?s).{0,1500}") {
+        fn any_text_becomes_one_line_within_the_size_limit(text in "(?s).{0,1500}") {
             let line = to_single_line(&text);
             prop_assert!(line.len() <= MAX_BYTES && !line.contains(char::is_control));
             prop_assert_eq!(to_single_line(&line), line);

@@ -26,13 +26,13 @@ use crate::api::objects::{Api, ApiObject};
 use crate::api::pagination::PaginatedList;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// A missing API comes only with an upgrade of the cluster, or with a new CRD.
-const LONGEST_BACKOFF_WITHOUT_API: Duration = Duration::from_secs(60);
+const MAX_BACKOFF_WITHOUT_API: Duration = Duration::from_secs(60);
 /// How much later than its timeout the end of a watch may arrive.
-const GRACE: Duration = Duration::from_secs(10);
+const WATCH_END_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// After a failure, only an event or a regular end proves that a watch works. So the next one is short.
-const PROOF_SECONDS: u32 = 5;
+const WATCH_SECONDS_AFTER_FAILURE: u32 = 5;
 
 /// It must not block.
 pub(crate) type WatchListener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
@@ -60,25 +60,25 @@ impl<K: ApiObject> WatchSpec<K> {
     /// Calls the listener with each event. After a break or a resync, the listener also gets objects
     /// that have not changed.
     pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> Infallible {
-        let mut rewinds = session.rewinds();
-        let vitals = session.register_watch(self.objects.plural(), self.is_essential);
+        let mut relist_signal = session.relist_signal();
+        let watch_health = session.register_watch(self.objects.plural(), self.is_essential);
         let mut watcher = RunningWatch {
             watch: self,
             session,
-            vitals,
+            watch_health,
             listener,
             version: None,
-            synced: Instant::now(),
-            objects: 0,
-            heard: Instant::now(),
-            most_listed: 0,
-            refusals: 0,
+            last_sync: Instant::now(),
+            object_count: 0,
+            last_activity: Instant::now(),
+            max_listed_objects: 0,
+            stream_refusals: 0,
             backoff: FIRST_BACKOFF,
         };
         loop {
             tokio::select! {
-                () = watcher.attempt() => {}
-                _ = rewinds.changed() => watcher.set_version(None),
+                () = watcher.sync_and_watch_once() => {}
+                _ = relist_signal.changed() => watcher.set_version(None),
             }
         }
     }
@@ -87,44 +87,44 @@ impl<K: ApiObject> WatchSpec<K> {
 struct RunningWatch<K> {
     watch: WatchSpec<K>,
     session: WatchSession,
-    vitals: Arc<WatchHealth>,
+    watch_health: Arc<WatchHealth>,
     listener: WatchListener<K>,
     /// Where the next request resumes. None if all objects have to be read.
     version: Option<String>,
     /// When all objects were last read, and how many there were.
-    synced: Instant,
-    objects: u32,
+    last_sync: Instant,
+    object_count: u32,
     /// When this attempt began, or last got something.
-    heard: Instant,
+    last_activity: Instant,
     /// The most objects that a list has had since the last complete one.
-    most_listed: u32,
+    max_listed_objects: u32,
     /// How often in a row the server has refused to stream the existing objects.
-    refusals: u32,
+    stream_refusals: u32,
     backoff: Duration,
 }
 
 impl<K: ApiObject> RunningWatch<K> {
     /// Makes one watch request, after a list if that is needed, and then waits for the backoff.
-    async fn attempt(&mut self) {
-        self.heard = Instant::now();
+    async fn sync_and_watch_once(&mut self) {
+        self.last_activity = Instant::now();
         if self.time_to_resync().is_zero() {
             self.set_version(None);
         }
-        if self.refusals > 0 {
-            sleep(LONGEST_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
+        if self.stream_refusals > 0 {
+            sleep(MAX_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
         }
         // One transient error must not make thousands of nodes list.
-        let needs_list = self.watch.initial_sync == InitialSync::List || self.refusals >= 2;
+        let needs_list = self.watch.initial_sync == InitialSync::List || self.stream_refusals >= 2;
         if self.version.is_none()
             && needs_list
             && let Err(error) = self.list().await
         {
-            return self.fail(error.into()).await;
+            return self.record_failure_and_back_off(error.into()).await;
         }
-        let mut connection = self.session.connection();
+        let mut connection = self.session.subscribe_to_connection();
         let client = connection.borrow().clone();
         let result = tokio::select! {
-            result = self.follow(&client) => result,
+            result = self.watch_changes(&client) => result,
             _ = connection.changed() => return,
         };
         match result {
@@ -134,10 +134,11 @@ impl<K: ApiObject> RunningWatch<K> {
                 if self.watch.initial_sync == InitialSync::List =>
             {
                 self.set_version(None);
-                let is_new = self.vitals.degrade(self.heard, &error);
-                self.wait(is_new, &error).await;
+                let is_new =
+                    self.watch_health.record_non_blocking_failure(self.last_activity, &error);
+                self.back_off(is_new, &error).await;
             }
-            Err(error) => self.fail(error).await,
+            Err(error) => self.record_failure_and_back_off(error).await,
         }
     }
 
@@ -146,76 +147,81 @@ impl<K: ApiObject> RunningWatch<K> {
         let query = ListParams { label_selector: label_selector.clone(), ..ListParams::default() };
         let (mut pages, mut version) = (PaginatedList::new(objects, query), None);
         let is_list = *initial_sync == InitialSync::List;
-        self.objects = 0;
+        self.object_count = 0;
         while let Some(page) = pages.next_page().await? {
-            self.heard = Instant::now();
+            self.last_activity = Instant::now();
             // Listeners forget what they know at `Init`, so it comes only when the list works.
             if version.replace(page.metadata.resource_version).is_none() && is_list {
                 (self.listener)(&Event::Init);
             }
             for object in page.items {
-                self.objects = self.objects.saturating_add(1);
+                self.object_count = self.object_count.saturating_add(1);
                 let event = if is_list { Event::InitApply(object) } else { Event::Apply(object) };
                 (self.listener)(&event);
             }
             // A list that always fails at the same page is no progress.
-            if self.objects > self.most_listed {
-                self.most_listed = self.objects;
-                self.vitals.on_progress();
+            if self.object_count > self.max_listed_objects {
+                self.max_listed_objects = self.object_count;
+                self.watch_health.record_list_progress();
             }
         }
         if is_list {
             (self.listener)(&Event::InitDone);
         }
-        (self.synced, self.most_listed, self.refusals) = (Instant::now(), 0, 0);
+        (self.last_sync, self.max_listed_objects, self.stream_refusals) = (Instant::now(), 0, 0);
         self.set_version(version.flatten());
         Ok(())
     }
 
     /// Passes on the events of one request.
-    async fn follow(&mut self, client: &Client) -> Result<(), ReconcileError> {
-        let has_failed = self.vitals.failure().is_some();
-        let path = self.watch.objects.narrow_path();
-        self.vitals.on_request(path);
+    async fn watch_changes(&mut self, client: &Client) -> Result<(), ReconcileError> {
+        let has_failed = self.watch_health.failure().is_some();
+        let path = self.watch.objects.single_key_path();
+        self.watch_health.on_request(path);
         if has_failed && self.version.is_some() && self.watch.is_essential {
             // etcd may have been restored meanwhile.
-            self.session.check(client, path, self.vitals.version()).await?;
+            self.session.check_connection(client, path, self.watch_health.version()).await?;
         }
         let is_streaming = self.version.is_none();
-        let seconds = if has_failed { PROOF_SECONDS } else { self.session.pace().watch_seconds };
-        let (start, silence) = (Instant::now(), Duration::from_secs(seconds.into()) + GRACE);
+        let seconds = if has_failed {
+            WATCH_SECONDS_AFTER_FAILURE
+        } else {
+            self.session.intervals().watch_seconds
+        };
+        let (start, silence) =
+            (Instant::now(), Duration::from_secs(seconds.into()) + WATCH_END_GRACE_PERIOD);
         let from = self.version.as_deref().unwrap_or("0");
         let query =
             WatchParams { label_selector: self.watch.label_selector.clone(), ..Default::default() };
         let mut changes = match self.watch.objects.watch(client, query, from, seconds).await {
             Ok(response) => WatchEventStream::new(response),
-            Err(error) => return self.on_error(error),
+            Err(error) => return self.handle_watch_error(error),
         };
-        self.vitals.on_response(changes.is_http2);
+        self.watch_health.on_response(changes.is_http2);
         if is_streaming {
-            (self.synced, self.objects) = (start, 0);
+            (self.last_sync, self.object_count) = (start, 0);
         }
         loop {
             let resync = Some(self.time_to_resync()).filter(|time| *time < silence);
             let change = match timeout(resync.unwrap_or(silence), changes.next_event()).await {
                 Ok(Ok(Some(change))) => change,
                 Ok(Ok(None)) => break,
-                Ok(Err(error)) => return self.on_error(error),
+                Ok(Err(error)) => return self.handle_watch_error(error),
                 Err(_) if resync.is_some() => return Ok(()),
                 Err(_) => {
                     // The silence was normal until the watch should have ended.
-                    self.heard = Instant::now() - GRACE;
+                    self.last_activity = Instant::now() - WATCH_END_GRACE_PERIOD;
                     return Err(ReconcileError::ApiServerUnavailable(
                         "the watch did not end in time".to_owned(),
                     ));
                 }
             };
-            self.succeed();
+            self.record_success();
             // The objects that exist already come in any order, before the first bookmark.
             if self.version.is_some() || change.is_bookmark {
                 self.set_version(change.version);
             } else {
-                self.objects = self.objects.saturating_add(1);
+                self.object_count = self.object_count.saturating_add(1);
             }
             change.event.as_deref().inspect(|event| (self.listener)(event));
             if resync.is_some_and(|time| time.is_zero()) {
@@ -223,8 +229,8 @@ impl<K: ApiObject> RunningWatch<K> {
             }
         }
         if start.elapsed() >= Duration::from_secs(1) {
-            self.succeed();
-        } else if self.heard <= start {
+            self.record_success();
+        } else if self.last_activity <= start {
             return Err(ReconcileError::ApiServerUnavailable(
                 "the watch ended immediately".to_owned(),
             ));
@@ -235,15 +241,15 @@ impl<K: ApiObject> RunningWatch<K> {
     }
 
     /// Returns `Ok` if the next attempt can do better at once.
-    fn on_error(&mut self, error: kube::Error) -> Result<(), ReconcileError> {
+    fn handle_watch_error(&mut self, error: kube::Error) -> Result<(), ReconcileError> {
         // A quiet watch was fine until now.
-        self.heard = Instant::now();
+        self.last_activity = Instant::now();
         match &error {
             // The server no longer has this version, or never had it.
             kube::Error::Api(status) if self.version.is_some() && is_unknown_version(status) => {
                 self.set_version(None);
                 // A server that refuses each version must not get one list after the other.
-                if self.synced.elapsed() > LONGEST_BACKOFF {
+                if self.last_sync.elapsed() > MAX_BACKOFF {
                     return Ok(());
                 }
             }
@@ -253,10 +259,10 @@ impl<K: ApiObject> RunningWatch<K> {
                     && [400, 422, 500].contains(&status.code)
                     && !status.reason.is_empty() =>
             {
-                self.refusals += 1;
+                self.stream_refusals += 1;
                 tracing::debug!(
                     "cannot stream {}: {}",
-                    self.vitals.resource,
+                    self.watch_health.resource,
                     ReconcileError::from(error)
                 );
                 return Ok(());
@@ -267,34 +273,35 @@ impl<K: ApiObject> RunningWatch<K> {
     }
 
     fn time_to_resync(&self) -> Duration {
-        self.session.resync_period(self.objects).saturating_sub(self.synced.elapsed())
+        self.session.resync_period(self.object_count).saturating_sub(self.last_sync.elapsed())
     }
 
     fn set_version(&mut self, version: Option<String>) {
-        self.vitals.set_version(version.as_deref());
+        self.watch_health.set_version(version.as_deref());
         self.version = version;
     }
 
-    fn succeed(&mut self) {
-        (self.heard, self.backoff, self.refusals) = (Instant::now(), FIRST_BACKOFF, 0);
-        self.vitals.record_success();
+    fn record_success(&mut self) {
+        (self.last_activity, self.backoff, self.stream_refusals) =
+            (Instant::now(), FIRST_BACKOFF, 0);
+        self.watch_health.record_success();
     }
 
-    async fn fail(&mut self, error: ReconcileError) {
+    async fn record_failure_and_back_off(&mut self, error: ReconcileError) {
         if matches!(error, ReconcileError::ApiServerUnavailable(_)) {
-            self.session.suspect(&self.vitals);
+            self.session.request_early_check(&self.watch_health);
         }
-        let is_new = self.vitals.record_failure(self.heard, &error);
-        self.wait(is_new, &error).await;
+        let is_new = self.watch_health.record_failure(self.last_activity, &error);
+        self.back_off(is_new, &error).await;
     }
 
-    async fn wait(&mut self, is_new: bool, error: &ReconcileError) {
+    async fn back_off(&mut self, is_new: bool, error: &ReconcileError) {
         if is_new {
-            tracing::warn!("cannot watch {}, retrying: {error}", self.vitals.resource);
+            tracing::warn!("cannot watch {}, retrying: {error}", self.watch_health.resource);
         }
         self.backoff = self.backoff.min(match error {
-            ReconcileError::MissingApi(_) => LONGEST_BACKOFF_WITHOUT_API,
-            _ => LONGEST_BACKOFF,
+            ReconcileError::MissingApi(_) => MAX_BACKOFF_WITHOUT_API,
+            _ => MAX_BACKOFF,
         });
         // All nodes lose their watches at the same time.
         sleep(self.backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_objects() {
+    fn sanitizing_a_name_replaces_special_characters_and_never_ends_with_a_dash() {
         for (name, expected) in [("disk.acme.io", "disk-acme-io"), ("a/b.", "a-b-X")] {
             assert_eq!(sanitize_name(name), expected);
         }

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_can_have_them_beside_the_plugins_options() {
+    fn the_controller_flags_do_not_conflict_with_the_plugin_flags() {
         TestArgs::command().debug_assert();
     }
 }

@@ -15,8 +15,8 @@ use crate::config::tuning_flags::{DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_N
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
 /// As in external-attacher and external-resizer.
-const RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
-const RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
+const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
+const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
 
 /// Most fields have the name of their flag, whose help says what they do.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(crate) struct ResolvedConfig {
     timeout: Option<Duration>,
     worker_threads: Option<NonZeroUsize>,
     /// What was set for a single controller: its time limit and its number of workers.
-    own_limits: [(Controller, Option<Duration>, Option<NonZeroUsize>); 4],
+    controller_limits: [(Controller, Option<Duration>, Option<NonZeroUsize>); 4],
 
     pub(crate) leader_election_namespace: Option<String>,
     pub(crate) leader_election_lease_duration: Duration,
@@ -119,7 +119,7 @@ impl ResolvedConfig {
             Some(cluster) if cluster.leader_election => DeploymentMode::LeaderElected,
             Some(_) => DeploymentMode::SingleReplica,
         };
-        let flag_warnings = flag_warnings::about(deployment, &options, &settings);
+        let flag_warnings = flag_warnings::collect_flag_warnings(deployment, &options, &settings);
         if let Some(cluster) = &options.cluster {
             cluster.copy_deprecated_fields_to(&mut settings);
         }
@@ -159,16 +159,20 @@ impl ResolvedConfig {
             kube_api_qps: settings.kube_api_qps,
             kube_api_burst: settings.kube_api_burst,
             retry_interval_start: settings.retry_interval_start,
-            max_backoff: settings.retry_interval_max.min(resync_period.unwrap_or(RESYNC_PERIOD)),
+            max_backoff: settings
+                .retry_interval_max
+                .min(resync_period.unwrap_or(DEFAULT_RESYNC_PERIOD)),
             resync_period: resync_period.unwrap_or(match deployment {
-                DeploymentMode::PerNode => RESYNC_PERIOD_ON_NODE,
-                DeploymentMode::SingleReplica | DeploymentMode::LeaderElected => RESYNC_PERIOD,
+                DeploymentMode::PerNode => DEFAULT_RESYNC_PERIOD_ON_NODE,
+                DeploymentMode::SingleReplica | DeploymentMode::LeaderElected => {
+                    DEFAULT_RESYNC_PERIOD
+                }
             }),
             gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
             probe_interval: settings.probe_interval,
             timeout: settings.timeout.or((!is_default).then_some(agent.timeout)),
             worker_threads: settings.worker_threads,
-            own_limits: [
+            controller_limits: [
                 (Controller::Provisioner, settings.provision_timeout, settings.provision_workers),
                 (Controller::Attacher, settings.attach_timeout, settings.attach_workers),
                 // It has a limit for each of its two calls.
@@ -229,7 +233,7 @@ impl ResolvedConfig {
                 uid_digits: digits(settings.groupsnapshot_name_uuid_length),
             },
         };
-        config.correct_times();
+        config.correct_invalid_durations();
         config
     }
 
@@ -239,8 +243,10 @@ impl ResolvedConfig {
 
     /// The time limit of a controller's calls. The defaults are those of the sidecars.
     pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
-        let own =
-            self.own_limits.iter().find_map(|(of, limit, _)| limit.filter(|_| *of == controller));
+        let own = self
+            .controller_limits
+            .iter()
+            .find_map(|(of, limit, _)| limit.filter(|_| *of == controller));
         own.or(self.timeout).filter(|it| !it.is_zero()).unwrap_or(Duration::from_secs(
             match controller {
                 Controller::Provisioner | Controller::Resizer => 10,
@@ -259,8 +265,10 @@ impl ResolvedConfig {
     /// On how many objects of one kind a controller works at once.
     pub(crate) fn worker_count(&self, controller: Controller) -> usize {
         let default = if controller == Controller::Provisioner { 100 } else { 10 };
-        let own =
-            self.own_limits.iter().find_map(|(of, _, count)| count.filter(|_| *of == controller));
+        let own = self
+            .controller_limits
+            .iter()
+            .find_map(|(of, _, count)| count.filter(|_| *of == controller));
         own.or(self.worker_threads).map_or(default, NonZeroUsize::get)
     }
 
@@ -276,7 +284,7 @@ impl ResolvedConfig {
     }
 
     /// A leader has to stop before its Lease ends, and needs time to renew it before that.
-    fn correct_times(&mut self) {
+    fn correct_invalid_durations(&mut self) {
         let warnings = &mut self.warnings;
         if self.reconcile_sync.is_zero() {
             self.reconcile_sync = ClusterOptions::default().reconcile_sync;
@@ -324,14 +332,14 @@ mod tests {
         settings: Settings,
     }
 
-    fn config(flags: &str) -> ResolvedConfig {
+    fn config_from_flags(flags: &str) -> ResolvedConfig {
         let args = TestArgs::try_parse_from(flags.split_whitespace()).unwrap();
         let options = Options { cluster: Some(args.cluster), ..args.options };
         ResolvedConfig::new(&args.agent, options, args.settings)
     }
 
     #[test]
-    fn limits_of_calls() {
+    fn a_controllers_own_timeout_and_worker_flags_override_the_general_flags() {
         use Controller::*;
         for (flags, expected) in [
             ("", [(10, 100), (15, 10), (10, 10), (60, 10)]),
@@ -344,14 +352,14 @@ mod tests {
                 [(60, 4), (15, 5), (60, 6), (300, 3)],
             ),
         ] {
-            let config = config(flags);
+            let config = config_from_flags(flags);
             let limits = |it| (config.call_timeout(it).as_secs(), config.worker_count(it));
             assert_eq!([Provisioner, Attacher, Resizer, Snapshotter].map(limits), expected);
         }
     }
 
     #[test]
-    fn what_is_not_obeyed_gets_a_warning() {
+    fn an_ignored_or_corrected_flag_causes_a_warning() {
         for (flags, expected) in [
             ("--max-entries=5 --kube-api-qps=5 --kube-api-burst=20", ""),
             ("--reconcile-sync=0", "--reconcile-sync must be more than 0; using the default"),
@@ -362,10 +370,14 @@ mod tests {
                 "--leader-election-renew-deadline must be shorter than the lease duration; using 4s",
             ),
         ] {
-            let config = config(&format!("--controllers=attacher --leader-election {flags}"));
+            let config =
+                config_from_flags(&format!("--controllers=attacher --leader-election {flags}"));
             assert_eq!(config.warnings.concat(), expected);
         }
-        assert!(config("--controllers=attacher").warnings[0].contains("without --leader-election"));
+        assert!(
+            config_from_flags("--controllers=attacher").warnings[0]
+                .contains("without --leader-election")
+        );
     }
 
     #[test]
@@ -403,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_change_the_options() {
+    fn volume_name_flags_and_feature_gates_reach_the_resolved_config() {
         let flags =
             "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
         let ResolvedConfig {
@@ -411,7 +423,7 @@ mod tests {
             ignore_topology,
             immediate_topology,
             ..
-        } = config(flags);
+        } = config_from_flags(flags);
         assert_eq!((&*volume_names.prefix, volume_names.uid_digits), ("k8s", Some(10)));
         assert!(ignore_topology && immediate_topology);
     }

@@ -46,22 +46,22 @@ pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
     let controllers =
         PossibleValuesParser::new(controllers).try_map(|name| Controller::from_str(&name, false));
     vec![
-        with_value("controllers", "controllers", "NAME")
+        flag_with_value("controllers", "controllers", "NAME")
             .help("Run these controllers in this process [default: none]")
             .action(ArgAction::Append)
             .value_delimiter(',')
             .value_parser(controllers),
-        with_value("state_dir", "state-dir", "DIR")
+        flag_with_value("state_dir", "state-dir", "DIR")
             .help("Record unfinished volumes in this directory, so that a restart leaks no volume")
             .value_parser(clap::value_parser!(PathBuf))
             .hide(binary == BinaryKind::Shared),
-        with_value("node_name", "node-name", "NAME")
+        flag_with_value("node_name", "node-name", "NAME")
             .help("Set the name of the Node object [default: the node ID]")
             .env("NODE_NAME"),
-        with_value("pod_name", "pod-name", "NAME")
+        flag_with_value("pod_name", "pod-name", "NAME")
             .help("Set the name of the driver's pod, which owns the CSIStorageCapacity objects")
             .env("POD_NAME"),
-        with_value("pod_uid", "pod-uid", "UID")
+        flag_with_value("pod_uid", "pod-uid", "UID")
             .help("Set the UID of the driver's pod")
             .env("POD_UID"),
     ]
@@ -71,43 +71,43 @@ pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
 pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
     let election = |is_required: bool| is_required.then_some("leader_election");
     let is_optional = matches!(binary, BinaryKind::Agent | BinaryKind::Custom);
-    let default_fstype = with_value("default_fstype", "default-fstype", "TYPE")
+    let default_fstype = flag_with_value("default_fstype", "default-fstype", "TYPE")
         .help("Use this filesystem if the StorageClass sets none")
         .default_value("")
         .hide_default_value(true)
         .requires_all(election(binary == BinaryKind::Custom));
-    let extra_create_metadata = switch("extra_create_metadata", "extra-create-metadata")
+    let extra_create_metadata = bool_flag("extra_create_metadata", "extra-create-metadata")
         .help("Pass the names of PVCs, PVs and snapshots to the driver")
         .requires_all(election(binary == BinaryKind::Custom));
     if binary == BinaryKind::Local {
         return vec![default_fstype, extra_create_metadata];
     }
     vec![
-        switch("leader_election", "leader-election")
+        bool_flag("leader_election", "leader-election")
             .help("Manage the volumes of all nodes, in one elected replica")
             .help_heading(FlagGroup::Election.help_heading())
             // Another replica may long ago have finished what the directory records.
             .conflicts_with_all(is_optional.then_some("state_dir"))
             .hide(binary == BinaryKind::Shared),
-        with_value("leader_election_namespace", "leader-election-namespace", "NAME")
+        flag_with_value("leader_election_namespace", "leader-election-namespace", "NAME")
             .help("Keep the Leases in this namespace [default: the pod's namespace]")
             .help_heading(FlagGroup::Election.help_heading())
             .requires_all(election(is_optional)),
-        switch("strict_topology", "strict-topology")
+        bool_flag("strict_topology", "strict-topology")
             .help("Create a volume only in the topology of the selected node")
             .requires_all(election(is_optional)),
         default_fstype,
-        switch("enable_capacity", "enable-capacity")
+        bool_flag("enable_capacity", "enable-capacity")
             .help("Publish the free capacity of each topology segment")
             .requires_all(election(is_optional)),
-        switch("controller_publish_readonly", "controller-publish-readonly")
+        bool_flag("controller_publish_readonly", "controller-publish-readonly")
             .help("Mark a PV as read-only if the only access mode of its PVC is ReadOnlyMany")
             .requires_all(election(is_optional)),
         extra_create_metadata,
-        switch("extra_modify_metadata", "extra-modify-metadata")
+        bool_flag("extra_modify_metadata", "extra-modify-metadata")
             .help("Pass the names of the PVC and the PV to ControllerModifyVolume")
             .requires_all(election(is_optional)),
-        with_value("reconcile_sync", "reconcile-sync", "TIME")
+        flag_with_value("reconcile_sync", "reconcile-sync", "TIME")
             .help("Compare the VolumeAttachments with the driver's list of volumes this often")
             .default_value("1m")
             .value_parser(parse_duration)
@@ -121,7 +121,7 @@ impl clap::Args for Options {
     }
 
     fn augment_args(command: Command) -> Command {
-        add_group(command, Self::group_id(), general_flags(BinaryKind::Custom))
+        add_flag_group(command, Self::group_id(), general_flags(BinaryKind::Custom))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -131,17 +131,17 @@ impl clap::Args for Options {
 
 impl FromArgMatches for Options {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        read(matches)
+        parse_from_default(matches)
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         if let Some(controllers) = matches.get_many("controllers") {
             self.controllers = controllers.copied().collect();
         }
-        self.state_dir = value(matches, "state_dir").or(self.state_dir.take());
-        self.node_name = value(matches, "node_name").or(self.node_name.take());
-        self.pod_name = value(matches, "pod_name").or(self.pod_name.take());
-        self.pod_uid = value(matches, "pod_uid").or(self.pod_uid.take());
+        self.state_dir = flag_value(matches, "state_dir").or(self.state_dir.take());
+        self.node_name = flag_value(matches, "node_name").or(self.node_name.take());
+        self.pod_name = flag_value(matches, "pod_name").or(self.pod_name.take());
+        self.pod_uid = flag_value(matches, "pod_uid").or(self.pod_uid.take());
         Ok(())
     }
 }
@@ -152,7 +152,7 @@ impl clap::Args for ClusterOptions {
     }
 
     fn augment_args(command: Command) -> Command {
-        add_group(command, Self::group_id(), cluster_flags(BinaryKind::Custom))
+        add_flag_group(command, Self::group_id(), cluster_flags(BinaryKind::Custom))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -162,7 +162,7 @@ impl clap::Args for ClusterOptions {
 
 impl FromArgMatches for ClusterOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        read(matches)
+        parse_from_default(matches)
     }
 
     #[expect(deprecated, reason = "existing drivers read these fields")]
@@ -175,12 +175,12 @@ impl FromArgMatches for ClusterOptions {
             ("extra_create_metadata", &mut self.extra_create_metadata),
             ("extra_modify_metadata", &mut self.extra_modify_metadata),
         ] {
-            *field = value(matches, id).unwrap_or(*field);
+            *field = flag_value(matches, id).unwrap_or(*field);
         }
-        self.leader_election_namespace =
-            value(matches, "leader_election_namespace").or(self.leader_election_namespace.take());
-        self.default_fstype = value(matches, "default_fstype").unwrap_or_default();
-        self.reconcile_sync = value(matches, "reconcile_sync").unwrap_or(self.reconcile_sync);
+        self.leader_election_namespace = flag_value(matches, "leader_election_namespace")
+            .or(self.leader_election_namespace.take());
+        self.default_fstype = flag_value(matches, "default_fstype").unwrap_or_default();
+        self.reconcile_sync = flag_value(matches, "reconcile_sync").unwrap_or(self.reconcile_sync);
         Ok(())
     }
 }
@@ -201,7 +201,7 @@ impl<const IS_SIDECAR: bool> clap::Args for ClusterFlags<IS_SIDECAR> {
 
 impl<const IS_SIDECAR: bool> FromArgMatches for ClusterFlags<IS_SIDECAR> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        read(matches)
+        parse_from_default(matches)
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -210,29 +210,29 @@ impl<const IS_SIDECAR: bool> FromArgMatches for ClusterFlags<IS_SIDECAR> {
 }
 
 /// The explicit parser lets the CLI recognize a switch before clap has built the command.
-fn switch(id: &'static str, long: &'static str) -> Arg {
+fn bool_flag(id: &'static str, long: &'static str) -> Arg {
     Arg::new(id).long(long).action(ArgAction::SetTrue).value_parser(clap::value_parser!(bool))
 }
 
-fn with_value(id: &'static str, long: &'static str, value_name: &'static str) -> Arg {
+fn flag_with_value(id: &'static str, long: &'static str, value_name: &'static str) -> Arg {
     Arg::new(id).long(long).value_name(value_name).action(ArgAction::Set)
 }
 
 /// clap needs the group to flatten a type as an `Option`.
-fn add_group(command: Command, id: Option<Id>, flags: Vec<Arg>) -> Command {
+fn add_flag_group(command: Command, id: Option<Id>, flags: Vec<Arg>) -> Command {
     let members = flags.iter().map(Arg::get_id);
     let group = id.map(|id| ArgGroup::new(id).multiple(true).args(members));
     command.groups(group).args(flags)
 }
 
-fn read<T: Default + FromArgMatches>(matches: &ArgMatches) -> Result<T, clap::Error> {
+fn parse_from_default<T: Default + FromArgMatches>(matches: &ArgMatches) -> Result<T, clap::Error> {
     let mut options = T::default();
     options.update_from_arg_matches(matches)?;
     Ok(options)
 }
 
 /// None if the flag has no value, or if this binary does not have the flag.
-fn value<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
+fn flag_value<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
     matches.try_get_one(id).ok().flatten().cloned()
 }
 
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flag_reaches_its_field() {
+    fn each_flag_sets_the_matching_field_of_the_options() {
         CustomBinaryArgs::command().debug_assert();
         let flags = "--controllers=resizer,attacher --controllers=provisioner --state-dir=/state \
                      --node-name=node --pod-name=pod --pod-uid=uid";
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_flags_need_leader_election_and_no_directory() {
+    fn cluster_flags_require_leader_election_which_conflicts_with_state_dir() {
         for (flags, expected) in [
             ("--strict-topology", ErrorKind::MissingRequiredArgument),
             ("--default-fstype=xfs", ErrorKind::MissingRequiredArgument),

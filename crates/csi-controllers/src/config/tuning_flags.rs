@@ -68,7 +68,7 @@ macro_rules! settings {
         pub(crate) struct VolumeScopeFlags<const IS_LOCAL: bool> {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = FlagGroup::$topic.help_heading(), hide = !FlagGroup::$topic.applies(IS_LOCAL))]
+                #[arg(help_heading = FlagGroup::$topic.help_heading(), hide = !FlagGroup::$topic.applies_to_scope(IS_LOCAL))]
                 $field: $type,
             )*)*
         }
@@ -78,7 +78,7 @@ macro_rules! settings {
 
         impl Settings {
             /// The name and topic of each flag that does not have its default value.
-            pub(crate) fn changed(&self) -> Vec<(String, FlagGroup)> {
+            pub(crate) fn changed_flags(&self) -> Vec<(String, FlagGroup)> {
                 let default = Self::default();
                 let differences = [$($(self.$field != default.$field,)*)*];
                 let changed = FLAG_GROUPS.iter().zip(differences).filter(|(_, differs)| *differs);
@@ -94,13 +94,13 @@ settings! {
         #[arg(long, visible_alias = "workers", value_name = "COUNT")]
         worker_threads: Option<NonZeroUsize>,
         /// Wait this long before the first retry; the delay doubles after each failure
-        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_nonzero_duration)]
         retry_interval_start: Duration,
         /// Wait at most this long before a retry
-        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_nonzero_duration)]
         retry_interval_max: Duration,
         /// Read all objects again and retry failed operations this often; 0 means 10m, but with local volumes the objects are read every hour
-        #[arg(long, visible_alias = "resync", value_name = "TIME", default_value = "0", value_parser = time)]
+        #[arg(long, visible_alias = "resync", value_name = "TIME", default_value = "0", value_parser = parse_bounded_duration)]
         resync_period: Duration,
         /// Limit the requests to the API server per second [default: no limit]
         #[arg(long, value_name = "RATE")]
@@ -115,7 +115,7 @@ settings! {
         #[arg(long)]
         gate_on_readiness: bool,
         /// Call Probe at least this often for --gate-on-readiness, --publish-identity and --startup-taint
-        #[arg(long, value_name = "TIME", default_value = "5s", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_nonzero_duration)]
         probe_interval: Duration,
     }
     NodeDeployment {
@@ -125,21 +125,21 @@ settings! {
     }
     Election {
         /// Let other replicas take a Lease that was not renewed for this long
-        #[arg(long, value_name = "TIME", default_value = "15s", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "15s", value_parser = parse_nonzero_duration)]
         leader_election_lease_duration: Duration,
         /// Stop working if the Lease could not be renewed for this long
-        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_nonzero_duration)]
         leader_election_renew_deadline: Duration,
         /// Try to acquire or renew a Lease this often [default: 1s to acquire, 3s to renew]
-        #[arg(long, value_name = "TIME", value_parser = interval)]
+        #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         leader_election_retry_period: Option<Duration>,
         /// Put these labels on the Leases that this replica holds
-        #[arg(long, value_name = "KEY:VALUE", value_delimiter = ',', value_parser = label)]
+        #[arg(long, value_name = "KEY:VALUE", value_delimiter = ',', value_parser = parse_label)]
         leader_election_labels: Vec<(String, String)>,
     }
     Provisioner {
         /// Set the timeout of the provisioner's calls [default: --timeout]
-        #[arg(long, value_name = "TIME", value_parser = interval)]
+        #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         provision_timeout: Option<Duration>,
         /// Work on this many PVCs at once [default: --worker-threads]
         #[arg(long, value_name = "COUNT")]
@@ -164,7 +164,7 @@ settings! {
         #[arg(long, value_name = "COUNT", default_value = "1")]
         cloning_protection_threads: NonZeroUsize,
         /// Look this often for finalizers that finished restores have left; 0 means never [default: 5m, or 1h with local volumes]
-        #[arg(long, value_name = "TIME", value_parser = time)]
+        #[arg(long, value_name = "TIME", value_parser = parse_bounded_duration)]
         snapshot_orphan_sweep_interval: Option<Duration>,
     }
     Placement {
@@ -172,15 +172,15 @@ settings! {
         #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
         node_deployment_immediate_binding: bool,
         /// Wait a random time up to this limit before taking a PVC with Immediate binding [default: 200ms per node]
-        #[arg(long, value_name = "TIME", value_parser = time)]
+        #[arg(long, value_name = "TIME", value_parser = parse_bounded_duration)]
         node_deployment_base_delay: Option<Duration>,
         /// Wait at most this long before taking such a PVC, however many nodes there are
-        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time)]
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_bounded_duration)]
         node_deployment_max_delay: Duration,
     }
     Capacity {
         /// Refresh all capacities with GetCapacity this often
-        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_nonzero_duration)]
         capacity_poll_interval: Duration,
         /// Make this many GetCapacity calls at once
         #[arg(long, value_name = "COUNT", default_value = "1")]
@@ -203,7 +203,7 @@ settings! {
     }
     Attacher {
         /// Set the timeout of the attacher's calls [default: --timeout, or 15s]
-        #[arg(long, value_name = "TIME", value_parser = interval)]
+        #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         attach_timeout: Option<Duration>,
         /// Work on this many VolumeAttachments at once [default: --worker-threads]
         #[arg(long, value_name = "COUNT")]
@@ -217,10 +217,10 @@ settings! {
         #[arg(long, value_name = "COUNT")]
         resize_workers: Option<NonZeroUsize>,
         /// Set the timeout of ControllerExpandVolume [default: --timeout]
-        #[arg(long, value_name = "TIME", value_parser = interval)]
+        #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         resize_timeout: Option<Duration>,
         /// Set the timeout of ControllerModifyVolume [default: --timeout]
-        #[arg(long, value_name = "TIME", value_parser = interval)]
+        #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         modify_timeout: Option<Duration>,
         /// If the driver refuses an expansion with FAILED_PRECONDITION, retry when no pod uses the volume, or after --retry-interval-max
         #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
@@ -228,7 +228,7 @@ settings! {
     }
     Snapshotter {
         /// Set the timeout of the snapshotter's calls [default: --timeout, or 1m]
-        #[arg(long, value_name = "TIME", value_parser = interval)]
+        #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         snapshot_timeout: Option<Duration>,
         /// Work on this many snapshots at once [default: --worker-threads]
         #[arg(long, value_name = "COUNT")]
@@ -282,7 +282,7 @@ impl FlagGroup {
     }
 
     /// Whether the topic applies to local volumes, or else to shared volumes.
-    fn applies(self, is_local: bool) -> bool {
+    fn applies_to_scope(self, is_local: bool) -> bool {
         match self {
             Self::NodeDeployment | Self::Placement => is_local,
             Self::Election | Self::ClusterTopology | Self::Attacher => !is_local,
@@ -305,17 +305,19 @@ impl FlagGroup {
     }
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+fn parse_bounded_duration(text: &str) -> Result<Duration, String> {
     // Longer times would overflow the clock.
     const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
     Ok(parse_duration(text).map_err(|error| error.to_string())?.min(TEN_YEARS))
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
-    Some(time(text)?).filter(|it| !it.is_zero()).ok_or_else(|| "expected more than 0".to_owned())
+fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
+    Some(parse_bounded_duration(text)?)
+        .filter(|it| !it.is_zero())
+        .ok_or_else(|| "expected more than 0".to_owned())
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once(':').ok_or("expected KEY:VALUE")?;
     csi_identity::check_label_syntax(key, value).map_err(|error| error.to_string())?;
     Ok((key.to_owned(), value.to_owned()))

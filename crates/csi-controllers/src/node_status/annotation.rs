@@ -19,11 +19,11 @@ use serde::Serialize;
 pub(crate) const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
 
 /// `kubectl describe` shows 138 bytes of a line.
-const WIDTH: usize = 100;
+const MAX_LINE_WIDTH: usize = 100;
 /// All annotations of an object share 256 KiB.
-const MAX_TEXT: usize = 1024;
-const READY: &str = "ready";
-const STARTING: &str = "not_ready";
+const MAX_TEXT_BYTES: usize = 1024;
+const READY_STATE: &str = "ready";
+const NOT_READY_STATE: &str = "not_ready";
 
 /// What a driver on a node has published about itself. It may have been killed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -58,12 +58,12 @@ pub struct Condition {
 
 impl Identity {
     pub(crate) fn is_ready(&self) -> bool {
-        self.readiness.state == READY
+        self.readiness.state == READY_STATE
     }
 
     /// Whether Probe returned `ready=false`, and not an error.
     pub(crate) fn is_starting(&self) -> bool {
-        self.readiness.state == STARTING
+        self.readiness.state == NOT_READY_STATE
     }
 
     pub(crate) fn has_registration_state(&self, state: State) -> bool {
@@ -92,9 +92,9 @@ impl Condition {
     /// The answer to a Probe. It keeps the time of the `last` one if the state is the same.
     pub(crate) fn from_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
         let (state, reason) = match readiness.reason() {
-            None => (READY, ""),
+            None => (READY_STATE, ""),
             Some(reason) if readiness.is_broken() => ("broken", reason),
-            Some(reason) => (STARTING, reason),
+            Some(reason) => (NOT_READY_STATE, reason),
         };
         Self::new(state, last.filter(|it| it.state == state).map_or(now, |it| it.since), reason)
     }
@@ -154,14 +154,14 @@ impl FromStr for Identity {
 pub(crate) fn sanitize_text(text: &str) -> String {
     let words = text.split(|it: char| it.is_whitespace() || it.is_control());
     let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-    line[..line.floor_char_boundary(MAX_TEXT)].trim_end().to_owned()
+    line[..line.floor_char_boundary(MAX_TEXT_BYTES)].trim_end().to_owned()
 }
 
 fn write_field(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
     write!(f, "{name}:")?;
     let mut column = name.len() + 1;
     for word in value.split_whitespace() {
-        if column + 1 + word.len() > WIDTH {
+        if column + 1 + word.len() > MAX_LINE_WIDTH {
             f.write_str("\n ")?;
             column = 1;
         }
@@ -179,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    const TEXT: &str = "\
+    const EXAMPLE_ANNOTATION: &str = "\
 version: 1.2.3
 capabilities: CONTROLLER_SERVICE, VOLUME_EXPANSION_ONLINE
 readiness: not_ready since 2026-01-02T03:04:05Z: array: cannot connect to 192.0.2.10:3260:
@@ -189,14 +189,15 @@ pod: kube-system/disk-x7k2p
 ";
 
     #[test]
-    fn the_format_stays_and_can_grow() {
-        let identity: Identity = format!("newer: a\n  version: b\n{TEXT}").parse().unwrap();
+    fn an_annotation_round_trips_and_unknown_fields_are_skipped() {
+        let identity: Identity =
+            format!("newer: a\n  version: b\n{EXAMPLE_ANNOTATION}").parse().unwrap();
         assert!(identity.readiness.reason.ends_with("3260: connection refused"));
-        assert_eq!(identity.to_string(), TEXT);
+        assert_eq!(identity.to_string(), EXAMPLE_ANNOTATION);
     }
 
     #[test]
-    fn other_texts_are_rejected() {
+    fn an_annotation_with_a_missing_or_invalid_field_is_rejected() {
         for (text, message) in [
             ("", "version is missing"),
             ("version: 1\nreadiness: ready", "expected STATE since TIME, got \"ready\""),
@@ -206,7 +207,7 @@ pod: kube-system/disk-x7k2p
     }
 
     #[test]
-    fn only_a_new_state_has_a_new_time() {
+    fn the_readiness_time_changes_with_the_state_but_not_with_the_reason() {
         let (early, late) = (Timestamp::UNIX_EPOCH, Timestamp::from_second(9).unwrap());
         let last = Condition::from_probe(&Readiness::waiting("a"), None, early);
         let since = |readiness| Condition::from_probe(&readiness, Some(&last), late).since;
@@ -214,15 +215,16 @@ pod: kube-system/disk-x7k2p
         assert_eq!(since(Readiness::Ready), late);
     }
 
-    const ANY: &str = "((?s:.){0,9}|\n|\n  |: | since |\npod: a/b|\u{1b}|\u{85}){0,200}";
+    const ANY_TEXT_PATTERN: &str =
+        "((?s:.){0,9}|\n|\n  |: | since |\npod: a/b|\u{1b}|\u{85}){0,200}";
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 64, ..Default::default() })]
 
         #[test]
-        fn what_is_written_is_read(
-            version in ANY,
-            reason in ANY,
+        fn any_identity_is_written_as_short_lines_and_parsed_back_unchanged(
+            version in ANY_TEXT_PATTERN,
+            reason in ANY_TEXT_PATTERN,
             capabilities in option::of(collection::vec("[A-Z_]{1,40}", 0..9)),
             seconds in 0..4_000_000_000_i64,
         ) {
@@ -232,13 +234,13 @@ pod: kube-system/disk-x7k2p
             let identity = Identity { version, capabilities, readiness, faults, registration, pod };
             let text = identity.to_string();
             prop_assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");
-            prop_assert!(text.lines().all(|it| it.len() <= WIDTH || !it.trim().contains(' ')));
+            prop_assert!(text.lines().all(|it| it.len() <= MAX_LINE_WIDTH || !it.trim().contains(' ')));
             prop_assert_eq!(text.parse(), Ok(identity));
         }
 
         #[test]
-        fn damage_causes_no_panic(at in 0..TEXT.len(), damage in ANY) {
-            let _ = format!("{}{damage}{}", &TEXT[..at], &TEXT[at..]).parse::<Identity>();
+        fn parsing_a_damaged_annotation_does_not_panic(at in 0..EXAMPLE_ANNOTATION.len(), damage in ANY_TEXT_PATTERN) {
+            let _ = format!("{}{damage}{}", &EXAMPLE_ANNOTATION[..at], &EXAMPLE_ANNOTATION[at..]).parse::<Identity>();
         }
     }
 }

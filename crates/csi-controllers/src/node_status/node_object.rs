@@ -14,7 +14,7 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::watch::WatchEventStream;
 
-const WATCH_SECONDS: u32 = 290;
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
@@ -44,7 +44,8 @@ impl NodeObjectClient {
         let mut list = self.objects.list(&ListParams::default().fields(&fields)).await?;
         let version = list.metadata.resource_version.unwrap_or_default();
         let query = WatchParams::default().fields(&fields);
-        let response = self.objects.watch(&self.client, query, &version, WATCH_SECONDS).await?;
+        let response =
+            self.objects.watch(&self.client, query, &version, WATCH_TIMEOUT_SECONDS).await?;
         let changes = stream::try_unfold(WatchEventStream::new(response), |mut changes| async {
             match changes.next_event().await {
                 Ok(change) => Ok(change.map(|change| (change.event, changes))),
@@ -86,8 +87,8 @@ impl RetryBackoff {
         *self = Self::new(self.action);
     }
 
-    pub(super) fn on_missing(&mut self, kind: &str, name: &str) {
-        self.warn(&format!("{kind} {name:?} not found; check --node-name or $NODE_NAME"));
+    pub(super) fn warn_missing_object(&mut self, kind: &str, name: &str) {
+        self.log_failure(&format!("{kind} {name:?} not found; check --node-name or $NODE_NAME"));
     }
 
     /// Waits after an attempt has ended.
@@ -95,13 +96,13 @@ impl RetryBackoff {
         match result {
             Ok(()) => self.backoff = MIN_BACKOFF,
             Err(ReconcileError::Conflict | ReconcileError::ObjectDeleted) => {}
-            Err(error) => self.warn(&error.to_string()),
+            Err(error) => self.log_failure(&error.to_string()),
         }
         sleep(self.backoff).await;
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 
-    fn warn(&mut self, error: &str) {
+    fn log_failure(&mut self, error: &str) {
         if std::mem::replace(&mut self.has_warned, true) {
             tracing::debug!("cannot {}: {error}", self.action);
         } else {

@@ -33,14 +33,14 @@ struct PluginDescription {
 }
 
 /// Sends each change, once the driver has said its name. A driver that is down keeps its last version.
-pub(super) async fn observe(
+pub(super) async fn observe_identity(
     monitor: &Monitor,
     plugin: &Options,
     pod: Option<&str>,
     observed: watch::Sender<Option<ObservedIdentity>>,
 ) -> Infallible {
     let (sender, mut answers) = watch::channel(None);
-    let mut asking = Box::pin(keep_asking(monitor, plugin, sender));
+    let mut asking = Box::pin(keep_describing_plugin(monitor, plugin, sender));
     let (mut probes, mut status) = (monitor.readiness(), monitor.registration());
     let (mut latest_faults, mut readiness) = (monitor.faults(), None);
     loop {
@@ -72,7 +72,7 @@ pub(super) async fn observe(
 }
 
 /// Asks until the driver has a node ID.
-pub(super) async fn node_id(plugin: &Options) -> String {
+pub(super) async fn wait_for_node_id(plugin: &Options) -> String {
     let mut has_warned = false;
     let mut backoff = Backoff::new(plugin.endpoint.clone());
     loop {
@@ -89,7 +89,7 @@ pub(super) async fn node_id(plugin: &Options) -> String {
 }
 
 /// Asks again whenever the connection was lost, because the next process may be another version.
-async fn keep_asking(
+async fn keep_describing_plugin(
     monitor: &Monitor,
     plugin: &Options,
     sender: watch::Sender<Option<PluginDescription>>,
@@ -98,7 +98,7 @@ async fn keep_asking(
     loop {
         let channel = Channel::new(plugin.endpoint.clone(), &ConnectOptions::default());
         let client = Client::with_channel(channel.clone(), plugin.agent.timeout);
-        let answers = ask(&client.count_in(&monitor.metrics())).await;
+        let answers = describe_plugin(&client.count_in(&monitor.metrics())).await;
         let is_complete = answers.as_ref().is_some_and(|it| it.capabilities.is_some());
         if answers.is_some() {
             sender.send_replace(answers);
@@ -112,7 +112,7 @@ async fn keep_asking(
 }
 
 /// Registration and health report why a driver does not answer.
-async fn ask(client: &Client) -> Option<PluginDescription> {
+async fn describe_plugin(client: &Client) -> Option<PluginDescription> {
     let info = client.plugin_info().await.ok()?;
     let capabilities = client.capabilities().await.ok().map(|answer| {
         let mut names: Vec<_> = answer.capabilities.iter().filter_map(capability_name).collect();

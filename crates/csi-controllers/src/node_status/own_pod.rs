@@ -16,7 +16,7 @@ use super::node_object::RetryBackoff;
 
 use crate::api::objects::Api;
 
-const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+const SERVICE_ACCOUNT_TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct OwnPod {
@@ -26,12 +26,12 @@ pub(super) struct OwnPod {
 
 impl OwnPod {
     pub(super) fn read() -> Self {
-        let token = std::fs::read_to_string(TOKEN).unwrap_or_default();
+        let token = std::fs::read_to_string(SERVICE_ACCOUNT_TOKEN_FILE).unwrap_or_default();
         Self::from_token(&token).unwrap_or_default()
     }
 
     /// None if the token names no pod, or if the pod cannot be read for good.
-    pub(super) async fn node(&self, client: &Client) -> Option<String> {
+    pub(super) async fn find_node_name(&self, client: &Client) -> Option<String> {
         if self.node.is_some() {
             return self.node.clone();
         }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_of_each_age() {
+    fn pod_and_node_are_read_from_a_token_if_its_kubernetes_version_includes_them() {
         for (claims, pod, node) in [
             (r#"{"kubernetes.io":{"pod":{"name":"a"},"node":{"name":"b"}}}"#, Some("a"), Some("b")),
             (r#"{"kubernetes.io":{"pod":{"name":"a"}}}"#, Some("a"), None),

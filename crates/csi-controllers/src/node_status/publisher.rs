@@ -20,7 +20,7 @@ use super::write_schedule::WriteSchedule;
 use crate::api::error::ReconcileError;
 
 /// The process waits for the removal before it ends.
-const REMOVE_LIMIT: Duration = Duration::from_secs(1);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct IdentityPublisher {
     csi_node: NodeObjectClient,
@@ -29,7 +29,7 @@ pub(super) struct IdentityPublisher {
     driver: String,
     schedule: WriteSchedule,
     /// The latest patch. It may have been stored even if no answer came.
-    sent: Option<String>,
+    last_sent: Option<String>,
     retry: RetryBackoff,
 }
 
@@ -40,7 +40,7 @@ impl IdentityPublisher {
     ) -> Self {
         let (schedule, retry) =
             (WriteSchedule::new(Instant::now()), RetryBackoff::new("publish the identity"));
-        Self { csi_node, observed, driver: String::new(), schedule, sent: None, retry }
+        Self { csi_node, observed, driver: String::new(), schedule, last_sent: None, retry }
     }
 
     pub(super) async fn run(&mut self) -> Infallible {
@@ -48,45 +48,46 @@ impl IdentityPublisher {
             let observed = self.observed.wait_for(Option::is_some).await.ok();
             let driver = observed.and_then(|it| Some(it.as_ref()?.driver.clone()));
             if let Some(driver) = driver.filter(|it| *it != self.driver) {
-                self.remove().await;
+                self.remove_annotation().await;
                 self.driver = driver;
             }
-            let result = self.follow().await;
+            let result = self.publish_until_watch_ends().await;
             self.retry.wait(result).await;
         }
     }
 
     /// Removes the annotation, unless a successor has written its own.
-    pub(super) async fn remove(&mut self) {
-        let Some(sent) = self.sent.take() else { return };
+    pub(super) async fn remove_annotation(&mut self) {
+        let Some(last_sent) = self.last_sent.take() else { return };
         let attempts = async {
             loop {
-                match self.try_remove(&sent).await {
+                match self.try_remove_annotation(&last_sent).await {
                     // The kubelet takes the driver out of the same object just now.
                     Err(ReconcileError::Conflict) => {}
                     result => return result.map_err(|error| error.to_string()),
                 }
             }
         };
-        let result = timeout(REMOVE_LIMIT, attempts).await;
+        let result = timeout(REMOVE_TIMEOUT, attempts).await;
         if let Err(error) = result.unwrap_or_else(|_| Err("no response in time".to_owned())) {
             tracing::info!("cannot remove the identity from the CSINode: {error}");
         }
     }
 
-    async fn try_remove(&self, sent: &str) -> Result<(), ReconcileError> {
+    async fn try_remove_annotation(&self, last_sent: &str) -> Result<(), ReconcileError> {
         let Some(object) = self.csi_node.get().await? else { return Ok(()) };
-        let stored = object.annotations().get(&self.key());
-        if !stored.is_some_and(|it| it == sent || self.schedule.has_written(it)) {
+        let stored = object.annotations().get(&self.annotation_key());
+        if !stored.is_some_and(|it| it == last_sent || self.schedule.has_written(it)) {
             return Ok(());
         }
         let version = object.resource_version();
-        let metadata = json!({"resourceVersion": version, "annotations": {self.key(): null}});
+        let metadata =
+            json!({"resourceVersion": version, "annotations": {self.annotation_key(): null}});
         self.csi_node.patch(json!({"metadata": metadata})).await
     }
 
     /// Writes what is due, until the watch ends or the driver has another name.
-    async fn follow(&mut self) -> Result<(), ReconcileError> {
+    async fn publish_until_watch_ends(&mut self) -> Result<(), ReconcileError> {
         let mut changes = self.csi_node.watch().await?;
         loop {
             let observed = self.observed.borrow_and_update().clone();
@@ -100,7 +101,7 @@ impl IdentityPublisher {
                 biased;
                 change = changes.next() => match change.transpose()? {
                     Some(Some(object)) => {
-                        let stored = object.annotations().get(&self.key());
+                        let stored = object.annotations().get(&self.annotation_key());
                         self.schedule.on_object(stored.map(String::as_str), Instant::now());
                         if stored == Some(&identity.to_string()) {
                             self.retry.on_success();
@@ -108,21 +109,23 @@ impl IdentityPublisher {
                     }
                     Some(None) => {
                         self.schedule.on_missing_object();
-                        if self.sent.is_none() {
-                            self.retry.on_missing("CSINode", &self.csi_node.name);
+                        if self.last_sent.is_none() {
+                            self.retry.warn_missing_object("CSINode", &self.csi_node.name);
                         }
                     }
                     None => return Ok(()),
                 },
-                () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.write(identity).await?,
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.write_annotation(identity).await?,
                 Ok(()) = self.observed.changed() => {}
             }
         }
     }
 
-    async fn write(&mut self, identity: Identity) -> Result<(), ReconcileError> {
-        self.sent = Some(identity.to_string());
-        self.csi_node.patch(json!({"metadata": {"annotations": {self.key(): self.sent}}})).await?;
+    async fn write_annotation(&mut self, identity: Identity) -> Result<(), ReconcileError> {
+        self.last_sent = Some(identity.to_string());
+        self.csi_node
+            .patch(json!({"metadata": {"annotations": {self.annotation_key(): self.last_sent}}}))
+            .await?;
         tracing::info!(
             driver = self.driver,
             version = identity.version,
@@ -134,7 +137,7 @@ impl IdentityPublisher {
         Ok(())
     }
 
-    fn key(&self) -> String {
+    fn annotation_key(&self) -> String {
         format!("{IDENTITY_ANNOTATION_PREFIX}{}", self.driver)
     }
 }

@@ -18,10 +18,10 @@ use super::node_object::{NodeObjectClient, RetryBackoff};
 use crate::api::error::ReconcileError;
 
 /// While only the entry in the CSINode is missing.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CSI_NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kubelet writes the CSINode in much less.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CSI_NODE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub(super) struct StartupTaintRemover<'a> {
     pub(super) key: &'a str,
@@ -36,13 +36,13 @@ impl StartupTaintRemover<'_> {
         // Since when only the CSINode is in the way, and whether the log says so
         let mut blocked = None;
         loop {
-            let result = self.follow(&mut retry, &mut blocked).await;
+            let result = self.remove_taint_until_watch_ends(&mut retry, &mut blocked).await;
             retry.wait(result).await;
         }
     }
 
     /// Runs until the watch ends.
-    async fn follow(
+    async fn remove_taint_until_watch_ends(
         &self,
         retry: &mut RetryBackoff,
         blocked: &mut Option<(Instant, bool)>,
@@ -60,24 +60,24 @@ impl StartupTaintRemover<'_> {
                             tainted = Some(node);
                         }
                         Some(_) => retry.on_success(),
-                        None => retry.on_missing("Node", &self.node.name),
+                        None => retry.warn_missing_object("Node", &self.node.name),
                     }
                 }
                 Ok(()) = probes.changed() => {}
                 Ok(()) = status.changed() => {}
-                () = sleep(POLL_INTERVAL), if tainted.is_some() => {}
+                () = sleep(CSI_NODE_POLL_INTERVAL), if tainted.is_some() => {}
             }
-            let (Some(node), Some(driver)) = (&tainted, self.ready_driver()) else {
+            let (Some(node), Some(driver)) = (&tainted, self.ready_driver_name()) else {
                 *blocked = None;
                 continue;
             };
-            if let Some(reason) = self.obstacle(node, &driver).await? {
+            if let Some(reason) = self.csi_node_problem(node, &driver).await? {
                 let (since, has_warned) = blocked.get_or_insert((Instant::now(), false));
-                if since.elapsed() >= PATIENCE && !replace(has_warned, true) {
+                if since.elapsed() >= CSI_NODE_GRACE_PERIOD && !replace(has_warned, true) {
                     tracing::warn!(node = self.node.name, "the startup taint stays: {reason}");
                 }
-            } else if self.ready_driver() == Some(driver) {
-                self.remove(node).await?;
+            } else if self.ready_driver_name() == Some(driver) {
+                self.remove_taint(node).await?;
                 tainted = None;
             }
         }
@@ -85,7 +85,7 @@ impl StartupTaintRemover<'_> {
 
     /// Why a driver that is ready cannot mount volumes on this Node. The kubelet's confirmation may be
     /// older than that.
-    async fn obstacle(
+    async fn csi_node_problem(
         &self,
         node: &DynamicObject,
         driver: &str,
@@ -104,13 +104,13 @@ impl StartupTaintRemover<'_> {
     }
 
     /// The name of the driver, if it is registered and ready.
-    fn ready_driver(&self) -> Option<String> {
+    fn ready_driver_name(&self) -> Option<String> {
         let status = self.monitor.registration().borrow().clone()?;
         let is_ready = *self.monitor.readiness().borrow() == Some(Readiness::Ready);
         status.driver.filter(|_| is_ready && status.state == State::Registered && !status.problem)
     }
 
-    async fn remove(&self, node: &DynamicObject) -> Result<(), ReconcileError> {
+    async fn remove_taint(&self, node: &DynamicObject) -> Result<(), ReconcileError> {
         let others: Vec<_> = taints(node).filter(|it| it["key"] != self.key).collect();
         // A patch replaces the whole list. The version protects taints that were added since.
         let metadata = json!({"resourceVersion": node.resource_version()});

@@ -26,27 +26,29 @@ pub(crate) struct CallTracker(Arc<Mutex<CallHistory>>);
 /// An object that needs work. Its failed calls count until it is dropped.
 #[derive(Debug)]
 pub(crate) struct TrackedObject {
-    calls: CallTracker,
-    number: u64,
+    tracker: CallTracker,
+    tracking_id: u64,
     state: Mutex<TrackedObjectState>,
 }
 
 #[derive(Debug, Default)]
 struct TrackedObjectState {
-    purpose: CallContext,
+    call_context: CallContext,
     /// Whether the current attempt has called the driver.
-    was_called: bool,
+    has_called_driver: bool,
     /// Whether the calls of the current attempt only clean up after a deleted object.
-    is_ignored: bool,
+    ignores_failures: bool,
 }
 
 impl CallTracker {
     pub(crate) fn track_object(&self, namespace: &str) -> Arc<TrackedObject> {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let purpose = CallContext { namespace: namespace.to_owned(), ..CallContext::default() };
-        let state = Mutex::new(TrackedObjectState { purpose, ..TrackedObjectState::default() });
-        Arc::new(TrackedObject { calls: self.clone(), number, state })
+        static NEXT_TRACKING_ID: AtomicU64 = AtomicU64::new(0);
+        let tracking_id = NEXT_TRACKING_ID.fetch_add(1, Ordering::Relaxed);
+        let call_context =
+            CallContext { namespace: namespace.to_owned(), ..CallContext::default() };
+        let state =
+            Mutex::new(TrackedObjectState { call_context, ..TrackedObjectState::default() });
+        Arc::new(TrackedObject { tracker: self.clone(), tracking_id, state })
     }
 
     pub(crate) fn history(&self) -> MutexGuard<'_, CallHistory> {
@@ -75,51 +77,51 @@ impl TrackedObject {
                     | ReconcileError::ApiServerUnavailable(_)
             )
         );
-        if !state.was_called && !is_retried_soon {
-            self.calls.history().forget(self.number);
+        if !state.has_called_driver && !is_retried_soon {
+            self.tracker.history().forget_object(self.tracking_id);
         }
-        state.was_called = false;
-        state.is_ignored = false;
+        state.has_called_driver = false;
+        state.ignores_failures = false;
     }
 }
 
 impl Drop for TrackedObject {
     fn drop(&mut self) {
-        self.calls.history().forget(self.number);
+        self.tracker.history().forget_object(self.tracking_id);
     }
 }
 
 /// Sets the namespace of the PVC or VolumeSnapshot for which a cluster-scoped object exists.
 pub(crate) fn set_call_namespace(namespace: &str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
-        namespace.clone_into(&mut subject.state.lock().purpose.namespace);
-        subject.calls.history().set_namespace(subject.number, namespace);
+        namespace.clone_into(&mut subject.state.lock().call_context.namespace);
+        subject.tracker.history().set_namespace(subject.tracking_id, namespace);
     });
 }
 
 /// Whether the object has a namespace, of its own or from [`set_call_namespace`].
 pub(crate) fn has_call_namespace() -> bool {
     CURRENT_OBJECT
-        .try_with(|subject| !subject.state.lock().purpose.namespace.is_empty())
+        .try_with(|subject| !subject.state.lock().call_context.namespace.is_empty())
         .unwrap_or(false)
 }
 
 /// Sets the node that the next calls attach to or detach from.
 pub(crate) fn set_call_node(node: &str) {
     _ = CURRENT_OBJECT
-        .try_with(|subject| subject.state.lock().purpose.node = Some(node.to_owned()));
+        .try_with(|subject| subject.state.lock().call_context.node = Some(node.to_owned()));
 }
 
 /// Sets whether the next calls copy data, so that being slow is not a failure.
 pub(crate) fn set_call_copies_data(is_copy: bool) {
-    _ = CURRENT_OBJECT.try_with(|subject| subject.state.lock().purpose.is_copy = is_copy);
+    _ = CURRENT_OBJECT.try_with(|subject| subject.state.lock().call_context.copies_data = is_copy);
 }
 
 /// Forgets the object's failed calls, and does not count the failures of this attempt.
 pub(crate) fn ignore_call_failures() {
     _ = CURRENT_OBJECT.try_with(|subject| {
-        subject.state.lock().is_ignored = true;
-        subject.calls.history().forget(subject.number);
+        subject.state.lock().ignores_failures = true;
+        subject.tracker.history().forget_object(subject.tracking_id);
     });
 }
 
@@ -127,24 +129,34 @@ pub(crate) fn ignore_call_failures() {
 pub(crate) fn record_call_start(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
         let mut state = subject.state.lock();
-        state.was_called = true;
-        if !state.is_ignored {
-            let purpose = state.purpose.clone();
-            subject.calls.history().begin(subject.number, method, purpose, Timestamp::now());
+        state.has_called_driver = true;
+        if !state.ignores_failures {
+            let call_context = state.call_context.clone();
+            subject.tracker.history().record_start(
+                subject.tracking_id,
+                method,
+                call_context,
+                Timestamp::now(),
+            );
         }
     });
 }
 
 pub(crate) fn record_call_success(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
-        subject.calls.history().succeed(subject.number, method, Timestamp::now());
+        subject.tracker.history().record_success(subject.tracking_id, method, Timestamp::now());
     });
 }
 
 /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
 pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) -> Option<String> {
     let record = |subject: &Arc<TrackedObject>| {
-        subject.calls.history().fail(subject.number, error, has_response, Timestamp::now())
+        subject.tracker.history().record_failure(
+            subject.tracking_id,
+            error,
+            has_response,
+            Timestamp::now(),
+        )
     };
     CURRENT_OBJECT.try_with(record).ok()?
 }

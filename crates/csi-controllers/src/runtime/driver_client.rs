@@ -50,10 +50,10 @@ pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
 ];
 
 /// After the deadline, so that the driver's own answer arrives.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+const DEADLINE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How long a call waits before its connection is checked, and each question of that check.
-const SILENCE: Duration = Duration::from_secs(10);
+const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a driver.
 #[derive(Clone, Debug)]
@@ -61,15 +61,15 @@ pub(crate) struct DriverClient {
     /// Replaced when it is dead.
     channel: watch::Sender<Channel>,
     /// Notified while a call has no answer.
-    is_silent: Arc<Notify>,
+    slow_call: Arc<Notify>,
     /// The socket that the driver had when it last described itself.
-    socket: Arc<Mutex<Option<FileId>>>,
+    socket_id: Arc<Mutex<Option<FileId>>>,
     /// The name that the driver last returned.
     name: Arc<Mutex<Option<String>>>,
     /// Ends the running calls.
-    is_abandoned: Arc<Notify>,
+    abort_calls: Arc<Notify>,
     metrics: Metrics,
-    time_limit: Duration,
+    call_timeout: Duration,
 }
 
 /// Device and inode.
@@ -101,15 +101,15 @@ impl CapacityReport {
 }
 
 impl DriverClient {
-    /// Connects at the first call. Each call may take `time_limit`.
-    pub(crate) fn new(endpoint: Endpoint, time_limit: Duration, metrics: Metrics) -> Self {
+    /// Connects at the first call. Each call may take `call_timeout`.
+    pub(crate) fn new(endpoint: Endpoint, call_timeout: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
-        let (is_silent, socket, name, is_abandoned) = Default::default();
-        Self { channel, is_silent, socket, name, is_abandoned, metrics, time_limit }
+        let (slow_call, socket_id, name, abort_calls) = Default::default();
+        Self { channel, slow_call, socket_id, name, abort_calls, metrics, call_timeout }
     }
 
-    pub(crate) fn with_timeout(&self, time_limit: Duration) -> Self {
-        Self { time_limit, ..self.clone() }
+    pub(crate) fn with_timeout(&self, call_timeout: Duration) -> Self {
+        Self { call_timeout, ..self.clone() }
     }
 
     pub(crate) fn driver_name(&self) -> Option<String> {
@@ -121,21 +121,21 @@ impl DriverClient {
     }
 
     pub(crate) fn controller(&self) -> ControllerClient<DriverChannel> {
-        ControllerClient::new(self.connection())
+        ControllerClient::new(self.intercepted_channel())
     }
 
     pub(crate) fn group_controller(&self) -> GroupControllerClient<DriverChannel> {
-        GroupControllerClient::new(self.connection())
+        GroupControllerClient::new(self.intercepted_channel())
     }
 
     pub(crate) fn node(&self) -> NodeClient<DriverChannel> {
-        NodeClient::new(self.connection())
+        NodeClient::new(self.intercepted_channel())
     }
 
-    fn connection(&self) -> DriverChannel {
+    fn intercepted_channel(&self) -> DriverChannel {
         InterceptedService::new(
             self.metrics.count(self.channel()),
-            TimeoutInterceptor(self.time_limit),
+            TimeoutInterceptor(self.call_timeout),
         )
     }
 
@@ -143,7 +143,7 @@ impl DriverClient {
         self.channel.borrow().clone()
     }
 
-    fn current_socket(&self) -> Option<FileId> {
+    fn current_socket_id(&self) -> Option<FileId> {
         let file = std::fs::metadata(self.channel().endpoint().path()).ok()?;
         Some((file.dev(), file.ino()))
     }
@@ -165,10 +165,11 @@ impl DriverClient {
     pub(crate) async fn keep_connected(&self) -> Infallible {
         let ask = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
-            timeout(SILENCE, identity.get_plugin_info(GetPluginInfoRequest {})).await
+            timeout(CONNECTION_CHECK_TIMEOUT, identity.get_plugin_info(GetPluginInfoRequest {}))
+                .await
         };
         loop {
-            self.is_silent.notified().await;
+            self.slow_call.notified().await;
             let old = self.channel();
             let new = Channel::new(old.endpoint().clone(), &ConnectOptions::default());
             // The driver may have been busy until the second question.
@@ -177,8 +178,13 @@ impl DriverClient {
                 && ask(&old).await.is_err()
             {
                 tracing::warn!("the connection to the driver does not respond; reconnecting");
-                if self.socket.lock().take().is_some_and(|it| self.current_socket() != Some(it)) {
-                    self.is_abandoned.notify_waiters();
+                if self
+                    .socket_id
+                    .lock()
+                    .take()
+                    .is_some_and(|it| self.current_socket_id() != Some(it))
+                {
+                    self.abort_calls.notify_waiters();
                 }
                 self.channel.send_replace(new);
             }
@@ -202,20 +208,20 @@ impl DriverClient {
                 None => error,
             })
         };
-        let (start, limit) = (Instant::now(), self.time_limit);
+        let (start, limit) = (Instant::now(), self.call_timeout);
         // tonic panics if the details of an error are not what they should be.
         let mut answer =
-            pin!(timeout(limit + ANSWER_TIME, AssertUnwindSafe(answer).catch_unwind()));
-        let mut is_abandoned = pin!(self.is_abandoned.notified());
+            pin!(timeout(limit + DEADLINE_GRACE_PERIOD, AssertUnwindSafe(answer).catch_unwind()));
+        let mut abort_calls = pin!(self.abort_calls.notified());
         let answer = loop {
             tokio::select! {
                 biased;
                 answer = &mut answer => break answer,
-                () = &mut is_abandoned => {
+                () = &mut abort_calls => {
                     let message = "no response, and another process now owns the socket";
                     return failed(Code::Unavailable, message.to_owned(), false);
                 }
-                () = sleep(SILENCE.min(limit)) => self.is_silent.notify_one(),
+                () = sleep(CONNECTION_CHECK_TIMEOUT.min(limit)) => self.slow_call.notify_one(),
             }
         };
         let has_response = matches!(&answer, Ok(Ok(Err(status))) if status.source().is_none());
@@ -280,9 +286,9 @@ impl DriverClient {
         &self,
         config: &ResolvedConfig,
     ) -> Result<DriverInfo, ReconcileError> {
-        let mut identity = IdentityClient::new(self.connection());
+        let mut identity = IdentityClient::new(self.intercepted_channel());
         let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
-        *self.socket.lock() = self.current_socket();
+        *self.socket_id.lock() = self.current_socket_id();
         self.metrics.set_plugin(&info);
         let name = self.name.lock().insert(info.name).clone();
         let has_gate = *config.gate_on_readiness.borrow();
@@ -318,7 +324,7 @@ impl DriverClient {
         };
         let wants_groups =
             config.runs_controller(Controller::Snapshotter) && config.features.group_snapshots;
-        let has_group_snapshots = wants_groups && self.has_groups().await?;
+        let has_group_snapshots = wants_groups && self.supports_group_snapshots().await?;
         Ok(DriverInfo {
             name,
             scope,
@@ -329,7 +335,7 @@ impl DriverClient {
     }
 
     /// Asks the service itself, as csi-snapshotter does: not each driver that has it declares it.
-    async fn has_groups(&self) -> Result<bool, ReconcileError> {
+    async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
         use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
         let request = GroupControllerGetCapabilitiesRequest {};
         let answer = match self
@@ -377,7 +383,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_that_is_reset_at_the_deadline_reads_as_a_timeout() {
+    async fn any_error_at_the_deadline_is_reported_as_deadline_exceeded() {
         let plugin =
             DriverClient::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
         let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
@@ -394,15 +400,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_hangs_is_replaced_if_a_new_one_answers() {
+    async fn a_hanging_connection_is_replaced_if_a_new_connection_responds() {
         let folder = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
         let hung = UnixListener::bind(endpoint.path()).unwrap();
         let plugin =
             DriverClient::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
-        *plugin.socket.lock() = plugin.current_socket();
+        *plugin.socket_id.lock() = plugin.current_socket_id();
         let probe = async || {
-            plugin.call(IdentityClient::new(plugin.connection()).probe(ProbeRequest {})).await
+            plugin
+                .call(IdentityClient::new(plugin.intercepted_channel()).probe(ProbeRequest {}))
+                .await
         };
         let replace = async {
             let (connection, _) = hung.accept().await.unwrap();

@@ -16,10 +16,10 @@ use crate::runtime::driver_client::DriverClient;
 use crate::volumes::driver_info::DriverInfo;
 
 /// A driver that is back within this time keeps its Leases.
-const GRACE: Duration = Duration::from_secs(10);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The reason of a pause until the driver's first response or error.
-const NO_RESPONSE: &str = "no response yet to Probe or to another first call";
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const NO_RESPONSE_MESSAGE: &str = "no response yet to Probe or to another first call";
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// What is known about the driver, now and as it changes.
 #[derive(Clone)]
@@ -29,9 +29,9 @@ pub(crate) struct DriverWatch {
     /// Changes each time that the driver is back, or ready again.
     recoveries: watch::Receiver<()>,
     /// Why the driver has not described itself.
-    problem: watch::Receiver<Option<String>>,
+    describe_error: watch::Receiver<Option<String>>,
     /// Whether readiness counts.
-    gate: watch::Receiver<bool>,
+    gate_on_readiness: watch::Receiver<bool>,
     readiness: watch::Receiver<Option<Readiness>>,
     faults: watch::Receiver<Option<String>>,
 }
@@ -45,23 +45,31 @@ impl DriverWatch {
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
         let (current, driver) = watch::channel(None);
         let (recovered, recoveries) = watch::channel(());
-        let (problems, problem) = watch::channel(Some(NO_RESPONSE.to_owned()));
-        let gate = config.gate_on_readiness.subscribe();
+        let (problems, describe_error) = watch::channel(Some(NO_RESPONSE_MESSAGE.to_owned()));
+        let gate_on_readiness = config.gate_on_readiness.subscribe();
         let readiness = monitor.readiness();
-        let driver_watch =
-            Self { driver, recoveries, problem, gate, readiness, faults: monitor.faults() };
+        let driver_watch = Self {
+            driver,
+            recoveries,
+            describe_error,
+            gate_on_readiness,
+            readiness,
+            faults: monitor.faults(),
+        };
         let mut own = driver_watch.clone();
         let follow = async move {
             tokio::select! {
                 _ = own.readiness.wait_for(Option::is_some) => {}
-                _ = own.gate.wait_for(|is_on| !is_on) => {}
+                _ = own.gate_on_readiness.wait_for(|is_on| !is_on) => {}
             }
             loop {
-                let mut answer = pin!(wait_for_driver(plugin, config, &problems));
-                let driver = match timeout(GRACE, &mut answer).await {
+                let mut answer = pin!(describe_driver_with_retries(plugin, config, &problems));
+                let driver = match timeout(RESTART_GRACE_PERIOD, &mut answer).await {
                     Ok(driver) => driver,
                     Err(_) => {
-                        tracing::warn!("the driver has not been usable for {GRACE:?}");
+                        tracing::warn!(
+                            "the driver has not been usable for {RESTART_GRACE_PERIOD:?}"
+                        );
                         current.send_replace(None);
                         answer.await
                     }
@@ -69,8 +77,8 @@ impl DriverWatch {
                 recovered.send_replace(());
                 current.send_replace(Some(Arc::new(driver)));
                 tokio::select! {
-                    () = plugin.wait_until_disconnected() => sleep(POLL_INTERVAL).await,
-                    () = own.becomes_ready(&recovered) => {}
+                    () = plugin.wait_until_disconnected() => sleep(RECONNECT_DELAY).await,
+                    () = own.wait_until_ready_again(&recovered) => {}
                 }
             }
         };
@@ -98,21 +106,21 @@ impl DriverWatch {
 
     /// Waits until the driver is back, or ready again.
     pub(crate) async fn wait_for_recovery(&mut self) {
-        changed(&mut self.recoveries).await;
+        wait_for_change(&mut self.recoveries).await;
     }
 
     /// Waits until the readiness changes, or the faults of the storage do.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
-            () = gate_changed(&mut self.gate, &mut self.readiness) => {}
-            () = changed(&mut self.faults) => {}
+            () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
+            () = wait_for_change(&mut self.faults) => {}
         }
     }
 
     /// Fails while the driver must get no new work.
     pub(crate) fn check_ready(&self) -> Result<(), ReconcileError> {
         match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
-            Some(reason) if *self.gate.borrow() => {
+            Some(reason) if *self.gate_on_readiness.borrow() => {
                 Err(format!("the driver is not ready: {reason}").into())
             }
             _ => Ok(()),
@@ -122,8 +130,8 @@ impl DriverWatch {
     /// Why the controllers wait, at the gate or for the driver's start.
     pub(crate) fn pause_reason(&self) -> Option<String> {
         let at_gate = self.check_ready().err().map(|error| error.to_string());
-        let problem = self.problem.borrow();
-        at_gate.or_else(|| Some(format!("waiting for the driver: {}", problem.as_ref()?)))
+        let describe_error = self.describe_error.borrow();
+        at_gate.or_else(|| Some(format!("waiting for the driver: {}", describe_error.as_ref()?)))
     }
 
     /// The node of a driver with local volumes.
@@ -132,10 +140,11 @@ impl DriverWatch {
     }
 
     /// Waits until the driver is ready again. Turning the gate off only ends the backoffs.
-    async fn becomes_ready(&mut self, recovered: &watch::Sender<()>) {
+    async fn wait_until_ready_again(&mut self, recovered: &watch::Sender<()>) {
         loop {
-            gate_changed(&mut self.gate, &mut self.readiness).await;
-            if !*self.gate.borrow() {
+            wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness)
+                .await;
+            if !*self.gate_on_readiness.borrow() {
                 recovered.send_replace(());
             } else if self.check_ready().is_ok() {
                 return;
@@ -145,30 +154,30 @@ impl DriverWatch {
 }
 
 /// Waits until the gate is turned on or off, or the readiness changes while the gate is on.
-async fn gate_changed(
-    gate: &mut watch::Receiver<bool>,
+async fn wait_for_gate_or_readiness_change(
+    gate_on_readiness: &mut watch::Receiver<bool>,
     readiness: &mut watch::Receiver<Option<Readiness>>,
 ) {
-    let is_on = *gate.borrow();
+    let is_on = *gate_on_readiness.borrow();
     tokio::select! {
-        () = changed(gate) => {}
-        () = changed(readiness), if is_on => {}
+        () = wait_for_change(gate_on_readiness) => {}
+        () = wait_for_change(readiness), if is_on => {}
     }
 }
 
-async fn changed<T>(receiver: &mut watch::Receiver<T>) {
+async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         pending::<()>().await;
     }
 }
 
-async fn wait_for_driver(
+async fn describe_driver_with_retries(
     plugin: &DriverClient,
     config: &ResolvedConfig,
     problems: &watch::Sender<Option<String>>,
 ) -> DriverInfo {
     let mut backoff = plugin.backoff();
-    problems.send_replace(Some(NO_RESPONSE.to_owned()));
+    problems.send_replace(Some(NO_RESPONSE_MESSAGE.to_owned()));
     loop {
         let result = plugin.describe_driver(config).await;
         let last_problem =

@@ -27,13 +27,13 @@ use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::outdated_apis;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter pause is part of an ordinary start.
-const SHORT_PAUSE: SignedDuration = SignedDuration::from_secs(10);
+const MIN_REPORTED_PAUSE: SignedDuration = SignedDuration::from_secs(10);
 /// How often to look for CRDs that were installed or upgraded.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How long a stop waits for the last write.
-const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct HealthReporter<'a> {
     pub(crate) client: Client,
@@ -48,31 +48,33 @@ impl HealthReporter<'_> {
     pub(crate) async fn run_during(&self, controllers: impl Future<Output = ()>) {
         let (sender, reports) = watch::channel(HealthReport::default());
         tokio::select! {
-            never = self.observe(&sender) => match never {},
-            never = self.watch_apis(&sender) => match never {},
-            never = self.publish(reports) => match never {},
+            never = self.keep_updating_report(&sender) => match never {},
+            never = self.keep_checking_api_versions(&sender) => match never {},
+            never = self.keep_publishing_report(reports) => match never {},
             () = controllers => {}
         }
         if !sender.borrow().is_empty() {
-            _ = timeout(WITHDRAW_LIMIT, self.write(&HealthReport::default())).await;
+            _ = timeout(WITHDRAW_TIMEOUT, self.write_event(&HealthReport::default())).await;
         }
     }
 
-    async fn observe(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
+    async fn keep_updating_report(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
         let mut paused_since = None;
         loop {
-            sleep(INTERVAL).await;
+            sleep(UPDATE_INTERVAL).await;
             let now = Timestamp::now();
             let reason = self.driver_watch.pause_reason();
             paused_since = reason.as_ref().and(paused_since.or(Some(now)));
-            let since = paused_since.filter(|since| now.duration_since(*since) >= SHORT_PAUSE);
+            let since =
+                paused_since.filter(|since| now.duration_since(*since) >= MIN_REPORTED_PAUSE);
             self.metrics.paused.set(since.is_some().into());
-            let pause = reason.zip(since).and_then(|(reason, since)| self.pause(&reason, since));
+            let pause =
+                reason.zip(since).and_then(|(reason, since)| self.describe_pause(&reason, since));
             let warnings = reports.borrow().warnings.clone();
-            let report = HealthReport { outages: self.outages(now), pause, warnings };
+            let report = HealthReport { outages: self.collect_outages(now), pause, warnings };
             // Other numbers and texts wait for the next heartbeat.
             reports.send_if_modified(|old| {
-                let has_changed = subjects(old).ne(subjects(&report));
+                let has_changed = problem_names(old).ne(problem_names(&report));
                 match (has_changed, report.is_empty()) {
                     (true, true) => tracing::info!("{report}"),
                     (true, false) => tracing::warn!("{report}"),
@@ -86,10 +88,13 @@ impl HealthReporter<'_> {
 
     /// Warns of each feature whose API is too old. A node only logs its warnings, and only at its start,
     /// because thousands of nodes would repeat them.
-    async fn watch_apis(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
+    async fn keep_checking_api_versions(
+        &self,
+        reports: &watch::Sender<HealthReport>,
+    ) -> Infallible {
         loop {
             let driver = self.driver_watch.wait_for_matching_driver(|_| true).await;
-            match outdated_apis::warnings(&self.client, self.config, &driver).await {
+            match outdated_apis::outdated_api_warnings(&self.client, self.config, &driver).await {
                 Ok(warnings) if warnings != reports.borrow().warnings => {
                     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
                     if self.config.deployment != DeploymentMode::PerNode {
@@ -106,17 +111,17 @@ impl HealthReporter<'_> {
         }
     }
 
-    fn outages(&self, now: Timestamp) -> Vec<Outage> {
+    fn collect_outages(&self, now: Timestamp) -> Vec<Outage> {
         let mut outages = Vec::new();
         let history = self.metrics.call_tracker.history();
         for (method, last_success) in &history.last_success {
             let outage = history.outage(method, now);
             self.metrics.set_outage(method, outage.as_ref(), *last_success, now);
             outages.extend(outage.map(|outage| Outage {
-                instance: self.instance(),
-                since: whole_seconds(outage.since),
-                last_success: outage.last_success.map(whole_seconds),
-                last_attempt: outage.last_attempt.map(whole_seconds),
+                instance: self.instance_name(),
+                since: truncate_to_seconds(outage.since),
+                last_success: outage.last_success.map(truncate_to_seconds),
+                last_attempt: outage.last_attempt.map(truncate_to_seconds),
                 ..outage
             }));
         }
@@ -124,23 +129,26 @@ impl HealthReporter<'_> {
     }
 
     /// None if the CSINode already shows why the driver on this node is not ready.
-    fn pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
+    fn describe_pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
         let is_published = self.config.deployment == DeploymentMode::PerNode
             && self.config.identity_options.borrow().publish_identity;
-        let controllers = self.controllers().map(str::to_owned).collect();
-        let since = whole_seconds(since);
+        let controllers = self.controller_names().map(str::to_owned).collect();
+        let since = truncate_to_seconds(since);
         (!is_published).then(|| Pause {
-            instance: self.instance(),
+            instance: self.instance_name(),
             controllers,
             since,
             reason: to_single_line(reason),
         })
     }
 
-    async fn publish(&self, mut reports: watch::Receiver<HealthReport>) -> Infallible {
+    async fn keep_publishing_report(
+        &self,
+        mut reports: watch::Receiver<HealthReport>,
+    ) -> Infallible {
         // A killed container may have left a report.
         tokio::select! {
-            _ = self.driver_watch.wait_for_matching_driver(|_| true) => drop(self.write(&HealthReport::default()).await),
+            _ = self.driver_watch.wait_for_matching_driver(|_| true) => drop(self.write_event(&HealthReport::default()).await),
             _ = reports.changed() => reports.mark_changed(),
         }
         let mut needs_write = false;
@@ -152,7 +160,7 @@ impl HealthReporter<'_> {
                 () = sleep(HEALTH_HEARTBEAT_INTERVAL), if needs_write => {}
             }
             let report = reports.borrow_and_update().clone();
-            let result = self.write(&report).await.map_err(ReconcileError::from);
+            let result = self.write_event(&report).await.map_err(ReconcileError::from);
             needs_write = !report.is_empty()
                 || matches!(result, Err(ReconcileError::ApiServerUnavailable(_)));
             if let Err(error) = &result
@@ -164,11 +172,14 @@ impl HealthReporter<'_> {
         }
     }
 
-    async fn write(&self, report: &HealthReport) -> kube::Result<()> {
+    async fn write_event(&self, report: &HealthReport) -> kube::Result<()> {
         let Some(driver) = self.driver_client.driver_name() else { return Ok(()) };
-        let instance = self.instance();
+        let instance_name = self.instance_name();
         // A restarted container continues with the same event.
-        let hash = Sha256::digest(format!("{instance}/{}", String::from_iter(self.controllers())));
+        let hash = Sha256::digest(format!(
+            "{instance_name}/{}",
+            String::from_iter(self.controller_names())
+        ));
         let suffix: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         let name = format!("{}.{suffix}", driver.to_lowercase());
         let now = Some(Time(Timestamp::now()));
@@ -190,7 +201,7 @@ impl HealthReporter<'_> {
             last_timestamp: now.clone(),
             message: Some(to_single_line(&report.to_string())),
             reason: Some(HEALTH_EVENT_REASON.to_owned()),
-            source: Some(EventSource { component: Some(driver), host: Some(instance) }),
+            source: Some(EventSource { component: Some(driver), host: Some(instance_name) }),
             type_: Some(if report.is_empty() { "Normal" } else { "Warning" }.to_owned()),
             ..Event::default()
         };
@@ -210,22 +221,22 @@ impl HealthReporter<'_> {
         }
     }
 
-    fn controllers(&self) -> impl Iterator<Item = &'static str> {
+    fn controller_names(&self) -> impl Iterator<Item = &'static str> {
         self.config.controllers.iter().map(|controller| controller.name())
     }
 
-    fn instance(&self) -> String {
+    fn instance_name(&self) -> String {
         let node = self.config.node_name.clone().or_else(|| self.driver_watch.node_name());
         let node = node.filter(|_| self.config.deployment == DeploymentMode::PerNode);
         node.unwrap_or_else(|| self.config.replica_name())
     }
 }
 
-fn subjects(report: &HealthReport) -> impl Iterator<Item = &str> {
+fn problem_names(report: &HealthReport) -> impl Iterator<Item = &str> {
     let methods = report.outages.iter().map(|outage| outage.method.as_str());
     methods.chain(report.pause.iter().map(|_| "pause"))
 }
 
-fn whole_seconds(time: Timestamp) -> Timestamp {
+fn truncate_to_seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }

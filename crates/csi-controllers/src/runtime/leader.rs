@@ -27,7 +27,7 @@ use crate::runtime::stuck_detection::STUCK_AFTER;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const POD_NAMESPACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
+const POD_NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
 /// A replica that wants to hold a Lease.
 pub(crate) struct LeaseCandidate<'a> {
@@ -37,7 +37,7 @@ pub(crate) struct LeaseCandidate<'a> {
     driver_watch: &'a DriverWatch,
     election: ElectionState,
     /// From before the request, because its answer may be late.
-    renewed: Instant,
+    last_renewal: Instant,
     holder: Option<String>,
 }
 
@@ -57,15 +57,15 @@ impl<'a> LeaseCandidate<'a> {
         let namespaces = [
             config.leader_election_namespace.clone(),
             env::var("POD_NAMESPACE").ok(),
-            fs::read_to_string(POD_NAMESPACE).ok(),
+            fs::read_to_string(POD_NAMESPACE_FILE).ok(),
         ];
         let namespace = namespaces.iter().flatten().map(|it| it.trim()).find(|it| !it.is_empty());
         let leases =
             Api::namespaced(client.clone(), namespace.unwrap_or(client.default_namespace()));
         let election =
             ElectionState::new(identity.to_owned(), config.leader_election_lease_duration);
-        let (name, renewed) = (String::new(), Instant::now());
-        Self { leases, name, config, driver_watch, election, renewed, holder: None }
+        let (name, last_renewal) = (String::new(), Instant::now());
+        Self { leases, name, config, driver_watch, election, last_renewal, holder: None }
     }
 
     /// Waits until this replica holds a Lease.
@@ -78,7 +78,9 @@ impl<'a> LeaseCandidate<'a> {
         let (mut logged, mut failing_since) = (None, None);
         loop {
             let start = Instant::now();
-            let result = timeout(self.config.leader_election_renew_deadline, self.update()).await;
+            let result =
+                timeout(self.config.leader_election_renew_deadline, self.read_and_update_lease())
+                    .await;
             let is_holding = matches!(result, Ok(Ok(LeaseAction::Hold | LeaseAction::HandOver)));
             let state = match result {
                 Ok(Ok(_) | Err(ReconcileError::Conflict)) => Ok(self.holder.clone()),
@@ -121,9 +123,9 @@ impl<'a> LeaseCandidate<'a> {
         let interval = self.config.leader_election_retry_period.unwrap_or(default);
         let mut pause = interval;
         loop {
-            let result = timeout_at(self.renewed + deadline, async {
+            let result = timeout_at(self.last_renewal + deadline, async {
                 sleep(pause).await;
-                self.update().await
+                self.read_and_update_lease().await
             });
             let result = result.await;
             pause = if matches!(result, Ok(Err(_))) { interval / 3 } else { interval };
@@ -132,7 +134,7 @@ impl<'a> LeaseCandidate<'a> {
                 // Only another holder ends the work. A new label is a conflict too.
                 Ok(Ok(LeaseAction::Hold) | Err(ReconcileError::Conflict)) => {}
                 Ok(Ok(LeaseAction::HandOver)) => successor.notify_one(),
-                Ok(Ok(LeaseAction::Wait | LeaseAction::Apply)) => {
+                Ok(Ok(LeaseAction::Wait | LeaseAction::RequestHandover)) => {
                     return tracing::warn!(lease, holder, "lost a Lease");
                 }
                 Ok(Err(error)) => tracing::warn!(lease, "cannot renew a Lease: {error}"),
@@ -145,7 +147,7 @@ impl<'a> LeaseCandidate<'a> {
 
     /// Leaves a free Lease to other replicas for one lease duration, because this one could not work.
     pub(crate) fn let_others_lead_first(&mut self) {
-        self.election.step_back();
+        self.election.let_others_lead_first();
     }
 
     /// Lets another replica take over at once. No call may still be running.
@@ -170,28 +172,32 @@ impl<'a> LeaseCandidate<'a> {
 
     async fn try_release(&self) -> Result<(), ReconcileError> {
         let mut lease = self.leases.get(&self.name).await?;
-        if self.election.release(&mut lease) { self.write(&lease).await.map(drop) } else { Ok(()) }
+        if self.election.release(&mut lease) {
+            self.write_lease(&lease).await.map(drop)
+        } else {
+            Ok(())
+        }
     }
 
-    async fn update(&mut self) -> Result<LeaseAction, ReconcileError> {
+    async fn read_and_update_lease(&mut self) -> Result<LeaseAction, ReconcileError> {
         let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
         self.holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         let now = Instant::now();
-        let action = self.election.step(&mut lease, self.driver_watch.check_ready().is_ok(), now);
+        let action = self.election.decide(&mut lease, self.driver_watch.check_ready().is_ok(), now);
         match action {
             LeaseAction::Wait => {}
-            LeaseAction::Apply => _ = self.write(&lease).await?,
+            LeaseAction::RequestHandover => _ = self.write_lease(&lease).await?,
             LeaseAction::Hold | LeaseAction::HandOver => {
                 lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
-                self.write(&lease).await?;
-                self.renewed = now;
+                self.write_lease(&lease).await?;
+                self.last_renewal = now;
             }
         }
         Ok(action)
     }
 
-    async fn write(&self, lease: &Lease) -> Result<Lease, ReconcileError> {
+    async fn write_lease(&self, lease: &Lease) -> Result<Lease, ReconcileError> {
         let result = match lease.metadata.resource_version {
             None => self.leases.create(lease).await,
             Some(_) => self.leases.replace(&self.name, lease).await,

@@ -20,7 +20,7 @@ use crate::api::watch::WatchFailure;
 use crate::runtime::call_tracking::CallTracker;
 
 /// Upper bounds in seconds. These are the ones of external-provisioner.
-const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const DURATION_BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 type MetricLabels<const N: usize> = [(&'static str, String); N];
 
@@ -41,7 +41,7 @@ pub(crate) struct ControllerMetrics {
     waiting: Family<MetricLabels<3>, Gauge>,
     stuck: Family<MetricLabels<1>, Gauge>,
     leader: Family<MetricLabels<1>, Gauge>,
-    queues: Family<MetricLabels<1>, Gauge>,
+    queue_lengths: Family<MetricLabels<1>, Gauge>,
     watches: Family<MetricLabels<2>, Gauge>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct WatchGauges<'a> {
     family: &'a Family<MetricLabels<2>, Gauge>,
     controllers: &'a [Controller],
     /// Seconds by resource.
-    shown: HashMap<String, u64>,
+    failing_seconds: HashMap<String, u64>,
 }
 
 #[derive(Clone)]
@@ -74,11 +74,12 @@ impl ControllerMetrics {
             text,
             desired_capacity_objects.clone(),
         );
-        let (stuck, queues, watches) = (Family::default(), Family::default(), Family::default());
+        let (stuck, queue_lengths, watches) =
+            (Family::default(), Family::default(), Family::default());
         let text = "1 if a controller cannot work; its log says why";
         registry.register("csi_controller_stuck", text, stuck.clone());
         let text = "Objects that are being worked on, or wait for their next attempt";
-        registry.register("csi_controller_queue_length", text, queues.clone());
+        registry.register("csi_controller_queue_length", text, queue_lengths.clone());
         let text = "Time since a watch stopped working; 0 while it works";
         registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
         let leader = Family::default();
@@ -111,7 +112,7 @@ impl ControllerMetrics {
             waiting,
             stuck,
             leader,
-            queues,
+            queue_lengths,
             watches,
         };
         let registry = Arc::new(registry);
@@ -148,11 +149,11 @@ impl ControllerMetrics {
 
     /// Queues with the same name share it.
     pub(crate) fn queue_length(&self, queue: &str) -> Gauge {
-        self.queues.get_or_create(&[("queue", queue.to_owned())]).clone()
+        self.queue_lengths.get_or_create(&[("queue", queue.to_owned())]).clone()
     }
 
     pub(crate) fn watch_gauges<'a>(&'a self, controllers: &'a [Controller]) -> WatchGauges<'a> {
-        WatchGauges { family: &self.watches, controllers, shown: HashMap::new() }
+        WatchGauges { family: &self.watches, controllers, failing_seconds: HashMap::new() }
     }
 
     /// Sets whether an object waits for its next attempt.
@@ -181,19 +182,19 @@ impl WatchGauges<'_> {
         &mut self,
         watches: impl Iterator<Item = (&'a str, Option<WatchFailure>)>,
     ) {
-        self.shown.values_mut().for_each(|seconds| *seconds = 0);
+        self.failing_seconds.values_mut().for_each(|seconds| *seconds = 0);
         for (resource, problem) in watches {
-            let worst = self.shown.entry(resource.to_owned()).or_default();
+            let worst = self.failing_seconds.entry(resource.to_owned()).or_default();
             *worst = problem.map_or(0, |problem| problem.since.elapsed().as_secs()).max(*worst);
         }
-        for (labels, seconds) in self.series() {
+        for (labels, seconds) in self.labelled_values() {
             self.family.get_or_create(&labels).set(seconds.try_into().unwrap_or(i64::MAX));
         }
     }
 
-    fn series(&self) -> impl Iterator<Item = (MetricLabels<2>, u64)> {
+    fn labelled_values(&self) -> impl Iterator<Item = (MetricLabels<2>, u64)> {
         self.controllers.iter().flat_map(|controller| {
-            self.shown.iter().map(|(resource, seconds)| {
+            self.failing_seconds.iter().map(|(resource, seconds)| {
                 let controller = ("controller", controller.name().to_owned());
                 ([controller, ("resource", resource.clone())], *seconds)
             })
@@ -203,7 +204,7 @@ impl WatchGauges<'_> {
 
 impl Drop for WatchGauges<'_> {
     fn drop(&mut self) {
-        self.series().for_each(|(labels, _)| _ = self.family.remove(&labels));
+        self.labelled_values().for_each(|(labels, _)| _ = self.family.remove(&labels));
     }
 }
 
@@ -212,7 +213,8 @@ where
     MetricLabels<N>: prometheus_client::encoding::EncodeLabelSet,
 {
     fn new(registry: &mut Registry, name: &str, done: &str) -> Self {
-        let seconds = Family::<_, Histogram>::new_with_constructor(|| Histogram::new(BUCKETS));
+        let seconds =
+            Family::<_, Histogram>::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));
         let (succeeded, failed) = (Family::default(), Family::default());
         let registry = registry.sub_registry_with_prefix("controller");
         registry.register(name, format!("Number of volumes {done}"), succeeded.clone());

@@ -20,7 +20,7 @@ use crate::volumes::driver_info::DriverInfo;
 const INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(2);
 /// Without the right to count them.
-const GUESS: u32 = 3;
+const FALLBACK_NODE_COUNT: u32 = 3;
 
 /// The number is 0 until the API server was asked.
 #[derive(Clone)]
@@ -37,12 +37,14 @@ impl NodeCount {
             let [mut interval, longest] = INTERVALS;
             loop {
                 let known = *sender.borrow();
-                let nodes = match count(&client, &driver).await {
+                let nodes = match count_nodes(&client, &driver).await {
                     Ok(nodes) => nodes,
                     Err(_) if known > 0 => known,
                     Err(error) => {
-                        tracing::warn!("cannot count the nodes, assuming {GUESS}: {error}");
-                        GUESS
+                        tracing::warn!(
+                            "cannot count the nodes, assuming {FALLBACK_NODE_COUNT}: {error}"
+                        );
+                        FALLBACK_NODE_COUNT
                     }
                 };
                 sender.send_replace(nodes);
@@ -54,7 +56,13 @@ impl NodeCount {
 
     /// The time in which each node has one turn, if some node has one each `interval`.
     pub(crate) async fn interval_for_all_nodes(&self, interval: Duration) -> Duration {
-        interval * self.0.clone().wait_for(|nodes| *nodes > 0).await.map_or(GUESS, |nodes| *nodes)
+        interval
+            * self
+                .0
+                .clone()
+                .wait_for(|nodes| *nodes > 0)
+                .await
+                .map_or(FALLBACK_NODE_COUNT, |nodes| *nodes)
     }
 
     /// A random time within the [interval for all nodes](Self::interval_for_all_nodes).
@@ -64,10 +72,10 @@ impl NodeCount {
 }
 
 /// Takes one request. All nodes after the first page count, with or without the driver.
-async fn count(client: &Client, driver: &DriverInfo) -> Result<u32, ReconcileError> {
+async fn count_nodes(client: &Client, driver: &DriverInfo) -> Result<u32, ReconcileError> {
     let page =
         Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;
     let first = page.items.iter().filter(|node| driver.csi_node_entry(node).is_some()).count();
     let rest = page.metadata.remaining_item_count.unwrap_or_default();
-    Ok(u32::try_from(first as i64 + rest).unwrap_or(GUESS).max(1))
+    Ok(u32::try_from(first as i64 + rest).unwrap_or(FALLBACK_NODE_COUNT).max(1))
 }

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::api::object_id::{ObjectId, ObjectKey};
 
 /// In bytes. Each compression reads the whole dictionary.
-const MAX_DICTIONARY: usize = 2048;
+const MAX_DICTIONARY_BYTES: usize = 2048;
 
 #[derive(Default)]
 pub(crate) struct ObjectCache<K> {
@@ -50,7 +50,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     pub(crate) fn update(&mut self, event: &Event<K>, needs_work: impl FnOnce(&K) -> bool) -> bool {
         match event {
             Event::Apply(object) | Event::InitApply(object) => {
-                return self.apply(object, needs_work(object));
+                return self.store_version(object, needs_work(object));
             }
             Event::Delete(object) => {
                 let id = ObjectId::from_object(object);
@@ -118,7 +118,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         self.finalized.contains_key(&ObjectId::from_object(object))
     }
 
-    fn apply(&mut self, object: &K, needs_work: bool) -> bool {
+    fn store_version(&mut self, object: &K, needs_work: bool) -> bool {
         let (id, seen) = (ObjectId::from_object(object), version(object));
         let key = id.key.to_string();
         self.finalized.entry(id).and_modify(|exists| *exists = true);
@@ -145,7 +145,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
 
     fn compress(&mut self, json: &[u8]) -> Box<[u8]> {
         if self.entries.is_empty() {
-            self.dictionary = json[..json.len().min(MAX_DICTIONARY)].to_vec();
+            self.dictionary = json[..json.len().min(MAX_DICTIONARY_BYTES)].to_vec();
         }
         compress_prepend_size_with_dict(json, &self.dictionary)[..].into()
     }
@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    fn at(version: u64) -> VolumeAttachment {
+    fn attachment_at_version(version: u64) -> VolumeAttachment {
         let mut attachment = VolumeAttachment::default();
         attachment.metadata.name = Some("a".into());
         attachment.metadata.resource_version = Some(version.to_string());
@@ -174,9 +174,9 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_returned_unchanged_after_the_first_is_deleted() {
+    fn cached_objects_stay_intact_after_the_first_object_is_deleted() {
         let objects = [5000, 0, 30, 100_000].map(|size| {
-            let mut object = at(1);
+            let mut object = attachment_at_version(1);
             object.metadata.name = Some(format!("size-{size}"));
             object.spec.node_name = "node-1".chars().cycle().take(size).collect();
             object
@@ -189,38 +189,45 @@ mod tests {
             let cached = cache.take(&ObjectKey::from_object(&object));
             assert!(matches!(cached, CacheLookup::NeedsWork(cached) if *cached == object));
             cache.update(&Event::Delete(object), |_| true);
-            cache.update(&Event::Apply(at(2)), |_| true);
+            cache.update(&Event::Apply(attachment_at_version(2)), |_| true);
         }
     }
 
     /// Version 1 is the deletion, and 2 has the error of a first attempt.
     #[test]
-    fn a_late_version_does_not_detach_again() {
-        let (mut cache, key) = (ObjectCache::default(), ObjectKey::from_object(&at(1)));
-        cache.update(&Event::Apply(at(1)), |_| true);
+    fn an_outdated_version_of_a_finalized_object_is_never_returned() {
+        let (mut cache, key) =
+            (ObjectCache::default(), ObjectKey::from_object(&attachment_at_version(1)));
+        cache.update(&Event::Apply(attachment_at_version(1)), |_| true);
         assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(_)));
-        cache.mark_finalized(&at(1));
-        cache.mark_done(&at(1));
-        for event in [Event::Init, Event::InitApply(at(1)), Event::InitDone, Event::Apply(at(2))] {
+        cache.mark_finalized(&attachment_at_version(1));
+        cache.mark_done(&attachment_at_version(1));
+        for event in [
+            Event::Init,
+            Event::InitApply(attachment_at_version(1)),
+            Event::InitDone,
+            Event::Apply(attachment_at_version(2)),
+        ] {
             cache.update(&event, |_| true);
             assert!(matches!(cache.take(&key), CacheLookup::Unknown));
         }
-        cache.update(&Event::Delete(at(2)), |_| true);
+        cache.update(&Event::Delete(attachment_at_version(2)), |_| true);
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
     }
 
     /// Version 2 has a new label, and 3 is bound. The call can begin at any point of a new list.
     #[test]
-    fn a_late_version_does_not_create_a_volume_again() {
+    fn an_outdated_version_of_a_bypassed_object_is_never_returned() {
         let events = [
-            Event::Apply(at(1)),
+            Event::Apply(attachment_at_version(1)),
             Event::Init,
-            Event::InitApply(at(1)),
+            Event::InitApply(attachment_at_version(1)),
             Event::InitDone,
-            Event::Apply(at(2)),
+            Event::Apply(attachment_at_version(2)),
         ];
         for call_after in 0..events.len() {
-            let (mut cache, id) = (ObjectCache::default(), ObjectId::from_object(&at(1)));
+            let (mut cache, id) =
+                (ObjectCache::default(), ObjectId::from_object(&attachment_at_version(1)));
             for (number, event) in events.iter().enumerate() {
                 cache.update(event, |_| true);
                 if number == call_after {
@@ -230,16 +237,18 @@ mod tests {
                     assert!(matches!(cache.take(&id.key), CacheLookup::Unknown), "{call_after}");
                 }
             }
-            cache.update(&Event::Apply(at(3)), |_| false);
+            cache.update(&Event::Apply(attachment_at_version(3)), |_| false);
             assert!(cache.entries.is_empty() && cache.bypassed.is_empty());
         }
     }
 
     #[test]
-    fn a_bypassed_object_is_forgotten_after_its_deletion() {
-        for events in [vec![Event::Delete(at(2))], vec![Event::Init, Event::InitDone]] {
+    fn deleting_a_bypassed_object_removes_its_mark() {
+        for events in
+            [vec![Event::Delete(attachment_at_version(2))], vec![Event::Init, Event::InitDone]]
+        {
             let mut cache = ObjectCache::default();
-            cache.always_read_from_api(&ObjectId::from_object(&at(1)));
+            cache.always_read_from_api(&ObjectId::from_object(&attachment_at_version(1)));
             for event in &events {
                 cache.update(event, |_| true);
             }
@@ -249,18 +258,19 @@ mod tests {
 
     /// Version 1 is new, 2 and 3 are our writes, and 4 is the deletion.
     #[test]
-    fn a_deletion_is_seen_whenever_our_write_returns() {
+    fn a_later_deletion_needs_work_regardless_of_when_our_own_write_returns() {
         for returns_after in 1..=4 {
-            let (mut cache, key) = (ObjectCache::default(), ObjectKey::from_object(&at(1)));
+            let (mut cache, key) =
+                (ObjectCache::default(), ObjectKey::from_object(&attachment_at_version(1)));
             cache.update(&Event::InitDone, |_| true);
             for version in 1..=4 {
-                cache.update(&Event::Apply(at(version)), |_| version != 3);
+                cache.update(&Event::Apply(attachment_at_version(version)), |_| version != 3);
                 if version == 1 {
                     assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(_)));
                     assert!(matches!(cache.take(&key), CacheLookup::Unknown));
                 }
                 if version == returns_after {
-                    cache.mark_done(&at(3));
+                    cache.mark_done(&attachment_at_version(3));
                 }
                 if (returns_after..4).contains(&version) {
                     assert!(
@@ -269,7 +279,9 @@ mod tests {
                     );
                 }
             }
-            assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(object) if *object == at(4)));
+            assert!(
+                matches!(cache.take(&key), CacheLookup::NeedsWork(object) if *object == attachment_at_version(4))
+            );
         }
     }
 }

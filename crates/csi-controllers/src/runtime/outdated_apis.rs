@@ -13,38 +13,38 @@ struct RequiredApi {
     group: &'static str,
     plural: &'static str,
     /// The versions that our controllers use.
-    supported: &'static [&'static str],
+    supported_versions: &'static [&'static str],
     /// The versions that earlier upstream sidecars use.
-    older: &'static [&'static str],
+    older_versions: &'static [&'static str],
 }
 
 const SNAPSHOTS: RequiredApi = RequiredApi {
     feature: "snapshots",
     group: "snapshot.storage.k8s.io",
     plural: "volumesnapshotcontents",
-    supported: &["v1"],
-    older: &["v1beta1"],
+    supported_versions: &["v1"],
+    older_versions: &["v1beta1"],
 };
 const GROUP_SNAPSHOTS: RequiredApi = RequiredApi {
     feature: "group snapshots",
     group: "groupsnapshot.storage.k8s.io",
     plural: "volumegroupsnapshotcontents",
-    supported: &["v1", "v1beta2"],
-    older: &["v1beta1", "v1alpha1"],
+    supported_versions: &["v1", "v1beta2"],
+    older_versions: &["v1beta1", "v1alpha1"],
 };
 const ATTRIBUTES_CLASSES: RequiredApi = RequiredApi {
     feature: "VolumeAttributesClasses",
     group: "storage.k8s.io",
     plural: "volumeattributesclasses",
-    supported: &["v1"],
-    older: &["v1beta1", "v1alpha1"],
+    supported_versions: &["v1"],
+    older_versions: &["v1beta1", "v1alpha1"],
 };
 const CAPACITIES: RequiredApi = RequiredApi {
     feature: "CSIStorageCapacities",
     group: "storage.k8s.io",
     plural: "csistoragecapacities",
-    supported: &["v1"],
-    older: &["v1beta1", "v1alpha1"],
+    supported_versions: &["v1"],
+    older_versions: &["v1beta1", "v1alpha1"],
 };
 
 /// Returns a warning for each such feature that is turned on, and that the driver has.
@@ -52,7 +52,7 @@ const CAPACITIES: RequiredApi = RequiredApi {
 /// # Errors
 ///
 /// Fails if the API server's discovery fails. Discovery needs no RBAC permission.
-pub(super) async fn warnings(
+pub(super) async fn outdated_api_warnings(
     client: &Client,
     config: &ResolvedConfig,
     driver: &DriverInfo,
@@ -73,15 +73,19 @@ pub(super) async fn warnings(
     ];
     let mut warnings = Vec::new();
     for (resource, is_used) in features {
-        if !is_used || resource.first_served(client, resource.supported).await?.is_some() {
+        if !is_used
+            || resource.first_served_version(client, resource.supported_versions).await?.is_some()
+        {
             continue;
         }
-        if let Some(version) = resource.first_served(client, resource.older).await? {
-            let RequiredApi { feature, group, supported, .. } = resource;
+        if let Some(version) =
+            resource.first_served_version(client, resource.older_versions).await?
+        {
+            let RequiredApi { feature, group, supported_versions, .. } = resource;
             warnings.push(format!(
                 "{feature} do not work: the cluster has only {group}/{version}, and csi-identity needs {}; \
                  upgrade that API, or use the upstream sidecar",
-                supported.join(" or ")
+                supported_versions.join(" or ")
             ));
         }
     }
@@ -90,7 +94,7 @@ pub(super) async fn warnings(
 
 impl RequiredApi {
     /// Returns the first of some versions in which the API server has this resource.
-    async fn first_served(
+    async fn first_served_version(
         &self,
         client: &Client,
         versions: &[&'static str],

@@ -92,7 +92,7 @@ impl WorkQueue {
 
     /// Looks at an object that has changed.
     pub(crate) fn add(&self, id: ObjectId) {
-        self.change(|schedule| schedule.add(id, Instant::now()));
+        self.update_schedule(|schedule| schedule.add(id, Instant::now()));
     }
 
     /// Looks at an object if its latest version needs work, and otherwise saves that request.
@@ -110,8 +110,10 @@ impl WorkQueue {
     pub(crate) fn on_watch_event(&self, object: &impl Resource, needs_work: bool) {
         let id = ObjectId::from_object(object);
         if needs_work {
-            let fingerprint = user_edits::fingerprint(object);
-            self.change(|schedule| schedule.see(id, fingerprint, Instant::now()));
+            let fingerprint = user_edits::metadata_fingerprint(object);
+            self.update_schedule(|schedule| {
+                schedule.add_from_watch(id, fingerprint, Instant::now());
+            });
         } else {
             self.add_or_cancel(id, false);
         }
@@ -119,12 +121,12 @@ impl WorkQueue {
 
     /// Looks again at an object, if there is still something to do.
     pub(crate) fn wake(&self, id: &ObjectId) {
-        self.change(|schedule| schedule.wake(id, Instant::now()));
+        self.update_schedule(|schedule| schedule.wake(id, Instant::now()));
     }
 
     /// Looks at an object at once, because the cause of its failures may be gone.
     pub(crate) fn end_backoff(&self, id: ObjectId) {
-        self.change(|schedule| schedule.end_backoff(id, Instant::now()));
+        self.update_schedule(|schedule| schedule.end_backoff(id, Instant::now()));
     }
 
     /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
@@ -143,10 +145,10 @@ impl WorkQueue {
 
     /// Looks again at all objects that wait, because something else has changed that they need.
     pub(crate) fn wake_all(&self) {
-        self.change(|schedule| schedule.wake_all(Instant::now()));
+        self.update_schedule(|schedule| schedule.wake_all(Instant::now()));
     }
 
-    fn change(&self, change: impl FnOnce(&mut QueueSchedule)) {
+    fn update_schedule(&self, change: impl FnOnce(&mut QueueSchedule)) {
         change(&mut self.0.schedule.lock());
         self.0.changed.notify_one();
     }
@@ -159,16 +161,22 @@ impl WorkQueue {
         // Retries can be slow, so some workers stay free for objects that have not failed.
         let max_retries = worker_count - worker_count / 4;
         let mut retries = 0;
-        let mut length =
-            QueueLengthGauge { gauge: self.0.metrics.queue_length(W::QUEUE_NAME), own: 0 };
+        let mut length = QueueLengthGauge {
+            gauge: self.0.metrics.queue_length(W::QUEUE_NAME),
+            reported_length: 0,
+        };
         loop {
             length.set(self.0.schedule.lock().len());
             while running.len() < worker_count {
                 let guard = in_flight.enter().await;
-                let next = self.0.schedule.lock().begin(Instant::now(), retries < max_retries);
+                let next = self
+                    .0
+                    .schedule
+                    .lock()
+                    .start_next_attempt(Instant::now(), retries < max_retries);
                 let Some((id, attempts, is_retry)) = next else { break };
                 retries += usize::from(is_retry);
-                let work = self.clone().attempt(Arc::clone(&worker), id, attempts, backoff);
+                let work = self.clone().run_attempt(Arc::clone(&worker), id, attempts, backoff);
                 running.spawn(with_retry_flag(is_retry, work).map(move |()| {
                     drop(guard);
                     is_retry
@@ -182,19 +190,19 @@ impl WorkQueue {
                 }
                 () = self.0.changed.notified() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if is_waiting => {}
-                () = driver_watch.wait_for_recovery() => self.change(|it| it.end_backoffs(Instant::now())),
+                () = driver_watch.wait_for_recovery() => self.update_schedule(|it| it.end_all_backoffs(Instant::now())),
             }
         }
     }
 
-    async fn attempt<W: Reconciler>(
+    async fn run_attempt<W: Reconciler>(
         self,
         worker: Arc<W>,
         id: Arc<ObjectId>,
         mut attempts: RetryState,
         backoff: BackoffRange,
     ) {
-        let subject = attempts.subject.take();
+        let subject = attempts.tracked_object.take();
         let subject =
             subject.unwrap_or_else(|| self.0.metrics.call_tracker.track_object(&id.key.namespace));
         let began = Instant::now();
@@ -207,37 +215,37 @@ impl WorkQueue {
         let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
         let error = result.err().filter(|error| !matches!(error, ReconcileError::ObjectDeleted));
         subject.end_attempt(error.as_ref());
-        attempts.subject = Some(subject);
+        attempts.tracked_object = Some(subject);
         if !matches!(error, Some(ReconcileError::Conflict | ReconcileError::NotDue)) {
             self.0.metrics.set_waiting(W::QUEUE_NAME, &id.key, error.is_some());
         }
         if let Some(error) = &error {
             let (controller, object) = (W::QUEUE_NAME, &id.key);
-            if attempts.fail(error, began, backoff) {
-                let rest = attempts.paused_until() - Instant::now();
+            if attempts.record_failure(error, began, backoff) {
+                let rest = attempts.next_attempt_at() - Instant::now();
                 let retry_in = Duration::new(rest.as_secs(), rest.subsec_millis() * 1_000_000);
                 tracing::warn!(controller, %object, ?retry_in, "{error}");
-                _ = AssertUnwindSafe(worker.report_failure(&id, attempts.step(), error))
+                _ = AssertUnwindSafe(worker.report_failure(&id, attempts.current_step(), error))
                     .catch_unwind()
                     .await;
             } else {
                 tracing::debug!(controller, %object, "{error}");
             }
         }
-        self.0.schedule.lock().end(&id, error.map(|_| attempts), Instant::now());
+        self.0.schedule.lock().finish_attempt(&id, error.map(|_| attempts), Instant::now());
     }
 }
 
 /// One queue's share of a gauge.
 struct QueueLengthGauge {
     gauge: Gauge,
-    own: i64,
+    reported_length: i64,
 }
 
 impl QueueLengthGauge {
     fn set(&mut self, length: usize) {
         let length = length.try_into().unwrap_or(i64::MAX);
-        self.gauge.inc_by(length - std::mem::replace(&mut self.own, length));
+        self.gauge.inc_by(length - std::mem::replace(&mut self.reported_length, length));
     }
 }
 

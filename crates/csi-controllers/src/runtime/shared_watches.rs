@@ -26,7 +26,7 @@ use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
 /// The longest time that claims wait for other lists, which may be long or forbidden.
-const HEAD_START: Duration = Duration::from_secs(1);
+const MAX_PVC_WATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// All nodes together read their objects again at most once in this time.
 const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
@@ -122,31 +122,44 @@ impl SharedWatches {
 
     /// Runs what was asked for. Panics if one of the listeners does.
     pub(crate) async fn run(mut self) -> Infallible {
-        let lists = join(listed(&mut self.storage_class_listeners), listed(&mut self.pv_listeners));
+        let lists = join(
+            wait_for_first_list(&mut self.storage_class_listeners),
+            wait_for_first_list(&mut self.pv_listeners),
+        );
         let (claims, volumes) = (take(&mut self.pvc_listeners), take(&mut self.pv_listeners));
         let (classes, attachments) =
             (take(&mut self.storage_class_listeners), take(&mut self.attachment_listeners));
         let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
         self.spawn(async move { session.keep_checking_connection().await });
         // A class that the watch has not shown is read.
-        self.share(InitialSync::List, false, classes, |_| true);
-        self.share(InitialSync::List, self.is_attachment_watch_essential, attachments, |_| true);
+        self.start_shared_watch(InitialSync::List, false, classes, |_| true);
+        self.start_shared_watch(
+            InitialSync::List,
+            self.is_attachment_watch_essential,
+            attachments,
+            |_| true,
+        );
         if driver.local_node().is_none() {
-            self.share(InitialSync::List, true, volumes, |_| true);
+            self.start_shared_watch(InitialSync::List, true, volumes, |_| true);
             // A claim that comes before these lists costs three more requests.
             tokio::select! {
-                _ = timeout(HEAD_START, lists) => {}
+                _ = timeout(MAX_PVC_WATCH_DELAY, lists) => {}
                 Some(never) = self.tasks.next() => return never,
             }
-            self.share(InitialSync::List, true, claims, |_| true);
+            self.start_shared_watch(InitialSync::List, true, claims, |_| true);
         } else {
             self.spread_resyncs();
-            self.share(InitialSync::Stream, true, claims, |_| true);
+            self.start_shared_watch(InitialSync::Stream, true, claims, |_| true);
             // Only the affinity says where a volume is. A selector would hide a PV that was written
             // again for this node with the labels of another.
-            self.share(InitialSync::Stream, true, volumes, move |volume: &PersistentVolume| {
-                driver.may_manage_pv(volume) || driver.matches_ownership_labels(volume.labels())
-            });
+            self.start_shared_watch(
+                InitialSync::Stream,
+                true,
+                volumes,
+                move |volume: &PersistentVolume| {
+                    driver.may_manage_pv(volume) || driver.matches_ownership_labels(volume.labels())
+                },
+            );
         }
         self.tasks.next().await;
         pending().await
@@ -167,7 +180,7 @@ impl SharedWatches {
         });
     }
 
-    fn share<K: ApiObject<DynamicType = ()>>(
+    fn start_shared_watch<K: ApiObject<DynamicType = ()>>(
         &mut self,
         initial_sync: InitialSync,
         is_essential: bool,
@@ -190,7 +203,7 @@ impl SharedWatches {
 }
 
 /// Waits until these listeners, if there are any, have had their first list.
-fn listed<K>(listeners: &mut WatchListeners<K>) -> impl Future<Output = ()> + use<K> {
+fn wait_for_first_list<K>(listeners: &mut WatchListeners<K>) -> impl Future<Output = ()> + use<K> {
     let (sender, mut done) = mpsc::channel(1);
     if !listeners.is_empty() {
         listeners.push(Box::new(move |event| {

@@ -21,8 +21,8 @@ use crate::runtime::metrics::ControllerMetrics;
 /// A controller that cannot use the API server for so long is stuck. A restart of a server is shorter.
 pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// New watches that have not failed for so long count as working.
-const TIME_TO_FAIL: Duration = Duration::from_secs(10);
-const INTERVAL: Duration = Duration::from_secs(1);
+const WATCHES_WORK_AFTER: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Clones share the state.
 #[derive(Clone)]
@@ -77,9 +77,11 @@ impl StuckDetector {
     ) -> Infallible {
         let (start, mut gauges) = (Instant::now(), self.metrics.watch_gauges(controllers));
         loop {
-            sleep(INTERVAL).await;
-            let vitals = session.health_of_watches();
-            let problems = vitals.iter().map(|vitals| (vitals.resource.as_str(), vitals.failure()));
+            sleep(CHECK_INTERVAL).await;
+            let watch_health = session.health_of_watches();
+            let problems = watch_health
+                .iter()
+                .map(|watch_health| (watch_health.resource.as_str(), watch_health.failure()));
             gauges.set(problems.clone());
             let blocking = problems.filter_map(|(subject, problem)| {
                 Some((subject, problem.filter(|problem| problem.is_blocking)?))
@@ -92,7 +94,9 @@ impl StuckDetector {
                     );
                     is_stuck.notify_one();
                 }
-                None if start.elapsed() >= TIME_TO_FAIL => self.set_stuck_reason(controllers, None),
+                None if start.elapsed() >= WATCHES_WORK_AFTER => {
+                    self.set_stuck_reason(controllers, None);
+                }
                 _ => {}
             }
         }

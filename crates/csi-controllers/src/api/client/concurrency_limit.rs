@@ -9,32 +9,35 @@ use super::rate_limit::RateLimiter;
 
 /// A slower request frees its slot, so that a webhook that hangs for some objects delays only their
 /// own workers. The number of workers limits such requests.
-const SLOW_REQUEST: Duration = Duration::from_secs(1);
+const MAX_SLOT_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct ConcurrencyLimiter {
-    free: Semaphore,
-    throttle: Option<RateLimiter>,
+    free_slots: Semaphore,
+    rate_limiter: Option<RateLimiter>,
 }
 
 impl ConcurrencyLimiter {
-    pub(super) fn new(count: usize, throttle: Option<RateLimiter>) -> Self {
-        Self { free: Semaphore::new(count), throttle }
+    pub(super) fn new(count: usize, rate_limiter: Option<RateLimiter>) -> Self {
+        Self { free_slots: Semaphore::new(count), rate_limiter }
     }
 
     /// Starts a request when it has a slot, and the rate limit allows it.
     pub(super) async fn run<T>(&self, mut request: impl Future<Output = T> + Unpin) -> T {
-        let turn = match &self.throttle {
-            Some(throttle) => throttle.wait_behind_retries().await,
+        let turn = match &self.rate_limiter {
+            Some(rate_limiter) => rate_limiter.wait_for_earlier_retries().await,
             None => None,
         };
-        let slot = self.free.acquire().await;
+        let slot = self.free_slots.acquire().await;
         // Waiting inside the slot keeps one client from reserving all tokens of a shared throttle.
-        let delay = self.throttle.as_ref().map(|throttle| throttle.take(Instant::now()));
+        let delay = self
+            .rate_limiter
+            .as_ref()
+            .map(|rate_limiter| rate_limiter.reserve_token(Instant::now()));
         if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
             sleep(delay).await;
         }
         drop(turn);
-        if let Ok(response) = timeout(SLOW_REQUEST, &mut request).await {
+        if let Ok(response) = timeout(MAX_SLOT_TIME, &mut request).await {
             return response;
         }
         drop(slot);
@@ -50,7 +53,7 @@ mod tests {
     use crate::api::client::with_retry_flag;
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_keeps_its_slot_until_it_ends_or_is_slow() {
+    async fn a_request_frees_its_slot_when_it_ends_or_after_one_second() {
         let (slots, start) = (ConcurrencyLimiter::new(1, None), Instant::now());
         let requests = [300, 30_000, 300].map(|millis| {
             slots.run(Box::pin(async move {
@@ -62,7 +65,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_first_attempt_waits_for_one_retry_and_the_limit_holds_for_all() {
+    async fn a_first_attempt_overtakes_queued_retries_without_exceeding_the_rate_limit() {
         let slots =
             ConcurrencyLimiter::new(16, RateLimiter::new(Some(10.0), 1.try_into().unwrap()));
         let start = Instant::now();

@@ -16,7 +16,7 @@ use crate::api::error::format_with_causes;
 pub struct ConnectError(pub(super) String);
 
 impl ConnectError {
-    pub(super) fn address(server: &str) -> Self {
+    pub(super) fn invalid_address(server: &str) -> Self {
         // Everything before the last @ may be a password.
         let server =
             server.rsplit_once('@').map_or(server.to_owned(), |(_, host)| format!("***@{host}"));
@@ -24,13 +24,13 @@ impl ConnectError {
     }
 
     /// It keeps no source: kube would take an unexpected end for the end of a watch, and log it.
-    pub(super) fn of(error: &(dyn StdError + 'static)) -> Self {
+    pub(super) fn from_error(error: &(dyn StdError + 'static)) -> Self {
         // The source of an `io::Error` leaves out the error that it wraps.
         let mut causes = successors(Some(error), |&it| match it.downcast_ref::<io::Error>() {
             Some(io) => io.get_ref().map(|it| it as _),
             None => it.source(),
         });
-        if let Some(text) = causes.find_map(|it| explain(it.downcast_ref()?)) {
+        if let Some(text) = causes.find_map(|it| explain_tls_error(it.downcast_ref()?)) {
             return Self(text.to_owned());
         }
         // Its own text is "client error (Connect)".
@@ -46,7 +46,7 @@ impl From<ConnectError> for kube::Error {
 }
 
 /// For the errors that rustls shows by the name of a variant.
-fn explain(error: &rustls::Error) -> Option<&'static str> {
+fn explain_tls_error(error: &rustls::Error) -> Option<&'static str> {
     use CertificateError::*;
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage, PeerIncompatible};
     Some(match error {

@@ -11,14 +11,14 @@ use serde_json::json;
 use crate::api::missing_api;
 
 /// The codes that callers take as facts about an object or a permission.
-const FACTS: [StatusCode; 4] =
+const CODES_THAT_CALLERS_ACT_ON: [StatusCode; 4] =
     [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::GONE];
 
 /// What an error response is.
 #[derive(Debug, PartialEq)]
 pub(super) enum ErrorResponse {
     /// A Status of the API server.
-    Genuine,
+    FromApiServer,
     /// Callers get this code and body instead.
     Replaced(StatusCode, String),
 }
@@ -38,22 +38,22 @@ struct StatusDetails {
 
 impl ErrorResponse {
     /// `path` is the request's path, without the path in the server's URL.
-    pub(super) fn of(code: StatusCode, path: &str, body: &[u8]) -> Self {
+    pub(super) fn classify(code: StatusCode, path: &str, body: &[u8]) -> Self {
         let status = serde_json::from_slice::<StatusBody>(body).ok();
         let status = status.filter(|status| status.kind == "Status" && status.code == code);
         if code == StatusCode::NOT_FOUND {
             let name = status.and_then(|status| status.details).map(|details| details.name);
-            if name.is_some_and(|name| is_in_path(&name, path)) {
-                return Self::Genuine;
+            if name.is_some_and(|name| path_contains_name(&name, path)) {
+                return Self::FromApiServer;
             }
-            if let Some(body) = missing_api::explain(path, body) {
+            if let Some(body) = missing_api::replace_not_found_body(path, body) {
                 return Self::Replaced(code, body);
             }
         } else if status.is_some() {
-            return Self::Genuine;
+            return Self::FromApiServer;
         }
         // kube takes a redirect, such as one to a login page, for a success.
-        let is_misleading = FACTS.contains(&code) || code.is_redirection();
+        let is_misleading = CODES_THAT_CALLERS_ACT_ON.contains(&code) || code.is_redirection();
         // The API server itself returns some errors as plain text, such as 429.
         let sender = if is_misleading { "a proxy or gateway" } else { "the server" };
         let message = format!("{sender} has returned HTTP {code}");
@@ -70,7 +70,7 @@ impl ErrorResponse {
 }
 
 /// Whether a 404 is about the requested object or its namespace.
-fn is_in_path(name: &str, path: &str) -> bool {
+fn path_contains_name(name: &str, path: &str) -> bool {
     // Some names are percent-encoded in the path.
     !name.is_empty() && path.split('/').any(|segment| segment == name || segment.contains('%'))
 }
@@ -80,37 +80,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_api_server_says_that_an_object_is_gone() {
-        const VOLUME: &str = "/api/v1/persistentvolumes/data";
-        const CONTENT: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents/data";
+    fn an_error_from_a_gateway_never_looks_like_a_missing_or_forbidden_object() {
+        const PV_PATH: &str = "/api/v1/persistentvolumes/data";
+        const SNAPSHOT_CONTENT_PATH: &str =
+            "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents/data";
         let status = |code: u16, name: &str| {
             json!({"kind": "Status", "code": code, "details": {"name": name}}).to_string()
         };
         for (code, path, body, expected) in [
-            (404, VOLUME, status(404, "data"), None),
+            (404, PV_PATH, status(404, "data"), None),
             (404, "/api/v1/namespaces/team/events", status(404, "team"), None),
-            (403, VOLUME, status(403, ""), None),
-            (404, VOLUME, status(404, ""), Some(502)),
-            (404, VOLUME, status(404, "cluster-1"), Some(502)),
-            (404, VOLUME, r#"{"code": 404, "message": "secret"}"#.to_owned(), Some(502)),
+            (403, PV_PATH, status(403, ""), None),
+            (404, PV_PATH, status(404, ""), Some(502)),
+            (404, PV_PATH, status(404, "cluster-1"), Some(502)),
+            (404, PV_PATH, r#"{"code": 404, "message": "secret"}"#.to_owned(), Some(502)),
             // Traefik uses the same words as the API server does for an unknown group.
-            (404, VOLUME, "404 page not found\n".to_owned(), Some(502)),
+            (404, PV_PATH, "404 page not found\n".to_owned(), Some(502)),
             (
                 404,
                 "/apis/coordination.k8s.io/v1/leases",
                 "404 page not found".to_owned(),
                 Some(502),
             ),
-            (404, CONTENT, "404 page not found\n".to_owned(), Some(404)),
-            (403, VOLUME, "<html>secret</html>".to_owned(), Some(502)),
-            (302, VOLUME, String::new(), Some(502)),
-            (409, VOLUME, String::new(), Some(502)),
-            (503, VOLUME, "<html>secret</html>".to_owned(), Some(503)),
-            (500, VOLUME, status(404, "data"), Some(500)),
+            (404, SNAPSHOT_CONTENT_PATH, "404 page not found\n".to_owned(), Some(404)),
+            (403, PV_PATH, "<html>secret</html>".to_owned(), Some(502)),
+            (302, PV_PATH, String::new(), Some(502)),
+            (409, PV_PATH, String::new(), Some(502)),
+            (503, PV_PATH, "<html>secret</html>".to_owned(), Some(503)),
+            (500, PV_PATH, status(404, "data"), Some(500)),
         ] {
             let code = StatusCode::from_u16(code).unwrap();
-            let replaced = match ErrorResponse::of(code, path, body.as_bytes()) {
-                ErrorResponse::Genuine => None,
+            let replaced = match ErrorResponse::classify(code, path, body.as_bytes()) {
+                ErrorResponse::FromApiServer => None,
                 ErrorResponse::Replaced(code, body) => {
                     assert!(!body.contains("secret"), "{body}");
                     Some(code.as_u16())

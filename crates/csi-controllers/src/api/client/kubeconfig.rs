@@ -16,9 +16,9 @@ use http::Uri;
 use kube::Config;
 use kube::config::{Kubeconfig, KubeconfigError};
 
-use super::credentials::{MAX_FILE_MIB, data_or_file};
+use super::credentials::{MAX_CONFIG_FILE_MIB, read_data_or_file};
 use super::error::ConnectError;
-use super::tls::certificates;
+use super::tls::parse_certificates;
 
 /// Finds the API server and the credentials for it, as kubectl does.
 ///
@@ -36,7 +36,7 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
         (None, Some(list)) => env::split_paths(list).collect(),
         (None, None) => env::home_dir().iter().map(|it| it.join(".kube/config")).collect(),
     };
-    let merged = merge(&files, file.is_none())?;
+    let merged = read_and_merge_kubeconfigs(&files, file.is_none())?;
     let current = merged.as_ref().and_then(|it| it.current_context.clone());
     let context = context.filter(|it| !it.is_empty()).or(current.as_deref());
     // If the user has named a cluster, the pod's own must not take its place.
@@ -48,7 +48,7 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
         return Ok(config);
     }
     Err(ConnectError(match (merged, context, variable) {
-        (Some(merged), Some(context), _) => return select(merged, context),
+        (Some(merged), Some(context), _) => return config_for_context(merged, context),
         (Some(_), None, _) => "the kubeconfig has no current context".to_owned(),
         (None, _, Some(list)) => format!("no file of KUBECONFIG={} exists", list.display()),
         (None, Some(context), None) => format!("no kubeconfig found for context {context:?}"),
@@ -57,7 +57,10 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
 }
 
 /// The first file that has a name or a current context wins. None if no file exists.
-fn merge(files: &[PathBuf], may_be_missing: bool) -> Result<Option<Kubeconfig>, ConnectError> {
+fn read_and_merge_kubeconfigs(
+    files: &[PathBuf],
+    may_be_missing: bool,
+) -> Result<Option<Kubeconfig>, ConnectError> {
     let mut merged: Option<Kubeconfig> = None;
     for file in files {
         let failed = |error: KubeconfigError| {
@@ -72,27 +75,27 @@ fn merge(files: &[PathBuf], may_be_missing: bool) -> Result<Option<Kubeconfig>, 
             };
             ConnectError(format!("cannot read kubeconfig {}: {cause}", file.display()))
         };
-        let text = match read_text(file) {
+        let text = match read_unicode_file(file) {
             Err(error) if may_be_missing && error.kind() == ErrorKind::NotFound => continue,
             result => {
                 result.map_err(|error| failed(KubeconfigError::ReadConfig(error, file.clone())))?
             }
         };
         let mut next = Kubeconfig::from_yaml(&text).map_err(failed)?;
-        normalize(&mut next, file.parent().unwrap_or(file));
+        normalize_kubeconfig(&mut next, file.parent().unwrap_or(file));
         merged = Some(merged.unwrap_or_default().merge(next).map_err(failed)?);
     }
     Ok(merged)
 }
 
 /// Reads UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
-fn read_text(file: &Path) -> io::Result<String> {
+fn read_unicode_file(file: &Path) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit))
             .collect::<Result<_, _>>()
             .ok()
     };
-    let text = match read_limited(file, MAX_FILE_MIB)?.as_slice() {
+    let text = match read_limited(file, MAX_CONFIG_FILE_MIB)?.as_slice() {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => str::from_utf8(rest).ok().map(str::to_owned),
@@ -101,7 +104,7 @@ fn read_text(file: &Path) -> io::Result<String> {
 }
 
 /// As in client-go, paths are relative to the kubeconfig's `directory`, and empty values are not set.
-fn normalize(file: &mut Kubeconfig, directory: &Path) {
+fn normalize_kubeconfig(file: &mut Kubeconfig, directory: &Path) {
     let resolve = |path: &mut Option<String>| {
         let given = path.take().filter(|it| !it.is_empty());
         *path = given.map(|it| directory.join(it).to_string_lossy().into_owned());
@@ -126,8 +129,8 @@ fn normalize(file: &mut Kubeconfig, directory: &Path) {
 }
 
 /// Removes the user and password from a server's URL, so that no error or log line can show them.
-pub(super) fn without_login(url: &Uri) -> Result<Uri, ConnectError> {
-    let invalid = || ConnectError::address(&url.to_string());
+pub(super) fn remove_url_credentials(url: &Uri) -> Result<Uri, ConnectError> {
+    let invalid = || ConnectError::invalid_address(&url.to_string());
     let Some(authority) = url.authority().map(|it| it.as_str()) else { return Ok(url.clone()) };
     // A password with /, ? or # ends the host early.
     if authority.contains(':') && url.path_and_query().is_some_and(|it| it.as_str().contains('@')) {
@@ -143,14 +146,14 @@ pub(super) fn without_login(url: &Uri) -> Result<Uri, ConnectError> {
 }
 
 /// Parses a server's URL, and removes its user and password.
-fn parse_server(server: &str) -> Result<Uri, ConnectError> {
+fn parse_server_url(server: &str) -> Result<Uri, ConnectError> {
     // The parser drops everything after #, and would keep the start of such a password as the port.
     let is_cut = server.split_once('#').is_some_and(|(_, rest)| rest.contains('@'));
     let url = server.parse().ok().filter(|_| !is_cut);
-    without_login(&url.ok_or_else(|| ConnectError::address(server))?)
+    remove_url_credentials(&url.ok_or_else(|| ConnectError::invalid_address(server))?)
 }
 
-fn select(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
+fn config_for_context(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
     let missing = |kind, name: &str| ConnectError(format!("the kubeconfig has no {kind} {name:?}"));
     let given = |text: &Option<String>| text.clone().filter(|it| !it.is_empty());
     let context = file.contexts.into_iter().find(|it| it.name == name);
@@ -161,13 +164,14 @@ fn select(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
     let user = file.auth_infos.into_iter().find(|it| Some(&it.name) == context.user.as_ref());
 
     let server = cluster.server.as_deref().unwrap_or_default();
-    let mut config = Config::new(parse_server(server)?);
+    let mut config = Config::new(parse_server_url(server)?);
     if let Some(namespace) = given(&context.namespace) {
         config.default_namespace = namespace;
     }
     let (data, path) = (&cluster.certificate_authority_data, &cluster.certificate_authority);
-    if let Some(pem) = data_or_file(data.as_deref(), path.as_deref(), "certificate-authority")? {
-        let roots = certificates(&pem, "certificate-authority")?;
+    if let Some(pem) = read_data_or_file(data.as_deref(), path.as_deref(), "certificate-authority")?
+    {
+        let roots = parse_certificates(&pem, "certificate-authority")?;
         config.root_cert = Some(roots.iter().map(|it| it.to_vec()).collect());
     }
     config.accept_invalid_certs = cluster.insecure_skip_tls_verify.unwrap_or_default();
@@ -178,7 +182,7 @@ fn select(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
         proxy.map_err(|_| ConnectError("invalid proxy-url: expected a URL".to_owned()))?;
     config.auth_info = user.and_then(|it| it.auth_info).unwrap_or_default();
     if let Some(exec) = config.auth_info.exec.as_mut().filter(|it| it.provide_cluster_info) {
-        exec.cluster = Some((&cluster).try_into().map_err(|it| ConnectError::of(&it))?);
+        exec.cluster = Some((&cluster).try_into().map_err(|it| ConnectError::from_error(&it))?);
     }
     Ok(config)
 }

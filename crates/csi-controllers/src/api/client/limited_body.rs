@@ -13,12 +13,12 @@ use super::error::ConnectError;
 use crate::api::error::format_with_causes;
 
 /// The limit of a response, and of one event of a watch.
-const MAX_BYTES: usize = 64 << 20;
-const TOO_LARGE: &str = "the response is larger than 64 MiB";
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+const TOO_LARGE_MESSAGE: &str = "the response is larger than 64 MiB";
 
 /// Whether a request has failed because of the size of its response.
 pub(crate) fn is_response_too_large(error: &kube::Error) -> bool {
-    format_with_causes(error).ends_with(TOO_LARGE)
+    format_with_causes(error).ends_with(TOO_LARGE_MESSAGE)
 }
 
 /// How long a body may be silent, and what a longer silence means.
@@ -34,21 +34,28 @@ pub(super) struct LimitedBody {
     body: Option<Incoming>,
     /// The whole body, if it is in memory.
     buffered: Option<Bytes>,
-    silence: IdleTimeout,
+    idle_timeout: IdleTimeout,
     /// Whether the size limit applies to each line.
     is_watch: bool,
-    bytes: usize,
+    received_bytes: usize,
     /// It runs only while the reader waits.
-    timer: Option<Pin<Box<Sleep>>>,
+    idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl LimitedBody {
-    pub(super) fn new(body: Incoming, silence: IdleTimeout, is_watch: bool) -> Self {
-        Self { body: Some(body), buffered: None, silence, is_watch, bytes: 0, timer: None }
+    pub(super) fn new(body: Incoming, idle_timeout: IdleTimeout, is_watch: bool) -> Self {
+        Self {
+            body: Some(body),
+            buffered: None,
+            idle_timeout,
+            is_watch,
+            received_bytes: 0,
+            idle_timer: None,
+        }
     }
 
     /// Takes the whole body out.
-    pub(super) async fn take(&mut self) -> Result<Vec<u8>, ConnectError> {
+    pub(super) async fn read_to_end(&mut self) -> Result<Vec<u8>, ConnectError> {
         let mut bytes = Vec::new();
         while let Some(frame) = poll_fn(|context| Pin::new(&mut *self).poll_frame(context)).await {
             bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
@@ -57,15 +64,19 @@ impl LimitedBody {
     }
 
     /// Gives the reader these bytes, after [`take`](Self::take).
-    pub(super) fn put(&mut self, bytes: Vec<u8>) {
+    pub(super) fn set_buffered(&mut self, bytes: Vec<u8>) {
         self.buffered = Some(bytes.into());
     }
 
-    fn count(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, ConnectError> {
+    fn check_size(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, ConnectError> {
         let data = frame.data_ref().map_or(&[][..], |data| data);
         let last_line = self.is_watch.then(|| data.iter().rev().position(|byte| *byte == b'\n'));
-        self.bytes = last_line.flatten().unwrap_or(self.bytes + data.len());
-        if self.bytes > MAX_BYTES { Err(ConnectError(TOO_LARGE.to_owned())) } else { Ok(frame) }
+        self.received_bytes = last_line.flatten().unwrap_or(self.received_bytes + data.len());
+        if self.received_bytes > MAX_RESPONSE_BYTES {
+            Err(ConnectError(TOO_LARGE_MESSAGE.to_owned()))
+        } else {
+            Ok(frame)
+        }
     }
 }
 
@@ -81,16 +92,18 @@ impl Body for LimitedBody {
             return Poll::Ready(self.buffered.take().map(|bytes| Ok(Frame::data(bytes))));
         };
         let frame = match Pin::new(body).poll_frame(context) {
-            Poll::Ready(frame) => frame.map(|it| self.count(it.map_err(lost)?)),
+            Poll::Ready(frame) => {
+                frame.map(|it| self.check_size(it.map_err(connection_lost_error)?))
+            }
             Poll::Pending => {
-                let (IdleTimeout::Fails(limit) | IdleTimeout::Ends(limit)) = self.silence;
-                let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(limit)));
-                ready!(timer.as_mut().poll(context));
-                matches!(self.silence, IdleTimeout::Fails(_))
+                let (IdleTimeout::Fails(limit) | IdleTimeout::Ends(limit)) = self.idle_timeout;
+                let idle_timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep(limit)));
+                ready!(idle_timer.as_mut().poll(context));
+                matches!(self.idle_timeout, IdleTimeout::Fails(_))
                     .then(|| Err(ConnectError(format!("the response stalled for {limit:?}"))))
             }
         };
-        self.timer = None;
+        self.idle_timer = None;
         if !matches!(frame, Some(Ok(_))) {
             self.body = None;
         }
@@ -99,6 +112,9 @@ impl Body for LimitedBody {
 }
 
 /// After a ping without an answer, h2 only says that a pipe is broken.
-fn lost(error: hyper::Error) -> ConnectError {
-    ConnectError(format!("connection lost: {}", ConnectError::of(error.source().unwrap_or(&error))))
+fn connection_lost_error(error: hyper::Error) -> ConnectError {
+    ConnectError(format!(
+        "connection lost: {}",
+        ConnectError::from_error(error.source().unwrap_or(&error))
+    ))
 }

@@ -30,10 +30,11 @@ impl ApiServerProxy {
             _ => ("HTTPS_PROXY", 443),
         };
         let (host, port) = (server.host().unwrap_or_default(), server.port_u16().unwrap_or(port));
-        let is_direct = || is_direct(host, port, &variable("NO_PROXY").unwrap_or_default());
+        let bypasses_proxy =
+            || bypasses_proxy(host, port, &variable("NO_PROXY").unwrap_or_default());
         match (&config.proxy_url, variable(name)) {
             (Some(url), _) => Self::parse(url.to_string(), "proxy-url", server).map(Some),
-            (None, Some(url)) if !is_direct() => Self::parse(url, name, server).map(Some),
+            (None, Some(url)) if !bypasses_proxy() => Self::parse(url, name, server).map(Some),
             (None, _) => Ok(None),
         }
     }
@@ -58,24 +59,24 @@ impl ApiServerProxy {
     }
 }
 
-fn is_direct(host: &str, port: u16, no_proxy: &str) -> bool {
+fn bypasses_proxy(host: &str, port: u16, no_proxy: &str) -> bool {
     let host = host.trim_matches(['[', ']']).to_lowercase();
-    let address = parse_address(&host);
+    let address = parse_ip_address(&host);
     let covers = |entry: &str| {
         if let Ok(network) = entry.parse::<IpNet>() {
             return address.is_some_and(|it| network.contains(&it));
         }
-        let name = match entry.rsplit_once(':').filter(|_| parse_address(entry).is_none()) {
+        let name = match entry.rsplit_once(':').filter(|_| parse_ip_address(entry).is_none()) {
             Some((name, only)) if only.is_empty() || only.parse() == Ok(port) => name,
             Some(_) => return false,
             None => entry,
         };
         if address.is_some() {
-            return parse_address(name) == address;
+            return parse_ip_address(name) == address;
         }
         match name.strip_prefix("*.").or_else(|| name.strip_prefix('.')) {
-            Some(domain) => is_below(&host, domain),
-            None => host == name || is_below(&host, name),
+            Some(domain) => is_subdomain(&host, domain),
+            None => host == name || is_subdomain(&host, name),
         }
     };
     host == "localhost"
@@ -83,12 +84,12 @@ fn is_direct(host: &str, port: u16, no_proxy: &str) -> bool {
         || no_proxy.to_lowercase().split(',').map(str::trim).any(|it| it == "*" || covers(it))
 }
 
-fn parse_address(text: &str) -> Option<IpAddr> {
+fn parse_ip_address(text: &str) -> Option<IpAddr> {
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(text);
     bare.parse().ok().map(|it: IpAddr| it.to_canonical())
 }
 
-fn is_below(host: &str, domain: &str) -> bool {
+fn is_subdomain(host: &str, domain: &str) -> bool {
     !domain.is_empty() && host.strip_suffix(domain).is_some_and(|it| it.ends_with('.'))
 }
 
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_would_end_in_an_error_is_refused() {
+    fn a_proxy_password_with_unescaped_characters_is_rejected_and_not_shown() {
         let server = Uri::from_static("https://api.example.org");
         for url in ["http://u:secret/x@proxy:1", "u:secret#x@proxy:1", "http://u:x@secret@proxy:1"]
         {
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn no_proxy() {
+    fn a_loopback_server_or_a_server_in_no_proxy_is_reached_without_the_proxy() {
         for (server, direct, proxied) in [
             ("127.0.0.1:6443", &[""][..], &[][..]),
             ("[::1]:6443", &[""], &[]),
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_proxy_comes_from() {
+    fn the_proxy_comes_from_the_kubeconfig_or_else_from_a_valid_https_proxy_variable() {
         let mut config = Config::new("https://cluster".parse().unwrap());
         assert_eq!(choose(&config, &[("HTTP_PROXY", "a:1")]), Ok(None));
         let lower = [("HTTPS_PROXY", ""), ("https_proxy", "a:1")];
@@ -169,19 +170,19 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn other_entries_change_nothing(noise in r"[0-9x-zé:./\[\], ]{0,30}", name in "[a-c]{1,5}") {
+        fn unrelated_no_proxy_entries_do_not_affect_a_host(noise in r"[0-9x-zé:./\[\], ]{0,30}", name in "[a-c]{1,5}") {
             let host = format!("api.{name}");
-            prop_assert!(!is_direct(&host, 443, &noise));
+            prop_assert!(!bypasses_proxy(&host, 443, &noise));
             let list = format!("{noise},{name},{noise}");
-            prop_assert!(is_direct(&host, 443, &list));
+            prop_assert!(bypasses_proxy(&host, 443, &list));
         }
 
         #[test]
-        fn a_network_covers_its_addresses(address: [u8; 4], bits in 1..=32_u8) {
+        fn a_cidr_in_no_proxy_matches_only_the_addresses_of_that_network(address: [u8; 4], bits in 1..=32_u8) {
             let network = format!("{}/{bits}", IpAddr::from(address));
-            prop_assert!(is_direct(&IpAddr::from(address).to_string(), 443, &network));
+            prop_assert!(bypasses_proxy(&IpAddr::from(address).to_string(), 443, &network));
             let other = std::net::Ipv4Addr::from(u32::from_be_bytes(address) ^ (1 << (32 - bits)));
-            prop_assert_eq!(is_direct(&other.to_string(), 443, &network), other.is_loopback());
+            prop_assert_eq!(bypasses_proxy(&other.to_string(), 443, &network), other.is_loopback());
         }
     }
 }

@@ -28,33 +28,33 @@ pub(crate) fn with_retry_flag<F: Future>(
 /// A token bucket. Clones share the tokens.
 #[derive(Clone, Debug)]
 pub(crate) struct RateLimiter {
-    interval: Duration,
+    token_interval: Duration,
     burst: u32,
     /// When the bucket is full again.
     full_at: Arc<Mutex<Instant>>,
     /// Held by the one retry that waits for a token.
-    retry_line: Arc<AsyncMutex<()>>,
+    retry_lock: Arc<AsyncMutex<()>>,
 }
 
 impl RateLimiter {
     /// None if there is no limit. As in client-go, 0 means 5 a second, and less means no limit.
     pub(crate) fn new(per_second: Option<f64>, burst: NonZeroU32) -> Option<Self> {
         let per_second = per_second.map(|it| if it == 0.0 { 5.0 } else { it })?;
-        let interval = Duration::try_from_secs_f64(per_second.recip()).ok()?;
+        let token_interval = Duration::try_from_secs_f64(per_second.recip()).ok()?;
         let full_at = Arc::new(Instant::now().into());
-        Some(Self { interval, burst: burst.get(), full_at, retry_line: Arc::default() })
+        Some(Self { token_interval, burst: burst.get(), full_at, retry_lock: Arc::default() })
     }
 
     /// Waits until a retry is the first in its line. Returns None at once for other requests.
-    pub(super) async fn wait_behind_retries(&self) -> Option<MutexGuard<'_, ()>> {
-        if IS_RETRY.try_get().unwrap_or(false) { Some(self.retry_line.lock().await) } else { None }
+    pub(super) async fn wait_for_earlier_retries(&self) -> Option<MutexGuard<'_, ()>> {
+        if IS_RETRY.try_get().unwrap_or(false) { Some(self.retry_lock.lock().await) } else { None }
     }
 
     /// Takes a token. Returns how long the request has to wait for it.
-    pub(super) fn take(&self, now: Instant) -> Duration {
+    pub(super) fn reserve_token(&self, now: Instant) -> Duration {
         let mut full_at = self.full_at.lock();
-        *full_at = now.max(*full_at) + self.interval;
-        (*full_at - now).saturating_sub(self.interval.saturating_mul(self.burst))
+        *full_at = now.max(*full_at) + self.token_interval;
+        (*full_at - now).saturating_sub(self.token_interval.saturating_mul(self.burst))
     }
 }
 
@@ -63,12 +63,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_wait_after_a_burst() {
+    fn requests_beyond_the_burst_wait_for_a_token() {
         let burst = NonZeroU32::new(2).unwrap();
         let throttle = RateLimiter::new(Some(4.0), burst).unwrap();
         let start = Instant::now();
         let waits = [0, 0, 0, 0, 60, 60, 60]
-            .map(|second| throttle.take(start + Duration::from_secs(second)).as_millis());
+            .map(|second| throttle.reserve_token(start + Duration::from_secs(second)).as_millis());
         assert_eq!(waits, [0, 0, 250, 500, 0, 0, 250]);
         assert!(RateLimiter::new(Some(-1.0), burst).is_none());
     }

@@ -21,47 +21,52 @@ use rustls::{
 
 use super::error::ConnectError;
 
-const ALGORITHMS: &str = "RSA with at least 2048 bits, P-256, P-384 or Ed25519";
+const SUPPORTED_KEY_ALGORITHMS: &str = "RSA with at least 2048 bits, P-256, P-384 or Ed25519";
 
 #[derive(Clone)]
 pub(super) struct TlsSettings {
     config: ClientConfig,
-    name: Arc<dyn ResolveServerName + Send + Sync>,
+    server_name: Arc<dyn ResolveServerName + Send + Sync>,
 }
 
 impl TlsSettings {
     pub(super) fn new(config: &Config) -> Result<Self, ConnectError> {
-        let provider = provider()?;
-        let name: Arc<dyn ResolveServerName + Send + Sync> = match config.tls_server_name.clone() {
-            None => Arc::new(DefaultServerNameResolver::default()),
-            Some(name) => {
-                let invalid = ConnectError(format!("invalid tls-server-name {name:?}"));
-                Arc::new(FixedServerNameResolver::new(name.try_into().map_err(|_| invalid)?))
-            }
-        };
+        let provider = default_crypto_provider()?;
+        let server_name: Arc<dyn ResolveServerName + Send + Sync> =
+            match config.tls_server_name.clone() {
+                None => Arc::new(DefaultServerNameResolver::default()),
+                Some(name) => {
+                    let invalid = ConnectError(format!("invalid tls-server-name {name:?}"));
+                    Arc::new(FixedServerNameResolver::new(name.try_into().map_err(|_| invalid)?))
+                }
+            };
         let roots = config.root_cert.as_ref().filter(|_| !config.accept_invalid_certs);
         let roots =
-            roots.map(|it| root_store(it, &provider).map(|store| (it, store))).transpose()?;
+            roots.map(|it| build_root_store(it, &provider).map(|store| (it, store))).transpose()?;
         // With credentials, kube would run the login plugin.
         let mut anonymous = config.clone();
         anonymous.auth_info = Default::default();
-        let mut tls = anonymous.rustls_client_config().map_err(|it| ConnectError::of(&it))?;
+        let mut tls =
+            anonymous.rustls_client_config().map_err(|it| ConnectError::from_error(&it))?;
         // The file of a pod stays with kube, which reads it again each minute.
-        if let (Some((trusted, store)), None) = (roots, &config.root_cert_file) {
-            let chains =
+        if let (Some((trusted_certificates, store)), None) = (roots, &config.root_cert_file) {
+            let chain_verifier =
                 WebPkiServerVerifier::builder_with_provider(store.into(), provider).build();
-            let chains = chains.map_err(|it| ConnectError::of(&it))?;
-            let verifier = TrustedCertificateVerifier { chains, trusted: trusted.clone() };
+            let chain_verifier = chain_verifier.map_err(|it| ConnectError::from_error(&it))?;
+            let verifier = TrustedCertificateVerifier {
+                chain_verifier,
+                trusted_certificates: trusted_certificates.clone(),
+            };
             tls.dangerous().set_certificate_verifier(Arc::new(verifier));
         }
-        Ok(Self { config: tls, name })
+        Ok(Self { config: tls, server_name })
     }
 
-    pub(super) fn provider(&self) -> Arc<CryptoProvider> {
+    pub(super) fn crypto_provider(&self) -> Arc<CryptoProvider> {
         Arc::clone(self.config.crypto_provider())
     }
 
-    pub(super) fn with_certificate(&self, certificate: Option<Arc<CertifiedKey>>) -> Self {
+    pub(super) fn with_client_certificate(&self, certificate: Option<Arc<CertifiedKey>>) -> Self {
         let mut tls = self.clone();
         if let Some(certificate) = certificate {
             tls.config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
@@ -72,26 +77,27 @@ impl TlsSettings {
     }
 
     /// Adds TLS to the connections for `https`, and offers these protocols.
-    pub(super) fn wrap<C>(&self, connector: C, protocols: &[&str]) -> HttpsConnector<C> {
+    pub(super) fn wrap_connector<C>(&self, connector: C, protocols: &[&str]) -> HttpsConnector<C> {
         let mut config = self.config.clone();
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
-        HttpsConnector::new(connector, config, false, Arc::clone(&self.name))
+        HttpsConnector::new(connector, config, false, Arc::clone(&self.server_name))
     }
 }
 
 /// Reads a client certificate and its key from PEM.
-pub(super) fn client_certificate(
+pub(super) fn parse_client_certificate(
     chain: &[u8],
     key: &[u8],
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, ConnectError> {
-    let chain = certificates(chain, "the client certificate")?;
+    let chain = parse_certificates(chain, "the client certificate")?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
         ConnectError("invalid client key: expected a private key in PEM, not encrypted".to_owned())
     })?;
     let key = provider.key_provider.load_private_key(key);
-    let key =
-        key.map_err(|_| ConnectError(format!("unsupported client key: expected {ALGORITHMS}")))?;
+    let key = key.map_err(|_| {
+        ConnectError(format!("unsupported client key: expected {SUPPORTED_KEY_ALGORITHMS}"))
+    })?;
     let certificate = CertifiedKey::new(chain, key);
     // rustls cannot parse X.509 version 1. It need not: judging this certificate is the server's job.
     match certificate.keys_match() {
@@ -103,7 +109,7 @@ pub(super) fn client_certificate(
 }
 
 /// The certificates in a PEM file, at least one.
-pub(super) fn certificates(
+pub(super) fn parse_certificates(
     pem: &[u8],
     what: &str,
 ) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
@@ -114,7 +120,7 @@ pub(super) fn certificates(
 
 /// The provider of the process, which kube uses too. rustls would panic if none is installed and the
 /// build has two.
-fn provider() -> Result<Arc<CryptoProvider>, ConnectError> {
+fn default_crypto_provider() -> Result<Arc<CryptoProvider>, ConnectError> {
     if CryptoProvider::get_default().is_none() {
         // It fails if another thread was faster.
         #[cfg(feature = "ring")]
@@ -130,7 +136,7 @@ fn provider() -> Result<Arc<CryptoProvider>, ConnectError> {
     provider.ok_or_else(|| ConnectError(format!("rustls has no crypto provider; {advice}")))
 }
 
-fn root_store(
+fn build_root_store(
     certificates: &[Vec<u8>],
     provider: &CryptoProvider,
 ) -> Result<RootCertStore, ConnectError> {
@@ -148,7 +154,7 @@ fn root_store(
     if !has_p521 && store.roots.iter().all(is_p521) {
         return Err(ConnectError(format!(
             "the certificate authority has a key on the curve P-521, which is not supported; \
-             expected {ALGORITHMS}"
+             expected {SUPPORTED_KEY_ALGORITHMS}"
         )));
     }
     Ok(store)
@@ -157,8 +163,8 @@ fn root_store(
 /// As in Go, a server's certificate needs no issuer if it is itself among the trusted ones.
 #[derive(Debug)]
 struct TrustedCertificateVerifier {
-    chains: Arc<WebPkiServerVerifier>,
-    trusted: Vec<Vec<u8>>,
+    chain_verifier: Arc<WebPkiServerVerifier>,
+    trusted_certificates: Vec<Vec<u8>>,
 }
 
 impl ServerCertVerifier for TrustedCertificateVerifier {
@@ -170,10 +176,16 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.trusted.iter().any(|it| it[..] == certificate[..]) {
-            return self.chains.verify_server_cert(certificate, intermediates, name, ocsp, now);
+        if !self.trusted_certificates.iter().any(|it| it[..] == certificate[..]) {
+            return self.chain_verifier.verify_server_cert(
+                certificate,
+                intermediates,
+                name,
+                ocsp,
+                now,
+            );
         }
-        match self.chains.verify_server_cert(certificate, &[], name, ocsp, now) {
+        match self.chain_verifier.verify_server_cert(certificate, &[], name, ocsp, now) {
             // webpki looks for an issuer after it has checked dates and purpose. Tests rely on that.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
@@ -189,7 +201,7 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, certificate, signature)
+        self.chain_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -198,10 +210,10 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, certificate, signature)
+        self.chain_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        self.chain_verifier.supported_verify_schemes()
     }
 }

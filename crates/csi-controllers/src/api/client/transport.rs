@@ -32,24 +32,24 @@ use super::error::ConnectError;
 use super::error_response::ErrorResponse;
 use super::limited_body::{IdleTimeout, LimitedBody};
 use super::proxy::ApiServerProxy;
-use super::{ApiServer, TIME_LIMIT};
+use super::{ApiServer, READ_TIMEOUT};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const KEEPALIVE: Duration = Duration::from_secs(10);
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// After this silence comes a ping.
-const PING_AFTER: Duration = Duration::from_secs(25);
+const PING_INTERVAL: Duration = Duration::from_secs(25);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The server sends a bookmark each minute. A proxy that answers pings may have lost the server.
-const LONG_SILENCE: Duration = Duration::from_secs(300);
+const HTTP2_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Without pings. The server sends a bookmark shortly before the end.
-const SHORT_WATCH: &str = "timeoutSeconds=35";
-const SHORT_SILENCE: Duration = Duration::from_secs(40);
+const HTTP1_WATCH_TIMEOUT_PARAMETER: &str = "timeoutSeconds=35";
+const HTTP1_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Calls keep their connections at least so long, because a webhook can cause many server errors.
-const SHORTEST_USE: Duration = Duration::from_secs(2);
+const MIN_POOL_LIFETIME: Duration = Duration::from_secs(2);
 /// A call that is given up after this time has waited for the server.
-const LONG_WAIT: Duration = Duration::from_secs(3);
+const RECONNECT_AFTER_WAIT: Duration = Duration::from_secs(3);
 /// Bytes of a watch that may wait in memory. hyper's default is 2 MB.
-const WINDOW: u32 = 64 * 1024;
+const HTTP2_WINDOW_BYTES: u32 = 64 * 1024;
 
 /// To the server or through a proxy, which may have TLS itself.
 type ServerOrProxyStream = MaybeHttpsStream<TokioIo<TcpStream>>;
@@ -84,7 +84,9 @@ struct ReconnectGuard<'a>(Option<(&'a ApiServer, Instant)>);
 
 impl Drop for ReconnectGuard<'_> {
     fn drop(&mut self) {
-        if let Some((server, _)) = self.0.filter(|(_, start)| start.elapsed() > LONG_WAIT) {
+        if let Some((server, _)) =
+            self.0.filter(|(_, start)| start.elapsed() > RECONNECT_AFTER_WAIT)
+        {
             server.reconnect();
         }
     }
@@ -100,40 +102,40 @@ impl HttpTransport {
         self: Arc<Self>,
         mut request: Request<Body>,
     ) -> Result<Response<LimitedBody>, ConnectError> {
-        let credentials = self.server.login.credentials(None).await?;
+        let credentials = self.server.credentials_provider.credentials(None).await?;
         if let Some(token) = &credentials.token {
             request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.clone());
         }
-        let is_watch = parameters(request.uri()).any(|it| it == "watch=true");
+        let is_watch = query_parameters(request.uri()).any(|it| it == "watch=true");
         let is_shared = is_watch || self.purpose == ClientPurpose::Watches;
         let is_long = is_shared && !self.lacks_http2.load(Ordering::Relaxed);
         if is_watch && !is_long {
             request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            if let Some(uri) = shorten(request.uri()) {
+            if let Some(uri) = with_short_watch_timeout(request.uri()) {
                 *request.uri_mut() = uri;
             }
         }
         let uri = request.uri().clone();
         let mut waiting = ReconnectGuard(Some((&self.server, Instant::now())));
-        let response = self.pool(&credentials.certificate, is_long).request(request).await;
+        let response = self.select_pool(&credentials.certificate, is_long).request(request).await;
         waiting.0 = None;
-        let response = response.map_err(|error| ConnectError::of(&error))?;
+        let response = response.map_err(|error| ConnectError::from_error(&error))?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            credentials.on_refusal();
+            credentials.mark_rejected();
         }
         let silence = if !is_watch {
-            IdleTimeout::Fails(TIME_LIMIT)
+            IdleTimeout::Fails(READ_TIMEOUT)
         } else if !is_long {
-            IdleTimeout::Fails(SHORT_SILENCE)
+            IdleTimeout::Fails(HTTP1_WATCH_IDLE_TIMEOUT)
         } else if response.version() == Version::HTTP_2 {
-            IdleTimeout::Ends(LONG_SILENCE)
+            IdleTimeout::Ends(HTTP2_WATCH_IDLE_TIMEOUT)
         } else {
             self.lacks_http2.store(true, Ordering::Relaxed);
-            IdleTimeout::Ends(SHORT_SILENCE)
+            IdleTimeout::Ends(HTTP1_WATCH_IDLE_TIMEOUT)
         };
         let mut response = response.map(|body| LimitedBody::new(body, silence, is_watch));
         if !response.status().is_success() {
-            self.inspect_error(&uri, &mut response).await?;
+            self.replace_misleading_error(&uri, &mut response).await?;
         }
         if response.status().is_server_error() {
             self.server.reconnect();
@@ -143,7 +145,7 @@ impl HttpTransport {
         Ok(response)
     }
 
-    async fn inspect_error(
+    async fn replace_misleading_error(
         &self,
         uri: &Uri,
         response: &mut Response<LimitedBody>,
@@ -154,18 +156,22 @@ impl HttpTransport {
         }
         let prefix = self.server.config.cluster_url.path().trim_end_matches('/');
         let path = uri.path().strip_prefix(prefix).unwrap_or(uri.path());
-        let mut body = response.body_mut().take().await?;
+        let mut body = response.body_mut().read_to_end().await?;
         if let ErrorResponse::Replaced(code, text) =
-            ErrorResponse::of(response.status(), path, &body)
+            ErrorResponse::classify(response.status(), path, &body)
         {
             (*response.status_mut(), body) = (code, text.into_bytes());
             response.headers_mut().remove(CONTENT_LENGTH);
         }
-        response.body_mut().put(body);
+        response.body_mut().set_buffered(body);
         Ok(())
     }
 
-    fn pool(&self, certificate: &Option<Arc<CertifiedKey>>, is_http2: bool) -> ConnectionPool {
+    fn select_pool(
+        &self,
+        certificate: &Option<Arc<CertifiedKey>>,
+        is_http2: bool,
+    ) -> ConnectionPool {
         let mut pools = self.pools.lock();
         // The server checks the certificate of a connection at each request, so a new one needs new pools.
         let chain = certificate.as_ref().map(|it| &it.cert);
@@ -176,8 +182,8 @@ impl HttpTransport {
             return pools.http2.clone();
         }
         let (time, count) = pools.renewed;
-        if count != self.server.reconnections.load(Ordering::Relaxed)
-            && time.elapsed() > SHORTEST_USE
+        if count != self.server.reconnect_count.load(Ordering::Relaxed)
+            && time.elapsed() > MIN_POOL_LIFETIME
         {
             let ConnectionPools { http1, renewed, .. } = new();
             (pools.http1, pools.renewed) = (http1, renewed);
@@ -188,18 +194,18 @@ impl HttpTransport {
 
 impl ConnectionPools {
     fn new(server: &ApiServer, certificate: Option<Arc<CertifiedKey>>) -> Self {
-        let tls = server.tls.with_certificate(certificate.clone());
+        let tls = server.tls.with_client_certificate(certificate.clone());
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_keepalive(Some(KEEPALIVE));
-        tcp.set_keepalive_interval(Some(KEEPALIVE));
+        tcp.set_keepalive(Some(TCP_KEEPALIVE_INTERVAL));
+        tcp.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(2));
         let connector: BoxedConnector = match &server.proxy {
             None => BoxCloneSyncService::new(tcp.map_response(Into::into).map_err(BoxError::from)),
             Some(ApiServerProxy::Http(proxy)) => {
-                let mut tunnel = Tunnel::new(proxy.uri().clone(), tls.wrap(tcp, &[]));
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), tls.wrap_connector(tcp, &[]));
                 if let Some(login) = proxy.basic_auth() {
                     tunnel = tunnel.with_auth(login.clone());
                 }
@@ -218,41 +224,42 @@ impl ConnectionPools {
         // A handshake goes on in the background if its request has found another connection.
         let offer = |protocols| {
             BoxCloneSyncService::new(Timeout::new(
-                tls.wrap(connector.clone(), protocols),
-                TIME_LIMIT,
+                tls.wrap_connector(connector.clone(), protocols),
+                READ_TIMEOUT,
             ))
         };
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
-        let http1 = builder.pool_idle_timeout(TIME_LIMIT).build(offer(&[]));
+        let http1 = builder.pool_idle_timeout(READ_TIMEOUT).build(offer(&[]));
         let http2 = builder
             // To the pool, a connection with running watches is idle.
             .pool_idle_timeout(None)
-            .http2_keep_alive_interval(PING_AFTER)
+            .http2_keep_alive_interval(PING_INTERVAL)
             .http2_keep_alive_timeout(PING_TIMEOUT)
             .http2_keep_alive_while_idle(true)
-            .http2_initial_stream_window_size(WINDOW)
+            .http2_initial_stream_window_size(HTTP2_WINDOW_BYTES)
             .build(offer(&["h2", "http/1.1"]));
-        let renewed = (Instant::now(), server.reconnections.load(Ordering::Relaxed));
+        let renewed = (Instant::now(), server.reconnect_count.load(Ordering::Relaxed));
         Self { certificate, http1, http2, renewed }
     }
 }
 
 fn proxy_error(proxy: &Uri, error: BoxError) -> BoxError {
-    ConnectError(format!("proxy {proxy}: {}", ConnectError::of(&*error))).into()
+    ConnectError(format!("proxy {proxy}: {}", ConnectError::from_error(&*error))).into()
 }
 
-fn parameters(uri: &Uri) -> impl Iterator<Item = &str> {
+fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().unwrap_or_default().split('&')
 }
 
 /// The same watch, which the server ends before its silence counts as a failure.
-fn shorten(uri: &Uri) -> Option<Uri> {
+fn with_short_watch_timeout(uri: &Uri) -> Option<Uri> {
     let is_long = |it: &str| {
         it.strip_prefix("timeoutSeconds=").is_some_and(|it| !matches!(it.parse(), Ok(1..=35_u32)))
     };
-    let query: Vec<_> =
-        parameters(uri).map(|it| if is_long(it) { SHORT_WATCH } else { it }).collect();
+    let query: Vec<_> = query_parameters(uri)
+        .map(|it| if is_long(it) { HTTP1_WATCH_TIMEOUT_PARAMETER } else { it })
+        .collect();
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(format!("{}?{}", uri.path(), query.join("&")).parse().ok()?);
     Uri::from_parts(parts).ok()

@@ -19,8 +19,8 @@ pub(crate) struct WatchEventStream<K> {
     body: BodyDataStream<Body>,
     /// Received bytes. Those before `start` are parsed, and no line ends between `start` and `searched`.
     buffer: Vec<u8>,
-    start: usize,
-    searched: usize,
+    line_start: usize,
+    search_start: usize,
     kind: PhantomData<fn() -> K>,
 }
 
@@ -35,20 +35,29 @@ impl<K: ApiObject> WatchEventStream<K> {
     pub(crate) fn new(response: Response<Body>) -> Self {
         let is_http2 = response.version() == Version::HTTP_2;
         let body = response.into_body().into_data_stream();
-        Self { is_http2, body, buffer: Vec::new(), start: 0, searched: 0, kind: PhantomData }
+        Self {
+            is_http2,
+            body,
+            buffer: Vec::new(),
+            line_start: 0,
+            search_start: 0,
+            kind: PhantomData,
+        }
     }
 
     /// None at the end of the response. It is safe to cancel.
     pub(crate) async fn next_event(&mut self) -> kube::Result<Option<ParsedWatchEvent<K>>> {
         loop {
-            if let Some(length) = self.buffer[self.searched..].iter().position(|it| *it == b'\n') {
-                let line = &self.buffer[self.start..self.searched + length];
-                self.start = self.searched + length + 1;
-                self.searched = self.start;
+            if let Some(length) =
+                self.buffer[self.search_start..].iter().position(|it| *it == b'\n')
+            {
+                let line = &self.buffer[self.line_start..self.search_start + length];
+                self.line_start = self.search_start + length + 1;
+                self.search_start = self.line_start;
                 return ParsedWatchEvent::parse(line).map(Some);
             }
-            self.buffer.drain(..self.start);
-            (self.start, self.searched) = (0, self.buffer.len());
+            self.buffer.drain(..self.line_start);
+            (self.line_start, self.search_start) = (0, self.buffer.len());
             if self.buffer.is_empty() {
                 // A quiet watch needs no memory.
                 self.buffer = Vec::new();
@@ -66,17 +75,17 @@ impl<K: ApiObject> ParsedWatchEvent<K> {
     fn parse(line: &[u8]) -> kube::Result<Self> {
         let line = str::from_utf8(line).map_err(|_| parse::unexpected_response_error())?;
         // Most lines need only this one pass.
-        if let Ok(WatchLine { change, object: WithoutManagedFields(object) }) =
+        if let Ok(WatchLine { event_type, object: WithoutManagedFields(object) }) =
             parse::parse_watch_line::<WithoutManagedFields<K>>(line)
-            && matches!(&*change, "ADDED" | "MODIFIED" | "DELETED")
+            && matches!(&*event_type, "ADDED" | "MODIFIED" | "DELETED")
         {
             let version = object.resource_version();
-            let event = if change == "DELETED" { Event::Delete } else { Event::Apply };
+            let event = if event_type == "DELETED" { Event::Delete } else { Event::Apply };
             return Ok(Self { event: Some(Box::new(event(object))), version, is_bookmark: false });
         }
         let line = parse::parse_watch_line::<&RawValue>(line)?;
         let text = line.object.get();
-        let is_deletion = match &*line.change {
+        let is_deletion = match &*line.event_type {
             "ADDED" | "MODIFIED" => false,
             "DELETED" => true,
             "BOOKMARK" => {
@@ -111,7 +120,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_watch_goes_on_after_an_object_that_cannot_be_parsed() {
+    async fn a_watch_continues_after_an_object_that_cannot_be_parsed() {
         let line = |change: &str, version: &str, modes| {
             let metadata = json!({"name": "data", "resourceVersion": version});
             let object = json!({"metadata": metadata, "spec": {"accessModes": modes}});

@@ -22,8 +22,8 @@ use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
 use crate::api::{objects, parse};
 
-const CHECK_LIMIT: Duration = Duration::from_secs(10);
-const SHORTEST_RESYNC: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// A resync may cost one page of objects in 10 s, for each resource.
 const RESYNC_TIME_PER_OBJECT: Duration = Duration::from_millis(100);
 
@@ -59,14 +59,14 @@ pub(crate) struct WatchSession(Arc<SessionState>);
 
 struct SessionState {
     server: Arc<ApiServer>,
-    pace: WatchIntervals,
+    intervals: WatchIntervals,
     connection: watch::Sender<Client>,
     resync_period: Duration,
-    shortest_resync: Mutex<Duration>,
+    min_resync_interval: Mutex<Duration>,
     /// Changes when all watches have to read their objects again.
-    rewinds: watch::Sender<()>,
-    wants_check: Notify,
-    vitals: Mutex<Vec<Weak<WatchHealth>>>,
+    relist_signal: watch::Sender<()>,
+    check_requested: Notify,
+    watch_health: Mutex<Vec<Weak<WatchHealth>>>,
 }
 
 /// The state of one watch, or of the connection. The session knows it until it is dropped.
@@ -80,7 +80,7 @@ pub(crate) struct WatchHealth {
 
 #[derive(Default)]
 struct WatchHealthState {
-    problem: Option<WatchFailure>,
+    failure: Option<WatchFailure>,
     /// The path for a check, once a watch has used the shared connection or has failed to.
     path: Option<String>,
     /// Without HTTP/2, each watch gets a new connection after 35 s, which needs no check.
@@ -101,35 +101,36 @@ pub(crate) struct WatchFailure {
 impl WatchSession {
     pub(crate) fn new(
         server: Arc<ApiServer>,
-        pace: WatchIntervals,
+        intervals: WatchIntervals,
         resync_period: Duration,
     ) -> Self {
         Self(Arc::new(SessionState {
             connection: watch::Sender::new(server.new_watch_client()),
             server,
-            pace,
+            intervals,
             resync_period,
-            shortest_resync: Mutex::new(SHORTEST_RESYNC),
-            rewinds: watch::Sender::default(),
-            wants_check: Notify::new(),
-            vitals: Mutex::default(),
+            min_resync_interval: Mutex::new(MIN_RESYNC_INTERVAL),
+            relist_signal: watch::Sender::default(),
+            check_requested: Notify::new(),
+            watch_health: Mutex::default(),
         }))
     }
 
     pub(crate) fn register_watch(&self, subject: &str, is_essential: bool) -> Arc<WatchHealth> {
         let state = Mutex::default();
-        let vitals = Arc::new(WatchHealth { resource: subject.to_owned(), is_essential, state });
-        self.0.vitals.lock().push(Arc::downgrade(&vitals));
-        vitals
+        let watch_health =
+            Arc::new(WatchHealth { resource: subject.to_owned(), is_essential, state });
+        self.0.watch_health.lock().push(Arc::downgrade(&watch_health));
+        watch_health
     }
 
     pub(crate) fn health_of_watches(&self) -> Vec<Arc<WatchHealth>> {
-        self.0.vitals.lock().iter().filter_map(Weak::upgrade).collect()
+        self.0.watch_health.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Sets the shortest time between two resyncs, whatever their period is.
     pub(crate) fn set_min_resync_interval(&self, time: Duration) {
-        *self.0.shortest_resync.lock() = time;
+        *self.0.min_resync_interval.lock() = time;
     }
 
     /// Checks the connection again and again, with each resource in turn.
@@ -137,22 +138,22 @@ impl WatchSession {
     /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> Infallible {
         let own = self.register_watch("connection", true);
-        let WatchIntervals { check_interval, recheck_interval, .. } = self.0.pace;
+        let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut turn = 0;
         loop {
             // All nodes lose their connections at the same time.
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
             if own.failure().is_none() {
                 let rest = check_interval.saturating_sub(recheck_interval);
-                _ = timeout(rest, self.0.wants_check.notified()).await;
+                _ = timeout(rest, self.0.check_requested.notified()).await;
             }
             turn += 1;
-            let Some((path, version)) = self.next_check(turn) else {
+            let Some((path, version)) = self.select_check_target(turn) else {
                 own.record_success();
                 continue;
             };
             let (start, client) = (Instant::now(), self.0.connection.borrow().clone());
-            match self.check(&client, &path, version).await {
+            match self.check_connection(&client, &path, version).await {
                 Err(error @ ReconcileError::ApiServerUnavailable(_)) => {
                     if own.record_failure(start, &error) {
                         tracing::warn!("the watches may be stale, reconnecting: {error}");
@@ -165,28 +166,28 @@ impl WatchSession {
         }
     }
 
-    pub(super) fn pace(&self) -> WatchIntervals {
-        self.0.pace
+    pub(super) fn intervals(&self) -> WatchIntervals {
+        self.0.intervals
     }
 
-    pub(super) fn connection(&self) -> watch::Receiver<Client> {
+    pub(super) fn subscribe_to_connection(&self) -> watch::Receiver<Client> {
         self.0.connection.subscribe()
     }
 
-    pub(super) fn rewinds(&self) -> watch::Receiver<()> {
-        self.0.rewinds.subscribe()
+    pub(super) fn relist_signal(&self) -> watch::Receiver<()> {
+        self.0.relist_signal.subscribe()
     }
 
     /// Asks for an early check, because a watch has failed.
-    pub(super) fn suspect(&self, vitals: &WatchHealth) {
-        if vitals.is_essential {
-            self.0.wants_check.notify_one();
+    pub(super) fn request_early_check(&self, watch_health: &WatchHealth) {
+        if watch_health.is_essential {
+            self.0.check_requested.notify_one();
         }
     }
 
     /// How long a watch that began with so many objects may run before it reads them all again.
     pub(super) fn resync_period(&self, objects: u32) -> Duration {
-        let shortest = *self.0.shortest_resync.lock();
+        let shortest = *self.0.min_resync_interval.lock();
         self.0.resync_period.max(shortest).max(RESYNC_TIME_PER_OBJECT * objects)
     }
 
@@ -194,16 +195,16 @@ impl WatchSession {
     ///
     /// If etcd is behind the version that a watch has `seen`, it was restored from a backup. The watches
     /// would then stay silent until etcd reaches that version again.
-    pub(super) async fn check(
+    pub(super) async fn check_connection(
         &self,
         client: &Client,
         path: &str,
         seen: Option<u64>,
     ) -> Result<(), ReconcileError> {
         let query = ListParams::default().fields("metadata.name=csi-identity-check").limit(1);
-        let read = objects::send(client, Request::new(path).list(&query));
-        let late = format!("API server: no response to a read within {CHECK_LIMIT:?}");
-        let text = match timeout(CHECK_LIMIT, read)
+        let read = objects::send_request(client, Request::new(path).list(&query));
+        let late = format!("API server: no response to a read within {CHECK_TIMEOUT:?}");
+        let text = match timeout(CHECK_TIMEOUT, read)
             .await
             .map_err(|_| ReconcileError::ApiServerUnavailable(late))?
         {
@@ -215,20 +216,22 @@ impl WatchSession {
         let current = current.and_then(|version| version.parse::<u64>().ok());
         if let Some((seen, current)) = seen.zip(current).filter(|(seen, current)| current < seen) {
             tracing::warn!(seen, current, "etcd has gone back in time, reading all objects again");
-            self.0.rewinds.send_replace(());
+            self.0.relist_signal.send_replace(());
         }
         Ok(())
     }
 
     /// None if no check is needed.
-    fn next_check(&self, turn: usize) -> Option<(String, Option<u64>)> {
+    fn select_check_target(&self, turn: usize) -> Option<(String, Option<u64>)> {
         let (mut working, mut failing) = (Vec::new(), Vec::new());
-        for vitals in self.health_of_watches().iter().filter(|vitals| vitals.is_essential) {
-            let state = vitals.state.lock();
+        for watch_health in
+            self.health_of_watches().iter().filter(|watch_health| watch_health.is_essential)
+        {
+            let state = watch_health.state.lock();
             let check = state.path.clone().map(|path| (path, state.version));
-            match &state.problem {
+            match &state.failure {
                 None => working.extend(check.filter(|_| state.is_http2)),
-                Some(problem) => failing.extend(check.filter(|_| problem.is_blocking)),
+                Some(failure) => failing.extend(check.filter(|_| failure.is_blocking)),
             }
         }
         // One resource can fail by itself, for example because of a conversion webhook.
@@ -244,17 +247,17 @@ impl WatchSession {
 
 impl WatchHealth {
     pub(crate) fn failure(&self) -> Option<WatchFailure> {
-        self.state.lock().problem.clone()
+        self.state.lock().failure.clone()
     }
 
     pub(crate) fn record_success(&self) {
-        self.state.lock().problem = None;
+        self.state.lock().failure = None;
     }
 
     /// Records an attempt that has not shown anything since `start`. Returns whether the error is new.
     pub(crate) fn record_failure(&self, start: Instant, error: &ReconcileError) -> bool {
         // Without its API, there are no objects to work on.
-        self.record(
+        self.set_failure(
             start,
             error,
             self.is_essential && !matches!(error, ReconcileError::MissingApi(_)),
@@ -262,24 +265,28 @@ impl WatchHealth {
     }
 
     /// Like `record_failure`, if the controller can work anyway.
-    pub(super) fn degrade(&self, start: Instant, error: &ReconcileError) -> bool {
-        self.record(start, error, false)
+    pub(super) fn record_non_blocking_failure(
+        &self,
+        start: Instant,
+        error: &ReconcileError,
+    ) -> bool {
+        self.set_failure(start, error, false)
     }
 
-    fn record(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
+    fn set_failure(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
         let (mut state, message) = (self.state.lock(), error.to_string());
-        let old = state.problem.take();
+        let old = state.failure.take();
         let is_new = old.as_ref().is_none_or(|old| old.message != message);
         let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
-        state.problem = Some(WatchFailure { since, message, is_blocking });
+        state.failure = Some(WatchFailure { since, message, is_blocking });
         is_new
     }
 
     /// A list goes on. It may take long, and the controller gets current objects meanwhile.
-    pub(super) fn on_progress(&self) {
+    pub(super) fn record_list_progress(&self) {
         let mut state = self.state.lock();
-        if let Some(problem) = state.problem.as_mut().filter(|problem| problem.is_blocking) {
-            problem.since = Instant::now();
+        if let Some(failure) = state.failure.as_mut().filter(|failure| failure.is_blocking) {
+            failure.since = Instant::now();
         }
     }
 

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gates() {
+    fn known_feature_gates_are_applied_and_other_entries_cause_warnings() {
         let (all, _) = FeatureGates::parse(&[]);
         for (gates, expected, warnings) in [
             ("", all, 0),

@@ -4,7 +4,7 @@ use super::DeploymentMode;
 use crate::config::tuning_flags::FlagGroup::{Attacher, Capacity, Election, Placement};
 use crate::{Controller, Options, Settings};
 
-pub(super) fn about(
+pub(super) fn collect_flag_warnings(
     deployment: DeploymentMode,
     options: &Options,
     settings: &Settings,
@@ -13,7 +13,7 @@ pub(super) fn about(
     let runs = |controller| options.controllers.contains(&controller);
     let needs_probes = settings.gate_on_readiness || !settings.identity.is_idle();
     let mut warnings = Vec::new();
-    for (flag, topic) in settings.changed() {
+    for (flag, topic) in settings.changed_flags() {
         let missing = topic.controller().filter(|controller| !runs(*controller));
         let without_controller =
             missing.map(|controller| format!("without the {}", controller.name()));

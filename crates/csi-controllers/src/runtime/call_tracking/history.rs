@@ -12,11 +12,11 @@ use tonic::Code;
 use crate::api::error::ReconcileError;
 use crate::api::health_report::Outage;
 
-const MIN_OBJECTS: usize = 3;
+const MIN_OBJECTS_FOR_OUTAGE: usize = 3;
 /// How long retries may take to succeed before an outage is reported.
-const TIME_FOR_RETRIES: SignedDuration = SignedDuration::from_secs(20);
+const MIN_OUTAGE_DURATION: SignedDuration = SignedDuration::from_secs(20);
 /// A call that runs longer hangs. Some charts set a timeout of hours.
-const LONGEST_CALL: SignedDuration = SignedDuration::from_secs(120);
+const CALL_HANGS_AFTER: SignedDuration = SignedDuration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub(crate) struct CallHistory {
@@ -34,13 +34,13 @@ pub(super) struct CallContext {
     /// The node of an attach or detach.
     pub(super) node: Option<String>,
     /// Whether the call copies data, and may therefore take any time.
-    pub(super) is_copy: bool,
+    pub(super) copies_data: bool,
 }
 
 #[derive(Debug, Default)]
 struct ObjectCalls {
     method: &'static str,
-    purpose: CallContext,
+    call_context: CallContext,
     running_since: Option<Timestamp>,
     failure: Option<CallFailure>,
 }
@@ -50,14 +50,14 @@ struct ObjectCalls {
 struct CallFailure {
     /// The most informative error.
     kind: CallErrorKind,
-    text: String,
+    message: String,
     /// Whether the code is one that CSI has for a missing or full node.
     may_blame_node: bool,
     /// Whether a later call has timed out, so that the cause may be another by now.
-    is_outdated: bool,
+    later_call_timed_out: bool,
     /// When the first and the latest of the calls ended.
-    first: Timestamp,
-    latest: Timestamp,
+    first_time: Timestamp,
+    latest_time: Timestamp,
 }
 
 /// How much an error says about its cause, the least first.
@@ -72,34 +72,41 @@ enum CallErrorKind {
 }
 
 impl CallHistory {
-    pub(super) fn begin(
+    pub(super) fn record_start(
         &mut self,
-        number: u64,
+        tracking_id: u64,
         method: &'static str,
-        purpose: CallContext,
+        call_context: CallContext,
         now: Timestamp,
     ) {
         self.last_success.entry(method).or_default();
-        let earlier = self.objects.remove(&number).filter(|object| object.method == method);
+        let earlier = self.objects.remove(&tracking_id).filter(|object| object.method == method);
         let failure = earlier.and_then(|object| object.failure);
-        self.objects
-            .insert(number, ObjectCalls { method, purpose, running_since: Some(now), failure });
+        self.objects.insert(
+            tracking_id,
+            ObjectCalls { method, call_context, running_since: Some(now), failure },
+        );
     }
 
-    pub(super) fn succeed(&mut self, number: u64, method: &'static str, now: Timestamp) {
+    pub(super) fn record_success(
+        &mut self,
+        tracking_id: u64,
+        method: &'static str,
+        now: Timestamp,
+    ) {
         self.last_success.insert(method, Some(now));
-        self.forget(number);
+        self.forget_object(tracking_id);
     }
 
     /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
-    pub(super) fn fail(
+    pub(super) fn record_failure(
         &mut self,
-        number: u64,
+        tracking_id: u64,
         error: &ReconcileError,
         has_response: bool,
         now: Timestamp,
     ) -> Option<String> {
-        let object = self.objects.get_mut(&number)?;
+        let object = self.objects.get_mut(&tracking_id)?;
         object.running_since = None;
         let kind = match error.grpc_code() {
             Some(Code::Aborted) => CallErrorKind::Busy,
@@ -107,7 +114,7 @@ impl CallHistory {
             Some(Code::DeadlineExceeded) => CallErrorKind::NoResponse,
             _ => CallErrorKind::Other,
         };
-        if object.purpose.is_copy && kind != CallErrorKind::Other {
+        if object.call_context.copies_data && kind != CallErrorKind::Other {
             object.failure = None;
             return None;
         }
@@ -116,70 +123,79 @@ impl CallHistory {
         let new = CallFailure { may_blame_node, ..CallFailure::new(kind, error.to_string(), now) };
         let failure = object.failure.get_or_insert(new.clone());
         if kind >= failure.kind {
-            *failure = CallFailure { first: failure.first, ..new };
+            *failure = CallFailure { first_time: failure.first_time, ..new };
         }
-        failure.latest = now;
+        failure.latest_time = now;
         let hides_error = kind != CallErrorKind::Busy && kind < failure.kind;
-        failure.is_outdated |= hides_error;
-        hides_error.then(|| failure.text.clone())
+        failure.later_call_timed_out |= hides_error;
+        hides_error.then(|| failure.message.clone())
     }
 
-    pub(super) fn set_namespace(&mut self, number: u64, namespace: &str) {
-        if let Some(object) = self.objects.get_mut(&number) {
-            namespace.clone_into(&mut object.purpose.namespace);
+    pub(super) fn set_namespace(&mut self, tracking_id: u64, namespace: &str) {
+        if let Some(object) = self.objects.get_mut(&tracking_id) {
+            namespace.clone_into(&mut object.call_context.namespace);
         }
     }
 
-    pub(super) fn forget(&mut self, number: u64) {
-        self.objects.remove(&number);
+    pub(super) fn forget_object(&mut self, tracking_id: u64) {
+        self.objects.remove(&tracking_id);
     }
 
     /// Returns the outage of a method, without the name of the instance.
     pub(crate) fn outage(&self, method: &str, now: Timestamp) -> Option<Outage> {
         let last_success = *self.last_success.get(method)?;
         let objects = self.objects.values().filter(|object| object.method == method);
-        let failed = objects.filter_map(|object| Some((&object.purpose, object.failure(now)?)));
+        let failed =
+            objects.filter_map(|object| Some((&object.call_context, object.current_failure(now)?)));
         let (purposes, failures): (Vec<_>, Vec<_>) =
-            failed.filter(|(_, failure)| Some(failure.latest) > last_success).unzip();
+            failed.filter(|(_, failure)| Some(failure.latest_time) > last_success).unzip();
         let first = purposes.first()?;
         let is_one_team = purposes.iter().all(|other| other.namespace == first.namespace);
         let is_one_node = first.node.is_some()
             && purposes.iter().all(|other| other.node == first.node)
             && failures.iter().all(|failure| failure.may_blame_node);
-        if failures.len() < MIN_OBJECTS || is_one_team || is_one_node {
+        if failures.len() < MIN_OBJECTS_FOR_OUTAGE || is_one_team || is_one_node {
             return None;
         }
-        let since = failures.iter().map(|failure| failure.first).min().max(last_success)?;
-        let best = failures.iter().max_by_key(|failure| (failure.kind, failure.latest))?;
-        let note = if best.is_outdated { " (later calls timed out)" } else { "" };
-        (now.duration_since(since) >= TIME_FOR_RETRIES).then(|| Outage {
+        let since = failures.iter().map(|failure| failure.first_time).min().max(last_success)?;
+        let best = failures.iter().max_by_key(|failure| (failure.kind, failure.latest_time))?;
+        let note = if best.later_call_timed_out { " (later calls timed out)" } else { "" };
+        (now.duration_since(since) >= MIN_OUTAGE_DURATION).then(|| Outage {
             instance: String::new(),
             method: method.to_owned(),
             hanging: best.kind != CallErrorKind::Other,
             since,
             objects: failures.len(),
             last_success,
-            last_attempt: failures.iter().map(|failure| failure.latest).max(),
-            error: format!("{}{note}", best.text),
+            last_attempt: failures.iter().map(|failure| failure.latest_time).max(),
+            error: format!("{}{note}", best.message),
         })
     }
 }
 
 impl CallFailure {
-    fn new(kind: CallErrorKind, text: String, time: Timestamp) -> Self {
-        Self { kind, text, may_blame_node: false, is_outdated: false, first: time, latest: time }
+    fn new(kind: CallErrorKind, message: String, time: Timestamp) -> Self {
+        Self {
+            kind,
+            message,
+            may_blame_node: false,
+            later_call_timed_out: false,
+            first_time: time,
+            latest_time: time,
+        }
     }
 }
 
 impl ObjectCalls {
     /// Returns the recorded failure. A call that hangs counts as a timeout, from the time when it began.
-    fn failure(&self, now: Timestamp) -> Option<CallFailure> {
-        let began = self.running_since.filter(|began| now.duration_since(*began) >= LONGEST_CALL);
+    fn current_failure(&self, now: Timestamp) -> Option<CallFailure> {
+        let began =
+            self.running_since.filter(|began| now.duration_since(*began) >= CALL_HANGS_AFTER);
         let Some(began) = began else { return self.failure.clone() };
         let hanging =
             CallFailure::new(CallErrorKind::NoResponse, "no response yet".to_owned(), began);
         let failure = self.failure.clone().unwrap_or(hanging);
-        (!self.purpose.is_copy).then_some(CallFailure { latest: began, ..failure })
+        (!self.call_context.copies_data).then_some(CallFailure { latest_time: began, ..failure })
     }
 }
 
@@ -189,99 +205,130 @@ mod tests {
 
     use super::*;
 
-    const CREATE: &str = "CreateVolume";
-    const SUCCESS: (u64, Code) = (99, Code::Ok);
+    const CREATE_VOLUME: &str = "CreateVolume";
+    const SUCCESSFUL_CALL: (u64, Code) = (99, Code::Ok);
 
-    fn at(second: i64) -> Timestamp {
+    fn at_second(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
     }
 
     /// Each ten objects have their own namespace. The objects from 100 on are clones.
-    fn purpose(number: u64) -> CallContext {
-        CallContext { namespace: (number / 10).to_string(), node: None, is_copy: number >= 100 }
+    fn call_context(tracking_id: u64) -> CallContext {
+        CallContext {
+            namespace: (tracking_id / 10).to_string(),
+            node: None,
+            copies_data: tracking_id >= 100,
+        }
     }
 
     /// One call ends in each second, from second 1 on.
-    fn after(calls: &[(u64, Code)]) -> CallHistory {
+    fn history_after_calls(calls: &[(u64, Code)]) -> CallHistory {
         let mut history = CallHistory::default();
-        for (second, (number, code)) in (1..).zip(calls) {
-            history.begin(*number, CREATE, purpose(*number), at(second - 1));
+        for (second, (tracking_id, code)) in (1..).zip(calls) {
+            history.record_start(
+                *tracking_id,
+                CREATE_VOLUME,
+                call_context(*tracking_id),
+                at_second(second - 1),
+            );
             match code {
-                Code::Ok => history.succeed(*number, CREATE, at(second)),
-                code => drop(history.fail(
-                    *number,
+                Code::Ok => history.record_success(*tracking_id, CREATE_VOLUME, at_second(second)),
+                code => drop(history.record_failure(
+                    *tracking_id,
                     &ReconcileError::Driver(*code, String::new()),
                     true,
-                    at(second),
+                    at_second(second),
                 )),
             }
         }
         history
     }
 
-    fn of_teams(code: Code) -> Vec<(u64, Code)> {
+    fn three_calls_from_two_namespaces(code: Code) -> Vec<(u64, Code)> {
         vec![(1, code), (2, code), (10, code)]
     }
 
     #[test]
-    fn three_objects_of_two_namespaces_are_an_outage_with_any_code() {
+    fn failures_of_three_objects_in_two_namespaces_are_an_outage_with_any_grpc_code() {
         for code in (1..=16).map(Code::from) {
-            let outage = after(&of_teams(code)).outage(CREATE, at(900));
+            let outage = history_after_calls(&three_calls_from_two_namespaces(code))
+                .outage(CREATE_VOLUME, at_second(900));
             assert_eq!(outage.map(|outage| outage.objects), Some(3), "{code:?}");
         }
     }
 
     #[test]
-    fn few_objects_one_team_slow_copies_and_failures_before_a_success_are_no_outage() {
+    fn no_outage_is_reported_for_few_objects_one_namespace_slow_clones_or_after_a_success() {
         for calls in [
             vec![(1, Internal); 5],
             vec![(1, Internal), (10, Internal)],
             vec![(1, Internal), (2, Internal), (3, Internal), (4, InvalidArgument)],
             vec![(100, DeadlineExceeded), (110, Aborted), (120, Internal), (120, Aborted)],
-            [of_teams(Internal), vec![SUCCESS]].concat(),
+            [three_calls_from_two_namespaces(Internal), vec![SUCCESSFUL_CALL]].concat(),
         ] {
-            assert_eq!(after(&calls).outage(CREATE, at(900)), None, "{calls:?}");
+            assert_eq!(
+                history_after_calls(&calls).outage(CREATE_VOLUME, at_second(900)),
+                None,
+                "{calls:?}"
+            );
         }
     }
 
     #[test]
-    fn copies_that_return_an_error_count() {
-        let history = after(&[(100, Internal), (110, Internal), (120, Internal)]);
-        assert!(history.outage(CREATE, at(900)).is_some());
+    fn clones_that_fail_with_an_error_are_an_outage() {
+        let history = history_after_calls(&[(100, Internal), (110, Internal), (120, Internal)]);
+        assert!(history.outage(CREATE_VOLUME, at_second(900)).is_some());
     }
 
     #[test]
-    fn an_outage_returns_when_the_objects_fail_again_after_a_success() {
-        let history = after(&[of_teams(Internal), vec![SUCCESS], of_teams(Internal)].concat());
-        assert_eq!(history.outage(CREATE, at(23)), None);
-        let outage = history.outage(CREATE, at(24)).unwrap();
-        assert_eq!((outage.since, outage.last_attempt), (at(4), Some(at(7))));
+    fn an_outage_is_reported_again_when_calls_fail_again_after_a_success() {
+        let history = history_after_calls(
+            &[
+                three_calls_from_two_namespaces(Internal),
+                vec![SUCCESSFUL_CALL],
+                three_calls_from_two_namespaces(Internal),
+            ]
+            .concat(),
+        );
+        assert_eq!(history.outage(CREATE_VOLUME, at_second(23)), None);
+        let outage = history.outage(CREATE_VOLUME, at_second(24)).unwrap();
+        assert_eq!((outage.since, outage.last_attempt), (at_second(4), Some(at_second(7))));
     }
 
     #[test]
-    fn an_outage_ends_when_an_object_is_gone_but_not_when_another_method_succeeds() {
-        let mut history = after(&of_teams(Internal));
-        history.succeed(50, "DeleteVolume", at(10));
-        assert!(history.outage(CREATE, at(21)).is_some());
-        history.forget(2);
-        assert_eq!(history.outage(CREATE, at(21)), None);
+    fn an_outage_ends_when_a_failing_object_is_deleted_but_not_when_another_method_succeeds() {
+        let mut history = history_after_calls(&three_calls_from_two_namespaces(Internal));
+        history.record_success(50, "DeleteVolume", at_second(10));
+        assert!(history.outage(CREATE_VOLUME, at_second(21)).is_some());
+        history.forget_object(2);
+        assert_eq!(history.outage(CREATE_VOLUME, at_second(21)), None);
     }
 
     #[test]
     fn a_timeout_does_not_replace_a_more_informative_error() {
-        let calls = [vec![(1, ResourceExhausted)], of_teams(DeadlineExceeded), of_teams(Aborted)];
-        let mut history = after(&calls.concat());
-        let outage = history.outage(CREATE, at(900)).unwrap();
+        let calls = [
+            vec![(1, ResourceExhausted)],
+            three_calls_from_two_namespaces(DeadlineExceeded),
+            three_calls_from_two_namespaces(Aborted),
+        ];
+        let mut history = history_after_calls(&calls.concat());
+        let outage = history.outage(CREATE_VOLUME, at_second(900)).unwrap();
         assert_eq!(outage.error, "RESOURCE_EXHAUSTED:  (later calls timed out)");
         let timeout = ReconcileError::Driver(DeadlineExceeded, String::new());
-        assert_eq!(history.fail(1, &timeout, true, at(10)).unwrap(), "RESOURCE_EXHAUSTED: ");
-        assert_eq!(history.fail(2, &timeout, true, at(10)), None);
+        assert_eq!(
+            history.record_failure(1, &timeout, true, at_second(10)).unwrap(),
+            "RESOURCE_EXHAUSTED: "
+        );
+        assert_eq!(history.record_failure(2, &timeout, true, at_second(10)), None);
         // The driver's own text at the deadline says more than no response.
-        assert_eq!(history.fail(2, &timeout, false, at(11)), Some(timeout.to_string()));
+        assert_eq!(
+            history.record_failure(2, &timeout, false, at_second(11)),
+            Some(timeout.to_string())
+        );
     }
 
     #[test]
-    fn attachments_are_no_outage_if_their_only_node_is_missing_or_full() {
+    fn failed_attachments_are_no_outage_if_their_only_node_is_missing_or_full() {
         for (last_node, code, is_outage) in [
             ("a", Code::NotFound, false),
             ("a", ResourceExhausted, false),
@@ -289,25 +336,40 @@ mod tests {
             ("b", ResourceExhausted, true),
         ] {
             let mut history = CallHistory::default();
-            for (number, node) in [(1, "a"), (10, "a"), (20, last_node)] {
-                let purpose = CallContext { node: Some(node.to_owned()), ..purpose(number) };
-                history.begin(number, CREATE, purpose, at(0));
-                history.fail(number, &ReconcileError::Driver(code, String::new()), true, at(1));
+            for (tracking_id, node) in [(1, "a"), (10, "a"), (20, last_node)] {
+                let call_context =
+                    CallContext { node: Some(node.to_owned()), ..call_context(tracking_id) };
+                history.record_start(tracking_id, CREATE_VOLUME, call_context, at_second(0));
+                history.record_failure(
+                    tracking_id,
+                    &ReconcileError::Driver(code, String::new()),
+                    true,
+                    at_second(1),
+                );
             }
-            assert_eq!(history.outage(CREATE, at(900)).is_some(), is_outage, "{code:?}");
+            assert_eq!(
+                history.outage(CREATE_VOLUME, at_second(900)).is_some(),
+                is_outage,
+                "{code:?}"
+            );
         }
     }
 
     #[test]
-    fn calls_without_a_response_count_after_two_minutes_unless_they_copy() {
+    fn calls_that_hang_for_two_minutes_are_an_outage_unless_they_copy_data() {
         for (numbers, is_outage) in [([1, 2, 10], true), ([100, 101, 110], false)] {
             let mut history = CallHistory::default();
-            numbers
-                .iter()
-                .for_each(|number| history.begin(*number, CREATE, purpose(*number), at(0)));
-            assert_eq!(history.outage(CREATE, at(119)), None);
+            numbers.iter().for_each(|tracking_id| {
+                history.record_start(
+                    *tracking_id,
+                    CREATE_VOLUME,
+                    call_context(*tracking_id),
+                    at_second(0),
+                )
+            });
+            assert_eq!(history.outage(CREATE_VOLUME, at_second(119)), None);
             assert_eq!(
-                history.outage(CREATE, at(120)).is_some_and(|outage| outage.hanging),
+                history.outage(CREATE_VOLUME, at_second(120)).is_some_and(|outage| outage.hanging),
                 is_outage
             );
         }

@@ -9,26 +9,26 @@ use kube::ResourceExt;
 use tokio::time::Instant;
 
 /// Names the holder while its driver is not ready. It goes on detaching volumes until a replica with
-/// a ready driver names itself as the [`SUCCESSOR`].
-const NOT_READY: &str = "csi-identity/holder-not-ready";
-const SUCCESSOR: &str = "csi-identity/successor";
+/// a ready driver names itself as the [`SUCCESSOR_ANNOTATION`].
+const HOLDER_NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
+const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 
 /// The originals never name themselves. So a holder that is not ready lets go of the Lease after so
 /// many of its durations, and leaves it to others for one.
-const TURNS_WITHOUT_DRIVER: u32 = 4;
+const MAX_LEASE_DURATIONS_WHILE_NOT_READY: u32 = 4;
 
 pub(super) struct ElectionState {
     /// Unique for each process.
     pub(super) identity: String,
     duration: Duration,
     /// The holder and its last renewal, and since when we have seen them.
-    seen: Option<((String, Option<MicroTime>), Instant)>,
+    observed_renewal: Option<((String, Option<MicroTime>), Instant)>,
     /// Since when we hold the Lease with a driver that is not ready.
     not_ready_since: Option<Instant>,
     /// Whether a Lease that still names us counts as another replica's Lease.
     has_resigned: bool,
     /// Whether others come first, because we could not work the last time.
-    steps_back: bool,
+    lets_others_lead_first: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) enum LeaseAction {
     /// Write nothing.
     Wait,
     /// Write the Lease, to ask its holder for it.
-    Apply,
+    RequestHandover,
     /// Write the Lease, to take or renew it.
     Hold,
     /// Renew it, and prepare to release it for another replica.
@@ -48,10 +48,10 @@ impl ElectionState {
         Self {
             identity,
             duration,
-            seen: None,
+            observed_renewal: None,
             not_ready_since: None,
             has_resigned: false,
-            steps_back: false,
+            lets_others_lead_first: false,
         }
     }
 
@@ -60,17 +60,22 @@ impl ElectionState {
         self.has_resigned = true;
     }
 
-    pub(super) fn step_back(&mut self) {
-        self.steps_back = true;
+    pub(super) fn let_others_lead_first(&mut self) {
+        self.lets_others_lead_first = true;
     }
 
     /// Decides what to do, and changes the Lease for that.
-    pub(super) fn step(&mut self, lease: &mut Lease, is_ready: bool, now: Instant) -> LeaseAction {
+    pub(super) fn decide(
+        &mut self,
+        lease: &mut Lease,
+        is_ready: bool,
+        now: Instant,
+    ) -> LeaseAction {
         let spec = lease.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.unwrap_or_default();
         let version = (holder.clone(), spec.renew_time);
-        self.seen.take_if(|(seen, _)| *seen != version);
-        let unchanged = now - self.seen.get_or_insert((version, now)).1;
+        self.observed_renewal.take_if(|(observed_renewal, _)| *observed_renewal != version);
+        let unchanged = now - self.observed_renewal.get_or_insert((version, now)).1;
         let duration = spec.lease_duration_seconds.and_then(|it| u64::try_from(it).ok());
         let duration = duration.map_or(self.duration, Duration::from_secs);
         let free_for =
@@ -80,25 +85,35 @@ impl ElectionState {
 
         let annotations = lease.annotations_mut();
         if !is_ours && free_for.is_none() {
-            let is_offered = annotations.get(NOT_READY) == Some(&holder) && holder != self.identity;
-            if is_ready && is_offered && !annotations.contains_key(SUCCESSOR) {
-                annotations.insert(SUCCESSOR.to_owned(), self.identity.clone());
-                return LeaseAction::Apply;
+            let is_offered = annotations.get(HOLDER_NOT_READY_ANNOTATION) == Some(&holder)
+                && holder != self.identity;
+            if is_ready && is_offered && !annotations.contains_key(SUCCESSOR_ANNOTATION) {
+                annotations.insert(SUCCESSOR_ANNOTATION.to_owned(), self.identity.clone());
+                return LeaseAction::RequestHandover;
             }
             return LeaseAction::Wait;
         }
-        if !is_ours && (!is_ready || self.steps_back) && free_for < Some(self.duration) {
+        if !is_ours && (!is_ready || self.lets_others_lead_first) && free_for < Some(self.duration)
+        {
             return LeaseAction::Wait;
         }
-        (self.has_resigned, self.steps_back) = (false, false);
-        let has_successor = annotations.get(SUCCESSOR).is_some_and(|it| *it != self.identity);
+        (self.has_resigned, self.lets_others_lead_first) = (false, false);
+        let has_successor =
+            annotations.get(SUCCESSOR_ANNOTATION).is_some_and(|it| *it != self.identity);
         let action = match self.not_ready_since.map(|since| now - since) {
-            Some(time) if has_successor || time >= self.duration * TURNS_WITHOUT_DRIVER => {
+            Some(time)
+                if has_successor || time >= self.duration * MAX_LEASE_DURATIONS_WHILE_NOT_READY =>
+            {
                 LeaseAction::HandOver
             }
             _ => {
-                annotations.retain(|key, _| key != SUCCESSOR && key != NOT_READY);
-                annotations.extend((!is_ready).then(|| (NOT_READY.into(), self.identity.clone())));
+                annotations.retain(|key, _| {
+                    key != SUCCESSOR_ANNOTATION && key != HOLDER_NOT_READY_ANNOTATION
+                });
+                annotations.extend(
+                    (!is_ready)
+                        .then(|| (HOLDER_NOT_READY_ANNOTATION.into(), self.identity.clone())),
+                );
                 LeaseAction::Hold
             }
         };
@@ -129,13 +144,13 @@ mod tests {
     use super::LeaseAction::*;
     use super::*;
 
-    fn replica(name: &str) -> ElectionState {
+    fn new_replica(name: &str) -> ElectionState {
         ElectionState::new(name.to_owned(), Duration::from_secs(15))
     }
 
     #[test]
-    fn a_lease_is_free_when_its_holder_is_silent() {
-        let (start, mut election) = (Instant::now(), replica("us"));
+    fn a_lease_is_taken_after_it_has_not_changed_for_its_whole_duration() {
+        let (start, mut election) = (Instant::now(), new_replica("us"));
         for (second, holder, renewed, expected) in [
             // The clock of the holder may be wrong, so only changes count.
             (0, "other", 0, Wait),
@@ -155,62 +170,69 @@ mod tests {
                 ..LeaseSpec::default()
             });
             let now = start + Duration::from_secs(second);
-            let action = election.step(&mut Lease { spec, ..Lease::default() }, true, now);
+            let action = election.decide(&mut Lease { spec, ..Lease::default() }, true, now);
             assert_eq!(action, expected, "{second}");
         }
     }
 
     #[test]
-    fn a_replica_that_is_not_ready_leaves_room_for_an_original() {
-        let (start, lease, mut election) = (Instant::now(), &mut Lease::default(), replica("us"));
-        let mut step = |lease: &mut Lease, second| {
-            election.step(lease, false, start + Duration::from_secs(second))
+    fn a_replica_that_is_not_ready_periodically_leaves_the_lease_to_an_upstream_sidecar() {
+        let (start, lease, mut election) =
+            (Instant::now(), &mut Lease::default(), new_replica("us"));
+        let mut decide = |lease: &mut Lease, second| {
+            election.decide(lease, false, start + Duration::from_secs(second))
         };
-        let actions = [0, 14, 15, 16, 75, 76].map(|second| step(lease, second));
+        let actions = [0, 14, 15, 16, 75, 76].map(|second| decide(lease, second));
         assert_eq!(actions, [Wait, Wait, Hold, Hold, Hold, HandOver]);
-        assert!(replica("us").release(lease));
-        assert_eq!([77, 91, 92, 93].map(|second| step(lease, second)), [Wait, Wait, Hold, Hold]);
+        assert!(new_replica("us").release(lease));
+        assert_eq!([77, 91, 92, 93].map(|second| decide(lease, second)), [Wait, Wait, Hold, Hold]);
     }
 
     #[test]
-    fn a_lease_that_could_not_be_released_expires() {
+    fn a_lease_that_could_not_be_released_is_not_renewed_and_expires() {
         for (is_stuck, takes_at) in [(false, 16), (true, 31)] {
             let (start, lease) = (Instant::now(), &mut Lease::default());
-            let (mut first, mut second) = (replica("first"), replica("second"));
+            let (mut first, mut second) = (new_replica("first"), new_replica("second"));
             let at = |second| start + Duration::from_secs(second);
-            assert_eq!(first.step(lease, true, at(0)), Hold);
+            assert_eq!(first.decide(lease, true, at(0)), Hold);
             first.resign();
             if is_stuck {
-                first.step_back();
+                first.let_others_lead_first();
             }
             for second in 1..takes_at {
-                assert_eq!(first.step(lease, true, at(second)), Wait, "{second}");
+                assert_eq!(first.decide(lease, true, at(second)), Wait, "{second}");
             }
             assert_eq!(
-                [1, 16].map(|it| second.step(&mut lease.clone(), true, at(it))),
+                [1, 16].map(|it| second.decide(&mut lease.clone(), true, at(it))),
                 [Wait, Hold]
             );
-            assert_eq!(first.step(lease, true, at(takes_at)), Hold);
+            assert_eq!(first.decide(lease, true, at(takes_at)), Hold);
         }
     }
 
     #[test]
-    fn a_holder_that_is_not_ready_leaves_at_once_for_one_that_is() {
+    fn a_leader_that_is_not_ready_hands_the_lease_to_a_ready_replica_immediately() {
         let (now, lease) = (Instant::now(), &mut Lease::default());
-        let (mut first, mut second) = (replica("first"), replica("second"));
-        assert_eq!([first.step(lease, true, now), second.step(lease, true, now)], [Hold, Wait]);
-        assert_eq!([first.step(lease, false, now), second.step(lease, false, now)], [Hold, Wait]);
-        assert_eq!([first.step(lease, false, now), second.step(lease, true, now)], [Hold, Apply]);
-        assert_eq!(first.step(&mut lease.clone(), true, now), Hold);
+        let (mut first, mut second) = (new_replica("first"), new_replica("second"));
+        assert_eq!([first.decide(lease, true, now), second.decide(lease, true, now)], [Hold, Wait]);
         assert_eq!(
-            [first.step(lease, false, now), second.step(lease, true, now)],
+            [first.decide(lease, false, now), second.decide(lease, false, now)],
+            [Hold, Wait]
+        );
+        assert_eq!(
+            [first.decide(lease, false, now), second.decide(lease, true, now)],
+            [Hold, RequestHandover]
+        );
+        assert_eq!(first.decide(&mut lease.clone(), true, now), Hold);
+        assert_eq!(
+            [first.decide(lease, false, now), second.decide(lease, true, now)],
             [HandOver, Wait]
         );
         assert!(!second.release(&mut lease.clone()) && first.release(lease));
-        assert_eq!(first.step(lease, false, now), Wait);
+        assert_eq!(first.decide(lease, false, now), Wait);
         // The successor may have died.
-        assert_eq!(first.step(&mut lease.clone(), false, now + Duration::from_secs(15)), Hold);
-        assert_eq!(second.step(lease, true, now), Hold);
+        assert_eq!(first.decide(&mut lease.clone(), false, now + Duration::from_secs(15)), Hold);
+        assert_eq!(second.decide(lease, true, now), Hold);
         assert!(lease.annotations().is_empty());
     }
 }

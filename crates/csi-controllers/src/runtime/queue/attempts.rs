@@ -10,13 +10,13 @@ use tonic::Code;
 use crate::api::error::ReconcileError;
 use crate::runtime::call_tracking::TrackedObject;
 
-const RETRY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
+const RETRY_DELAY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
 /// The other writer may change the object again at once.
-const RETRY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
+const RETRY_DELAY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
 /// Conflicts and errors of the API server are mostly brief, but a webhook can cause them for good. The
 /// user sees them when they have lasted this long.
-const TRANSIENT_FOR: Duration = Duration::from_secs(18);
-const REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const REPORT_TRANSIENT_ERRORS_AFTER: Duration = Duration::from_secs(18);
+const TRANSIENT_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug)]
@@ -31,18 +31,18 @@ pub(crate) struct RetryState {
     step: &'static str,
     /// A hash of what the step was done with.
     input: u64,
-    since: Instant,
-    failures: u32,
+    step_began_at: Instant,
+    failure_count: u32,
     /// When the current series of transient errors has to be reported.
-    report_at: Option<Instant>,
-    limit: Duration,
-    paused_until: Instant,
+    next_transient_report: Option<Instant>,
+    max_backoff: Duration,
+    next_attempt_at: Instant,
     /// A hash of the last error, until the next attempt begins.
-    reported: Option<u64>,
+    last_error_hash: Option<u64>,
     /// The driver's latest error in this step, and its time. Forgotten when a pause is skipped.
     driver_error: Option<(Code, Instant)>,
     /// Keeps the failed calls on record for as long as the object waits.
-    pub(super) subject: Option<Arc<TrackedObject>>,
+    pub(super) tracked_object: Option<Arc<TrackedObject>>,
 }
 
 impl Default for RetryState {
@@ -51,14 +51,14 @@ impl Default for RetryState {
         Self {
             step: "",
             input: 0,
-            since: now,
-            failures: 0,
-            report_at: None,
-            limit: Duration::MAX,
-            paused_until: now,
-            reported: None,
+            step_began_at: now,
+            failure_count: 0,
+            next_transient_report: None,
+            max_backoff: Duration::MAX,
+            next_attempt_at: now,
+            last_error_hash: None,
             driver_error: None,
-            subject: None,
+            tracked_object: None,
         }
     }
 }
@@ -74,10 +74,10 @@ impl RetryState {
         if (self.step, self.input) != (step, input) {
             *self = Self { step, input, ..Self::default() };
         }
-        if Instant::now() < self.paused_until {
+        if Instant::now() < self.next_attempt_at {
             return Err(ReconcileError::NotDue);
         }
-        self.reported = None;
+        self.last_error_hash = None;
         Ok(())
     }
 
@@ -94,7 +94,7 @@ impl RetryState {
 
     /// The time since this step was first begun.
     pub(crate) fn step_age(&self) -> Duration {
-        self.since.elapsed()
+        self.step_began_at.elapsed()
     }
 
     /// Fails until this step has a certain age.
@@ -108,14 +108,14 @@ impl RetryState {
 
     /// The error with which work ends that has to wait, although nothing is wrong.
     pub(crate) fn requeue_after(&mut self, time: Duration) -> ReconcileError {
-        self.report_at = None;
+        self.next_transient_report = None;
         self.delay_next_attempt(time);
         ReconcileError::NotDue
     }
 
     /// Keeps the same step from beginning for at least this time.
     pub(crate) fn delay_next_attempt(&mut self, pause: Duration) {
-        self.paused_until = self.paused_until.max(Instant::now() + pause);
+        self.next_attempt_at = self.next_attempt_at.max(Instant::now() + pause);
     }
 
     /// Stops retrying this step, until somebody edits the object or the driver has restarted.
@@ -124,38 +124,38 @@ impl RetryState {
     }
 
     /// Limits the backoff of this step.
-    pub(crate) fn limit_backoff(&mut self, limit: Duration) {
-        self.limit = limit;
+    pub(crate) fn limit_backoff(&mut self, max_backoff: Duration) {
+        self.max_backoff = max_backoff;
     }
 
-    pub(super) fn step(&self) -> &'static str {
+    pub(super) fn current_step(&self) -> &'static str {
         self.step
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        self.failures > 0
+        self.failure_count > 0
     }
 
-    pub(super) fn paused_until(&self) -> Instant {
-        self.paused_until
+    pub(super) fn next_attempt_at(&self) -> Instant {
+        self.next_attempt_at
     }
 
     /// Lets the next attempt begin at once, if it waits because of a failure.
-    pub(super) fn skip_pause(&mut self) {
+    pub(super) fn skip_current_delay(&mut self) {
         if self.has_failed() {
-            self.paused_until = Instant::now();
+            self.next_attempt_at = Instant::now();
             self.driver_error = None;
         }
     }
 
-    /// Like `skip_pause`, and the next failure gets the shortest backoff.
+    /// Like `skip_current_delay`, and the next failure gets the shortest backoff.
     pub(super) fn end_backoff(&mut self) {
-        self.skip_pause();
-        self.failures = 0;
+        self.skip_current_delay();
+        self.failure_count = 0;
     }
 
     /// Sets the time of the next attempt. Returns whether the user has to see the error.
-    pub(super) fn fail(
+    pub(super) fn record_failure(
         &mut self,
         error: &ReconcileError,
         began: Instant,
@@ -163,9 +163,11 @@ impl RetryState {
     ) -> bool {
         match error {
             ReconcileError::ObjectDeleted | ReconcileError::NotDue => false,
-            ReconcileError::Conflict => self.fail_transiently(began, RETRY_AFTER_CONFLICT),
+            ReconcileError::Conflict => {
+                self.record_transient_failure(began, RETRY_DELAY_AFTER_CONFLICT)
+            }
             ReconcileError::ApiServerUnavailable(_) => {
-                self.fail_transiently(began, RETRY_WITHOUT_API_SERVER)
+                self.record_transient_failure(began, RETRY_DELAY_WITHOUT_API_SERVER)
             }
             ReconcileError::Pending(_)
             | ReconcileError::Blocked(..)
@@ -173,31 +175,34 @@ impl RetryState {
             | ReconcileError::MissingApi(_)
             | ReconcileError::Driver(..)
             | ReconcileError::Failed(_) => {
-                self.report_at = None;
+                self.next_transient_report = None;
                 if let Some(code) = error.grpc_code() {
                     self.driver_error = Some((code, Instant::now()));
                 }
                 // A report can change the object, which causes another look at it.
                 let text = hash(&error.to_string());
-                if self.reported.replace(text) == Some(text) && Instant::now() < self.paused_until {
+                if self.last_error_hash.replace(text) == Some(text)
+                    && Instant::now() < self.next_attempt_at
+                {
                     return false;
                 }
-                let pause = backoff.first.saturating_mul(2_u32.saturating_pow(self.failures));
+                let pause = backoff.first.saturating_mul(2_u32.saturating_pow(self.failure_count));
                 // Objects that have failed together should not all come again together.
                 let pause = pause.saturating_add(pause.mul_f64(fastrand::f64() / 10.0));
-                self.delay_next_attempt(pause.min(backoff.longest).min(self.limit));
-                self.failures += 1;
+                self.delay_next_attempt(pause.min(backoff.longest).min(self.max_backoff));
+                self.failure_count += 1;
                 !matches!(error, ReconcileError::Pending(_))
             }
         }
     }
 
-    fn fail_transiently(&mut self, began: Instant, pause: Duration) -> bool {
+    fn record_transient_failure(&mut self, began: Instant, pause: Duration) -> bool {
         self.delay_next_attempt(pause);
         let now = Instant::now();
-        let is_due = now >= *self.report_at.get_or_insert(began + TRANSIENT_FOR);
+        let is_due =
+            now >= *self.next_transient_report.get_or_insert(began + REPORT_TRANSIENT_ERRORS_AFTER);
         if is_due {
-            self.report_at = Some(now + REPORT_INTERVAL);
+            self.next_transient_report = Some(now + TRANSIENT_ERROR_REPORT_INTERVAL);
         }
         is_due
     }
@@ -219,30 +224,30 @@ mod tests {
         BackoffRange { first: Duration::from_secs(1), longest: Duration::from_secs(6) };
 
     /// The seconds after each of 50 failures, and how many were reported.
-    async fn fail_often(error: ReconcileError) -> (Vec<u64>, usize) {
+    async fn fail_50_times(error: ReconcileError) -> (Vec<u64>, usize) {
         let (mut attempts, mut pauses, mut reports) = (RetryState::default(), Vec::new(), 0);
         for _ in 0..50 {
             attempts.begin_step("expand", &()).unwrap();
-            reports += usize::from(attempts.fail(&error, Instant::now(), BACKOFF));
-            pauses.push((attempts.paused_until - Instant::now()).as_secs());
-            sleep_until(attempts.paused_until).await;
+            reports += usize::from(attempts.record_failure(&error, Instant::now(), BACKOFF));
+            pauses.push((attempts.next_attempt_at - Instant::now()).as_secs());
+            sleep_until(attempts.next_attempt_at).await;
         }
         pauses.dedup();
         (pauses, reports)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn backoffs() {
-        assert_eq!(fail_often("disk is full".into()).await, (vec![1, 2, 4, 6], 50));
+    async fn the_backoff_doubles_up_to_its_limit_except_for_transient_errors() {
+        assert_eq!(fail_50_times("disk is full".into()).await, (vec![1, 2, 4, 6], 50));
         assert_eq!(
-            fail_often(ReconcileError::Pending("not ready yet")).await,
+            fail_50_times(ReconcileError::Pending("not ready yet")).await,
             (vec![1, 2, 4, 6], 0)
         );
         assert_eq!(
-            fail_often(ReconcileError::ApiServerUnavailable("refused".into())).await,
+            fail_50_times(ReconcileError::ApiServerUnavailable("refused".into())).await,
             (vec![2], 1)
         );
-        assert_eq!(fail_often(ReconcileError::Conflict).await, (vec![0], 0));
+        assert_eq!(fail_50_times(ReconcileError::Conflict).await, (vec![0], 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -253,10 +258,10 @@ mod tests {
             for seconds in [0, 10, 17, 50] {
                 let mut attempts = RetryState::default();
                 loop {
-                    let began = attempts.paused_until;
+                    let began = attempts.next_attempt_at;
                     sleep_until(began + Duration::from_secs(seconds)).await;
                     assert!(attempts.step_age().as_secs() < 60, "{error}, {seconds} s");
-                    if attempts.fail(&error, began, BACKOFF) {
+                    if attempts.record_failure(&error, began, BACKOFF) {
                         break;
                     }
                 }
@@ -265,14 +270,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_other_input_or_a_recovery_ends_the_backoff() {
+    async fn the_backoff_of_a_step_ends_only_with_another_input_or_a_recovery() {
         let (mut attempts, error) = (RetryState::default(), "disk is full".into());
         attempts.begin_step("expand", &"10 GiB").unwrap();
-        assert!(attempts.fail(&error, Instant::now(), BACKOFF));
-        assert!(!attempts.fail(&error, Instant::now(), BACKOFF));
+        assert!(attempts.record_failure(&error, Instant::now(), BACKOFF));
+        assert!(!attempts.record_failure(&error, Instant::now(), BACKOFF));
         assert!(matches!(attempts.begin_step("expand", &"10 GiB"), Err(ReconcileError::NotDue)));
         attempts.begin_step("expand", &"5 GiB").unwrap();
-        assert!(attempts.fail(&error, Instant::now(), BACKOFF));
+        assert!(attempts.record_failure(&error, Instant::now(), BACKOFF));
         attempts.end_backoff();
         attempts.begin_step("expand", &"5 GiB").unwrap();
     }

@@ -17,13 +17,13 @@ use crate::api::object_id::ObjectId;
 const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct QueueSchedule {
-    by_uid: bool,
+    is_keyed_by_uid: bool,
     entries: BTreeMap<Arc<ObjectId>, QueueEntry>,
     /// The waiting entries that have not failed.
     fresh: DueTimes,
     retries: DueTimes,
     /// Whether the last turn went to `fresh`.
-    is_turn_of_retries: bool,
+    retries_go_next: bool,
 }
 
 /// The keys of entries that wait, in the order of their turns.
@@ -35,19 +35,19 @@ struct QueueEntry {
     state: QueueEntryState,
     /// Of its labels and annotations, if a watch has shown them.
     fingerprint: Option<u64>,
-    edited: Option<Instant>,
+    last_edit: Option<Instant>,
 }
 
 enum QueueEntryState {
     Waiting { due: Instant, attempts: Option<Box<RetryState>> },
-    Running { has_changed: bool, afterwards: Option<fn(&mut RetryState)> },
+    Running { has_changed: bool, deferred_shortening: Option<fn(&mut RetryState)> },
 }
 
 impl QueueEntryState {
     /// Changes the backoff now, or after the running attempt.
     fn shorten_backoff(&mut self, shorten: fn(&mut RetryState)) {
         match self {
-            Self::Running { afterwards, .. } => *afterwards = Some(shorten),
+            Self::Running { deferred_shortening, .. } => *deferred_shortening = Some(shorten),
             Self::Waiting { attempts, .. } => attempts.as_deref_mut().into_iter().for_each(shorten),
         }
     }
@@ -55,9 +55,9 @@ impl QueueEntryState {
 
 impl QueueSchedule {
     /// Without `by_uid`, objects with the same name count as one.
-    pub(super) fn new(by_uid: bool) -> Self {
+    pub(super) fn new(is_keyed_by_uid: bool) -> Self {
         let [fresh, retries] = Default::default();
-        Self { by_uid, entries: BTreeMap::new(), fresh, retries, is_turn_of_retries: false }
+        Self { is_keyed_by_uid, entries: BTreeMap::new(), fresh, retries, retries_go_next: false }
     }
 
     pub(super) fn add(&mut self, id: ObjectId, now: Instant) {
@@ -69,17 +69,17 @@ impl QueueSchedule {
         self.fresh.insert((now, Arc::clone(&id)));
         let state = QueueEntryState::Waiting { due: now, attempts: None };
         self.entries
-            .insert(Arc::clone(&id), QueueEntry { id, state, fingerprint: None, edited: None });
+            .insert(Arc::clone(&id), QueueEntry { id, state, fingerprint: None, last_edit: None });
     }
 
     /// Like `add`, and another fingerprint than the last skips the current pause.
-    pub(super) fn see(&mut self, id: ObjectId, fingerprint: u64, now: Instant) {
+    pub(super) fn add_from_watch(&mut self, id: ObjectId, fingerprint: u64, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id)
             && entry.fingerprint.replace(fingerprint).is_some_and(|old| old != fingerprint)
-            && entry.edited.replace(now).is_none_or(|last| now - last >= MIN_EDIT_INTERVAL)
+            && entry.last_edit.replace(now).is_none_or(|last| now - last >= MIN_EDIT_INTERVAL)
         {
-            entry.state.shorten_backoff(RetryState::skip_pause);
+            entry.state.shorten_backoff(RetryState::skip_current_delay);
         }
     }
 
@@ -112,7 +112,7 @@ impl QueueSchedule {
     }
 
     /// Ends the backoff of all objects, because the cause of their failures is gone.
-    pub(super) fn end_backoffs(&mut self, now: Instant) {
+    pub(super) fn end_all_backoffs(&mut self, now: Instant) {
         self.entries
             .values_mut()
             .for_each(|entry| entry.state.shorten_backoff(RetryState::end_backoff));
@@ -135,7 +135,7 @@ impl QueueSchedule {
 
     /// Returns the next object whose turn has come, and whether that turn is a retry. The object does not
     /// come again before [`Self::end`].
-    pub(super) fn begin(
+    pub(super) fn start_next_attempt(
         &mut self,
         now: Instant,
         may_retry: bool,
@@ -143,13 +143,13 @@ impl QueueSchedule {
         let is_due = |line: &DueTimes| line.first().is_some_and(|(due, _)| *due <= now);
         let is_retry = match (is_due(&self.fresh), may_retry && is_due(&self.retries)) {
             (false, false) => return None,
-            (true, true) => self.is_turn_of_retries,
+            (true, true) => self.retries_go_next,
             (_, is_retry_due) => is_retry_due,
         };
-        self.is_turn_of_retries = !is_retry;
+        self.retries_go_next = !is_retry;
         let line = if is_retry { &mut self.retries } else { &mut self.fresh };
         let entry = self.entries.get_mut(&line.pop_first()?.1)?;
-        let running = QueueEntryState::Running { has_changed: false, afterwards: None };
+        let running = QueueEntryState::Running { has_changed: false, deferred_shortening: None };
         let QueueEntryState::Waiting { attempts, .. } =
             std::mem::replace(&mut entry.state, running)
         else {
@@ -159,15 +159,22 @@ impl QueueSchedule {
     }
 
     /// Ends a turn, with the attempts if there is more to do.
-    pub(super) fn end(&mut self, id: &ObjectId, mut attempts: Option<RetryState>, now: Instant) {
+    pub(super) fn finish_attempt(
+        &mut self,
+        id: &ObjectId,
+        mut attempts: Option<RetryState>,
+        now: Instant,
+    ) {
         let Some((key, entry)) = self.find(id) else { return };
-        let QueueEntryState::Running { has_changed, afterwards } = entry.state else { return };
-        if let Some((shorten, attempts)) = afterwards.zip(attempts.as_mut()) {
+        let QueueEntryState::Running { has_changed, deferred_shortening } = entry.state else {
+            return;
+        };
+        if let Some((shorten, attempts)) = deferred_shortening.zip(attempts.as_mut()) {
             shorten(attempts);
         }
         let due = match &attempts {
             _ if has_changed => now,
-            Some(attempts) => attempts.paused_until(),
+            Some(attempts) => attempts.next_attempt_at(),
             None => return drop(self.entries.remove(&key)),
         };
         let has_failed = attempts.as_ref().is_some_and(RetryState::has_failed);
@@ -187,7 +194,7 @@ impl QueueSchedule {
     fn find(&mut self, id: &ObjectId) -> Option<(Arc<ObjectId>, &mut QueueEntry)> {
         let first = ObjectId { key: id.key.clone(), uid: None };
         let mut same_name = self.entries.range_mut(first..).take_while(|(it, _)| it.key == id.key);
-        let (key, entry) = same_name.find(|(it, _)| !self.by_uid || it.uid == id.uid)?;
+        let (key, entry) = same_name.find(|(it, _)| !self.is_keyed_by_uid || it.uid == id.uid)?;
         Some((Arc::clone(key), entry))
     }
 }
@@ -201,48 +208,56 @@ mod tests {
         ObjectId { uid: Some(uid.to_owned()), ..ObjectId::from_name(name) }
     }
 
-    fn begin_all(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
-        std::iter::from_fn(|| Some(ObjectId::clone(&schedule.begin(now, true)?.0))).collect()
+    fn start_all_due_attempts(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
+        std::iter::from_fn(|| Some(ObjectId::clone(&schedule.start_next_attempt(now, true)?.0)))
+            .collect()
     }
 
     #[test]
-    fn an_object_has_one_turn_at_a_time() {
+    fn an_object_that_changes_during_an_attempt_runs_again_only_after_that_attempt() {
         let (old, new, now) = (id("data", "1"), id("data", "2"), Instant::now());
-        for (by_uid, meanwhile, afterwards) in [(false, 0, &new), (true, 1, &old)] {
-            let mut schedule = QueueSchedule::new(by_uid);
+        for (is_keyed_by_uid, meanwhile, next_id) in [(false, 0, &new), (true, 1, &old)] {
+            let mut schedule = QueueSchedule::new(is_keyed_by_uid);
             schedule.add(old.clone(), now);
-            assert_eq!(begin_all(&mut schedule, now).len(), 1);
+            assert_eq!(start_all_due_attempts(&mut schedule, now).len(), 1);
             schedule.add(old.clone(), now);
             schedule.add(new.clone(), now);
-            assert_eq!(begin_all(&mut schedule, now).len(), meanwhile);
-            schedule.end(&old, None, now);
-            assert_eq!(begin_all(&mut schedule, now).first(), Some(afterwards));
-            schedule.end(afterwards, None, now);
+            assert_eq!(start_all_due_attempts(&mut schedule, now).len(), meanwhile);
+            schedule.finish_attempt(&old, None, now);
+            assert_eq!(start_all_due_attempts(&mut schedule, now).first(), Some(next_id));
+            schedule.finish_attempt(next_id, None, now);
             assert_eq!(schedule.ids().len(), meanwhile);
         }
     }
 
     #[test]
-    fn new_objects_and_overdue_retries_take_turns() {
+    fn new_objects_and_due_retries_are_started_alternately() {
         let now = Instant::now();
         let later = now + Duration::from_secs(60);
         let mut schedule = QueueSchedule::new(false);
         for name in ["failed-1", "failed-2", "failed-3"] {
             schedule.add(id(name, ""), now);
-            let (id, mut attempts, _) = schedule.begin(now, true).unwrap();
+            let (id, mut attempts, _) = schedule.start_next_attempt(now, true).unwrap();
             let pause = Duration::from_secs(30);
-            attempts.fail(&"offline".into(), now, BackoffRange { first: pause, longest: pause });
-            schedule.end(&id, Some(attempts), now);
+            attempts.record_failure(
+                &"offline".into(),
+                now,
+                BackoffRange { first: pause, longest: pause },
+            );
+            schedule.finish_attempt(&id, Some(attempts), now);
         }
-        assert!(schedule.begin(later, false).is_none() && schedule.next_due(false).is_none());
+        assert!(
+            schedule.start_next_attempt(later, false).is_none()
+                && schedule.next_due(false).is_none()
+        );
         schedule.add(id("new-1", ""), later);
         schedule.add(id("new-2", ""), later);
         let names = ["failed-1", "new-1", "failed-2", "new-2", "failed-3"];
-        assert_eq!(begin_all(&mut schedule, later), names.map(|name| id(name, "")));
+        assert_eq!(start_all_due_attempts(&mut schedule, later), names.map(|name| id(name, "")));
     }
 
     #[test]
-    fn turns_come_in_the_order_of_their_times() {
+    fn objects_are_started_in_the_order_of_their_due_times() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut schedule = QueueSchedule::new(false);
@@ -250,14 +265,17 @@ mod tests {
             schedule.add(id(name, ""), at(second));
         }
         assert!(schedule.cancel(&id("d", "")));
-        assert_eq!(begin_all(&mut schedule, at(3)), ["c", "b", "a"].map(|it| id(it, "")));
+        assert_eq!(
+            start_all_due_attempts(&mut schedule, at(3)),
+            ["c", "b", "a"].map(|it| id(it, ""))
+        );
         for name in ["a", "b"] {
             let mut attempts = RetryState::default();
             attempts.delay_next_attempt(Duration::from_secs(60));
-            schedule.end(&id(name, ""), Some(attempts), at(3));
+            schedule.finish_attempt(&id(name, ""), Some(attempts), at(3));
         }
         schedule.wake(&ObjectId::from_name("b"), at(4));
-        assert_eq!(begin_all(&mut schedule, at(59)), [id("b", "")]);
-        assert_eq!(begin_all(&mut schedule, at(120)), [id("a", "")]);
+        assert_eq!(start_all_due_attempts(&mut schedule, at(59)), [id("b", "")]);
+        assert_eq!(start_all_due_attempts(&mut schedule, at(120)), [id("a", "")]);
     }
 }

@@ -15,7 +15,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::MAX_FILE_MIB;
+use super::MAX_CONFIG_FILE_MIB;
 use crate::api::client::error::ConnectError;
 
 /// The status of an ExecCredential.
@@ -47,7 +47,7 @@ impl ExecCredentialStatus {
 }
 
 /// The plugin is killed at the limit. Errors have neither its arguments nor its output, which are secret.
-pub(super) async fn run(
+pub(super) async fn run_login_plugin(
     exec: &ExecConfig,
     limit: Duration,
 ) -> Result<ExecCredentialStatus, ConnectError> {
@@ -78,7 +78,7 @@ pub(super) async fn run(
         command.env_remove(name);
     }
     // Its stderr stays ours, for prompts and for its own errors.
-    let output = timeout(limit, limited_output(command)).await;
+    let output = timeout(limit, run_with_output_limit(command)).await;
     Err(ConnectError(match output {
         Ok(Ok(output)) if output.status.success() => {
             match ExecCredentialStatus::parse(&output.stdout) {
@@ -92,7 +92,7 @@ pub(super) async fn run(
                 format!("not found: {}", hint.split_whitespace().collect::<Vec<_>>().join(" "))
             }
             _ if error.kind() == ErrorKind::FileTooLarge => {
-                format!("its output is too large: expected at most {MAX_FILE_MIB} MiB")
+                format!("its output is too large: expected at most {MAX_CONFIG_FILE_MIB} MiB")
             }
             _ => format!("cannot run it: {error}"),
         },
@@ -100,8 +100,8 @@ pub(super) async fn run(
     }))
 }
 
-async fn limited_output(mut command: Command) -> io::Result<Output> {
-    let limit = u64::from(MAX_FILE_MIB) << 20;
+async fn run_with_output_limit(mut command: Command) -> io::Result<Output> {
+    let limit = u64::from(MAX_CONFIG_FILE_MIB) << 20;
     let mut child = command.spawn()?;
     let mut stdout = Vec::new();
     if let Some(pipe) = child.stdout.take() {
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers() {
+    fn plugin_output_is_parsed_from_yaml_or_json_and_needs_a_valid_status() {
         let yaml = "kind: ExecCredential\nstatus:\n  token: a\n  expirationTimestamp: 2001-01-01T00:00:00Z";
         let answer = ExecCredentialStatus::parse(yaml.as_bytes()).unwrap();
         assert_eq!((answer.lifetime(), answer.token), (Some(Duration::ZERO), Some("a".to_owned())));
