@@ -1,4 +1,7 @@
-//! The API server and its objects.
+//! Reads, writes and watches the objects of the Kubernetes API server.
+//!
+//! [`client`] creates the HTTP clients, [`objects`] sends the requests for one kind of object, and
+//! [`watch`] reports changes. [`error`] says what a failure means for a controller.
 
 pub(crate) mod client;
 pub(crate) mod error;

@@ -1,4 +1,4 @@
-//! The configuration of the controllers, from the command line to the values that they use.
+//! Turns the command line into the configuration that the controllers use.
 //!
 //! | module | what it holds |
 //! |---|---|

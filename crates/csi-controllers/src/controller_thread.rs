@@ -1,4 +1,9 @@
-//! Starts the controllers in a separate thread, and again after a panic.
+//! Starts the controllers in a separate thread, and restarts them after a panic.
+//!
+//! [`start_with`] validates the configuration and creates the thread. Until [`Controllers::stop`]
+//! is called, the thread runs three things: the controllers, the publication of the node status,
+//! and the Probe calls that these two need. After a panic or an error, the thread starts all three
+//! again in a new Tokio runtime.
 
 use std::convert::Infallible;
 use std::error::Error as _;
@@ -29,7 +34,7 @@ use crate::runtime::stuck_detection::StuckDetector;
 use crate::supervisor::ControllerSupervisor;
 use crate::{Controller, Options, Settings, node_status};
 
-/// After a panic or another failure of all controllers.
+/// The delay before the controllers are restarted after a panic or another fatal error.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// Error returned by [`start_with`].
@@ -52,24 +57,29 @@ pub enum StartError {
     Io(#[from] io::Error),
 }
 
-// Not as a source, whose text would begin with the name of a type.
+// The kube error is not declared as the source, because its message would begin with the name of a
+// type.
 impl From<kube::Error> for StartError {
     fn from(error: kube::Error) -> Self {
         Self::Client(error)
     }
 }
 
-/// A handle to the controllers, which run in their own thread. Dropping the handle does not stop them.
+/// A handle to the controllers, which run in their own thread. Dropping the handle does not stop
+/// the controllers; call [`stop`](Self::stop()) for that.
 #[derive(Debug)]
 pub struct Controllers {
     stop: watch::Sender<bool>,
     config: Arc<ResolvedConfig>,
+    /// The controllers' thread, or `None` if there was nothing to run.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Controllers {
-    /// Applies the gate and the identity of other settings, without interrupting any work. Returns
-    /// false if nothing runs, so that the caller has to start again.
+    /// Applies `gate_on_readiness` and `identity` from new settings, without interrupting any work.
+    ///
+    /// Returns `false` if no thread is running. The caller then has to start the controllers again
+    /// for the settings to take effect.
     #[doc(hidden)]
     pub fn update(&self, settings: &Settings) -> bool {
         fn set<T: PartialEq>(setting: &watch::Sender<T>, new: T) {
@@ -80,23 +90,27 @@ impl Controllers {
         self.thread.is_some()
     }
 
-    /// Stops the controllers, so that another replica can take over at once. A leader first waits up to
-    /// 10 seconds for its running calls.
+    /// Stops the controllers and releases their Leases, so that another replica can take over
+    /// immediately. A leader first waits up to 10 seconds for its running driver calls.
     pub async fn stop(self) {
         self.stop.send_replace(true);
         if let Some(thread) = self.thread {
-            // It does not panic.
+            // The thread catches its own panics, so `join` does not fail.
             let _ = spawn_blocking(|| thread.join()).await;
         }
     }
 }
 
-/// Like [`start_with`], with the default [`Settings`].
+/// Starts the controllers with the default [`Settings`].
+///
+/// Use [`Args::serve`](crate::Args::serve) instead, as the [crate's front page](crate) shows. If
+/// the driver runs in another process, use [`start_with`].
 ///
 /// # Errors
 ///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration or
-/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+/// Fails if the options contradict each other, or if the controllers have no usable configuration
+/// or credentials for the API server. An unreachable API server is not an error: the controllers
+/// retry.
 #[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
 pub async fn start(
     metrics: Metrics,
@@ -106,16 +120,20 @@ pub async fn start(
     start_with(new_monitor(metrics, plugin), plugin, options, Settings::default()).await
 }
 
-/// Starts the controllers for a driver that runs in another process. A driver in Rust calls
-/// [`Args::serve`](crate::Args::serve) instead.
+/// Starts the controllers for a driver that runs in another process.
+///
+/// A driver in Rust calls [`Args::serve`](crate::Args::serve) instead, as the [crate's front
+/// page](crate) shows.
 ///
 /// The controllers run in a separate thread, and wait until the driver is ready. The same thread
-/// does what [`Settings::identity`] asks for.
+/// publishes the driver's state and removes the startup taint, if [`Settings::identity`] requests
+/// that.
 ///
 /// # Errors
 ///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration or
-/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+/// Fails if the options contradict each other, or if the controllers have no usable configuration
+/// or credentials for the API server. An unreachable API server is not an error: the controllers
+/// retry.
 pub async fn start_with(
     monitor: Monitor,
     plugin: &csi_identity::Options,
@@ -172,10 +190,14 @@ pub async fn start_with(
 
 /// Runs the controllers with the default [`Settings`], until the future is dropped.
 ///
+/// Use [`Args::serve`](crate::Args::serve) instead, as the [crate's front page](crate) shows. If
+/// the driver runs in another process, use [`start_with`].
+///
 /// # Errors
 ///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration or
-/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+/// Fails if the options contradict each other, or if the controllers have no usable configuration
+/// or credentials for the API server. An unreachable API server is not an error: the controllers
+/// retry.
 #[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
 pub async fn run(
     metrics: Metrics,
@@ -185,13 +207,16 @@ pub async fn run(
     run_with(new_monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
 }
 
-/// Runs the controllers in the caller's task, until the future is dropped. Tests use this to simulate
-/// a crash.
+/// Runs the controllers in the caller's task, until the future is dropped.
+///
+/// This function exists for tests, which drop the future to simulate a crash. A driver calls
+/// [`Args::serve`](crate::Args::serve) instead.
 ///
 /// # Errors
 ///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration or
-/// credentials for the API server. An unreachable API server is not an error: the controllers retry.
+/// Fails if the options contradict each other, or if the controllers have no usable configuration
+/// or credentials for the API server. An unreachable API server is not an error: the controllers
+/// retry.
 #[doc(hidden)]
 pub async fn run_with(
     monitor: Monitor,
@@ -214,7 +239,8 @@ fn new_monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
     Monitor::new(plugin.endpoint.clone(), plugin.agent.probe_timeout, metrics)
 }
 
-/// Refuses what can never work, and warns of what is not obeyed.
+/// Computes the final configuration and logs its warnings. Fails if the selected controllers can
+/// never work with these options.
 fn resolve_and_validate_config(
     plugin: &csi_identity::Options,
     options: Options,
@@ -234,7 +260,8 @@ fn resolve_and_validate_config(
     Ok(Arc::new(config))
 }
 
-/// Runs all that was asked for until `stop` is set.
+/// Runs the controllers, the node status and the periodic Probe calls, as far as they are
+/// configured, until `stop` is set.
 async fn run_until_stopped(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
@@ -257,7 +284,7 @@ async fn run_until_stopped(
     }
 }
 
-/// Calls Probe while a setting needs its result.
+/// Calls Probe periodically while a setting needs its result.
 async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible {
     let mut gate = config.gate_on_readiness.subscribe();
     let mut identity = config.identity_options.subscribe();
@@ -270,7 +297,8 @@ async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible 
     }
 }
 
-/// Publishes the identity and removes the taint, and starts again when their options change.
+/// Publishes the driver's state and removes the startup taint until `stop` is set. Restarts both
+/// tasks when their options change.
 async fn run_node_status_until_stopped(
     config: &ResolvedConfig,
     server: &Arc<ApiServer>,
@@ -284,7 +312,8 @@ async fn run_node_status_until_stopped(
         let (end, has_ended) = watch::channel(false);
         let run = async {
             if !options.is_idle() {
-                // A separate client, so that news of an outage does not queue behind the controllers' requests.
+                // The node status has its own client, so that the report of an outage does not
+                // queue behind the controllers' requests.
                 let client = server.new_client(FEW_CONCURRENT_REQUESTS, None)?;
                 let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
                 node_status::run_node_status(
@@ -306,6 +335,8 @@ async fn run_node_status_until_stopped(
     Ok(())
 }
 
+/// Creates the clients for the API server and the driver, and runs the controllers and their health
+/// reporter until `stop` is set.
 async fn run_controllers(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
@@ -347,7 +378,8 @@ async fn run_controllers(
         capacity_changes: Arc::default(),
         stop,
     };
-    // The report must not queue behind the requests for the objects that it is about.
+    // The health report has its own client, so that it does not queue behind the requests for the
+    // failing objects.
     let client = server.new_client(FEW_CONCURRENT_REQUESTS, None)?;
     let reporter = HealthReporter {
         client,
@@ -362,6 +394,8 @@ async fn run_controllers(
     }
 }
 
+/// Prepares the connection settings for the configured API server, or for the pod's own cluster if
+/// none is configured.
 fn new_api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError> {
     let config = config.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
     if config.accept_invalid_certs {

@@ -1,4 +1,5 @@
-//! The entry point for a driver: one type of arguments, and one call that runs everything.
+//! Provides the entry point for a driver in Rust: [`Args`] parses the command line, and
+//! [`Args::serve`] runs the driver and its controllers.
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -14,15 +15,15 @@ use crate::{
     find_cluster, start_with,
 };
 
-/// Where the volumes of a driver can be used: [`Local`] or [`Shared`].
+/// A marker type that says where the volumes of a driver can be used: [`Local`] or [`Shared`].
 pub trait VolumeScope: sealed::VolumeScope {}
 
-/// A volume can be used only on the node that created it. The driver on each node manages the
-/// volumes of that node.
+/// The marker for volumes that can be used only on the node that created them. The driver on each
+/// node manages the volumes of that node.
 #[derive(Clone, Copy, Debug)]
 pub enum Local {}
 
-/// Volumes are on network storage. The replica that holds a Lease manages all volumes.
+/// The marker for volumes on network storage. The replica that holds a Lease manages all volumes.
 #[derive(Clone, Copy, Debug)]
 pub enum Shared {}
 
@@ -50,11 +51,11 @@ mod sealed {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Args<R: VolumeScope> {
-    /// The socket, the node ID, registration and health.
+    /// The options for the socket, the node ID, registration and health checks.
     pub plugin: csi_identity::Options,
-    /// Which controllers run, and the provisioner's state directory.
+    /// The options that select the controllers and the provisioner's state directory.
     pub controllers: Options,
-    /// Limits, intervals and feature gates.
+    /// The limits, intervals and feature gates of the controllers.
     pub settings: Settings,
     kubeconfig: Option<PathBuf>,
     scope: PhantomData<R>,
@@ -79,16 +80,18 @@ pub enum ServeError {
 }
 
 impl<R: VolumeScope> Args<R> {
-    /// Serves the driver. If the arguments ask for it, also registers the driver and runs its controllers.
+    /// Serves the driver until the process is told to stop. If the arguments request it, this also
+    /// registers the driver and runs its controllers.
     ///
-    /// At SIGTERM or SIGINT, and after an error, it lets calls finish, stops the controllers and
-    /// releases their Leases. With [`Local`], it calls [`Plugin::local_volumes`].
+    /// At SIGTERM or SIGINT, and after an error, this method lets running calls finish, stops the
+    /// controllers and releases their Leases. For [`Local`] volumes, it calls
+    /// [`Plugin::local_volumes`].
     ///
     /// # Errors
     ///
-    /// Fails at the start if a flag contradicts [`Local`] or [`Shared`], if the kubeconfig is invalid,
-    /// or if the controllers cannot start. Fails later only if [`Plugin::run`] fails. An API server
-    /// that is unreachable is not an error, because the controllers retry.
+    /// Fails at the start if a flag contradicts [`Local`] or [`Shared`], if the kubeconfig is
+    /// invalid, or if the controllers cannot start. Fails later only if [`Plugin::run`] fails. An
+    /// API server that is unreachable is not an error, because the controllers retry.
     pub async fn serve(mut self, plugin: Plugin) -> Result<(), ServeError> {
         if let Some(contradiction) = self.find_contradiction(&plugin) {
             return Err(ServeError::Contradiction(contradiction));
@@ -108,6 +111,7 @@ impl<R: VolumeScope> Args<R> {
         Ok(ended?)
     }
 
+    /// Returns the error message if a flag or the plugin contradicts [`Local`] or [`Shared`].
     fn find_contradiction(&self, plugin: &Plugin) -> Option<&'static str> {
         let Options { controllers, state_dir, cluster, .. } = &self.controllers;
         let local = [
@@ -166,7 +170,8 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
         cluster.copy_deprecated_fields_to(&mut settings);
         controllers.cluster = (!R::IS_LOCAL).then_some(cluster);
         let plugin = csi_identity::Options::from_arg_matches(matches)?;
-        // Some controllers have another default, so `--timeout=10s` is a change.
+        // Some controllers have another default timeout, so an explicit `--timeout=10s` differs
+        // from no flag.
         if matches.value_source("timeout") == Some(ValueSource::CommandLine) {
             settings.timeout = Some(plugin.agent.timeout);
         }
@@ -179,8 +184,11 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
     }
 }
 
-/// The flags that `add` declares, without its groups and headings. A group could have the name of one
-/// of the driver's own types, and a heading would also apply to the driver's later flags.
+/// Returns the flags that `add` declares, without their argument groups and without changing the
+/// current help heading.
+///
+/// A group could have the same name as one of the driver's own types, and a heading would also
+/// apply to the driver's later flags.
 fn flags_without_groups(add: impl FnOnce(Command) -> Command) -> Vec<Arg> {
     add(Command::new("").next_display_order(None)).get_arguments().cloned().collect()
 }

@@ -1,4 +1,5 @@
-//! Which volumes and snapshots the cluster knows, for a driver's own tools.
+//! Lists the volumes and snapshots that the cluster has objects for. A driver's own tools can
+//! compare this list with their storage.
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::api::ListParams;
@@ -12,20 +13,22 @@ use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterObject {
-    /// Name of its driver.
+    /// The name of the CSI driver.
     pub driver: String,
-    /// The driver's ID of the volume or snapshot. Empty for a snapshot that is still being taken.
+    /// The driver's ID of the volume or snapshot. The ID is empty for a snapshot that is still
+    /// being taken.
     pub handle: String,
-    /// Name of the object.
+    /// The name of the PersistentVolume or VolumeSnapshotContent.
     pub name: String,
-    /// Whether it is a VolumeSnapshotContent.
+    /// Whether the object is a VolumeSnapshotContent and not a PersistentVolume.
     pub is_snapshot: bool,
-    /// Its PVC or VolumeSnapshot, as `namespace/name`. None for a PV that is not bound.
+    /// The PVC or VolumeSnapshot that the object is bound to, as `namespace/name`, or `None` for a
+    /// PV that is not bound.
     pub user: Option<String>,
 }
 
-/// Calls `handle` for each PersistentVolume and VolumeSnapshotContent of all CSI drivers. It makes only
-/// `list` requests.
+/// Calls `handle` for each PersistentVolume and VolumeSnapshotContent of all CSI drivers. This
+/// needs only the RBAC permission to `list` both resources.
 ///
 /// # Errors
 ///
@@ -42,7 +45,8 @@ pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) ->
     }
 }
 
-/// Fails at an object that cannot be parsed, because its volume would look unused.
+/// Calls `handle` for each object of a resource. Fails at an object that cannot be parsed, because
+/// its volume would otherwise look unused.
 async fn for_each_or_fail<K: ApiObject>(
     objects: &Api<K>,
     mut handle: impl FnMut(K),
@@ -57,6 +61,7 @@ async fn for_each_or_fail<K: ApiObject>(
     Ok(())
 }
 
+/// Converts a PV, or returns `None` if the PV is not a CSI volume.
 fn from_pv(volume: PersistentVolume) -> Option<ClusterObject> {
     let name = volume.name_any();
     let is_bound = volume.status.is_some_and(|it| it.phase.as_deref() == Some("Bound"));
@@ -84,6 +89,7 @@ fn from_snapshot_content(
     }
 }
 
+/// Formats an object reference as `namespace/name`, or returns `None` if either part is missing.
 fn namespaced_name(object: ObjectReference) -> Option<String> {
     Some(format!("{}/{}", object.namespace?, object.name?))
 }

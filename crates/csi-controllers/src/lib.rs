@@ -1,8 +1,9 @@
-//! Runs the provisioner, attacher, resizer and snapshotter of a CSI driver inside the driver's process.
+//! Runs the provisioner, attacher, resizer and snapshotter of a CSI driver inside the driver's
+//! process.
 //!
 //! These controllers replace the upstream sidecars external-provisioner, external-attacher,
-//! external-resizer and csi-snapshotter. They use the same names, annotations, finalizers and fields,
-//! so a cluster can switch from the sidecars to this crate and back.
+//! external-resizer and csi-snapshotter. They use the same names, annotations, finalizers and
+//! fields, so a cluster can switch from the sidecars to this crate and back.
 //!
 //! To start the controllers, flatten [`Args`] into your arguments and call [`Args::serve`]:
 //!
@@ -24,19 +25,20 @@
 //! # }
 //! ```
 //!
-//! The type parameter says where volumes can be used. `--controllers` selects the controllers that this
-//! process runs:
+//! The type parameter says where volumes can be used. `--controllers` selects the controllers that
+//! this process runs:
 //!
 //! | volumes | who manages them | flags |
 //! |---|---|---|
 //! | [`Shared`] | the replica that holds a Lease | `--controllers=provisioner,attacher` |
 //! | [`Local`] | the driver on each node | `--controllers=provisioner --state-dir=DIR` |
 //!
-//! The state directory must outlive the container. It records the volumes that are being created, so
-//! that a restart leaks no volume.
+//! The state directory must outlive the container. It records the volumes that are being created,
+//! so that a restart leaks no volume.
 //!
-//! The controllers call the driver over its socket, and run in a separate thread. So the driver keeps
-//! mounting volumes while the API server is unreachable, and after a panic in a controller.
+//! The controllers call the driver over its socket, and run in a separate thread. The driver
+//! therefore keeps mounting volumes while the API server is unreachable, and after a panic in a
+//! controller.
 //!
 //! # Other tasks
 //!
@@ -49,12 +51,13 @@
 //! | list the PVs and snapshots in the cluster | [`connect`] and [`inventory()`] |
 //!
 //! Some signatures contain types of [`kube`] and [`k8s_openapi`]. Use these re-exports to get the
-//! matching versions. The [front page of `csi-identity`](csi_identity#compatibility) explains how a new
-//! major version of these crates affects compatibility.
+//! matching versions. The [front page of `csi-identity`](csi_identity#compatibility) explains how a
+//! new major version of these crates affects compatibility.
 //!
 //! # Features
 //!
-//! Both features are on by default. To turn one off, set `default-features = false` and list the other.
+//! Both features are on by default. To turn one feature off, set `default-features = false` and
+//! list the other feature.
 //!
 //! | feature | what it does | without it |
 //! |---|---|---|
@@ -88,7 +91,7 @@ pub use k8s_openapi;
 pub use kube;
 pub use node_status::IdentityOptions;
 
-// For the binaries and tests of this project.
+// These items are only for the binaries and tests of this project.
 #[doc(hidden)]
 pub use {
     api::client::{find_cluster, log_in},
@@ -97,6 +100,7 @@ pub use {
     provisioner::PROVISIONER_STATE_DIR,
 };
 
-// Earlier names. Rust cannot deprecate a re-export.
+// These are the earlier names of two types. They are hidden, because Rust cannot deprecate a
+// re-export.
 #[doc(hidden)]
 pub use {driver_args::VolumeScope as Reach, inventory::ClusterObject as Known};

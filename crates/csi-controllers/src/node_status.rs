@@ -1,5 +1,8 @@
-//! Tells the cluster about the driver on this node: with an annotation on the CSINode, and by removing
-//! a startup taint.
+//! Publishes the state of the driver on this node in an annotation on the CSINode, and removes a
+//! startup taint from the Node.
+//!
+//! The [`observer`] collects the driver's state, and the [`publisher`] writes that state at the
+//! times that the [`write_schedule`] allows. [`startup_taint`] works independently of these three.
 
 pub(crate) mod annotation;
 mod node_object;
@@ -22,8 +25,8 @@ use self::startup_taint::StartupTaintRemover;
 
 const HELP_HEADING: &str = "Identity in the cluster";
 
-/// Publishes the driver's state on this node, and removes a startup taint. Both are off by default,
-/// because they need RBAC permissions.
+/// The options that publish the driver's state on this node, and that remove a startup taint. Both
+/// features are off by default, because they need RBAC permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 #[command(about = None, long_about = None)]
 #[group(id = "identity-options")]
@@ -38,13 +41,16 @@ pub struct IdentityOptions {
 }
 
 impl IdentityOptions {
-    /// Whether there is nothing to do.
+    /// Whether both features are off, so that nothing is published and no taint is removed.
     pub fn is_idle(&self) -> bool {
         !self.publish_identity && self.startup_taint.is_none()
     }
 }
 
-/// Runs until `stop` is set, and then removes the annotation. The caller keeps `monitor` probing.
+/// Publishes the driver's state and removes the startup taint, as `options` request, until `stop`
+/// is set. Then removes the annotation.
+///
+/// The caller has to ensure that `monitor` keeps calling Probe.
 pub(crate) async fn run_node_status(
     options: &IdentityOptions,
     node_name: Option<&str>,
@@ -102,6 +108,7 @@ pub(crate) async fn run_node_status(
     tokio::join!(publish, remove_taint);
 }
 
+/// Validates the key for `--startup-taint`. The taints that Kubernetes itself manages are rejected.
 fn parse_taint_key(key: &str) -> Result<String, &'static str> {
     if key.starts_with("node.kubernetes.io/") {
         return Err("expected a key in the driver's domain; Kubernetes manages this taint");

@@ -1,4 +1,8 @@
-//! What runs a controller: queues, watches, leader election, and calls to the driver.
+//! Provides what every controller needs to run: work queues, watches, leader election, and calls to
+//! the driver.
+//!
+//! A listener on the [`shared_watches`] puts changed objects into a [`queue`]. The queue's workers
+//! reconcile each object, and call the driver through the [`driver_client`].
 
 pub(crate) mod call_tracking;
 pub(crate) mod context;

@@ -1,7 +1,21 @@
-//! Runs the controllers while the driver is there and this replica leads.
+//! Runs the controllers while the driver is reachable and, with leader election, while this replica
+//! holds their Leases.
 //!
-//! To add a controller: write a [`Reconciler`](crate::runtime::queue::Reconciler), with a function `start`
-//! that feeds its [`WorkQueue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`], and call that here.
+//! Without leader election, all controllers run together until the process stops. With leader
+//! election, each controller has its own Lease, and goes through these states:
+//!
+//! - **Waiting**: the supervisor waits for the driver, and then for the Lease.
+//! - **Leading**: the controller runs, and the Lease is renewed. If the Lease is lost, the
+//!   controller stops immediately and waits again.
+//! - **Draining**: there is a [`ReleaseReason`], so no new attempt starts. The Lease is still
+//!   renewed until the running attempts have ended, and is then released.
+//!
+//! A Lease is never released while a driver call is running, because the next leader could then
+//! make a conflicting call.
+//!
+//! To add a controller, write a [`Reconciler`](crate::runtime::queue::Reconciler) and a function
+//! `start` that fills its [`WorkQueue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`].
+//! Then call `start` in [`ControllerSupervisor::run_controllers`].
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -33,21 +47,25 @@ use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 use crate::{Controller, attacher, resizer, snapshotter};
 
-/// How long a stop waits for running calls. A pod has 30 seconds.
+/// How long a stopping leader waits for its running driver calls. By default, a pod has 30 seconds
+/// to terminate.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stop waits for the release of a Lease.
+/// How long a stopping leader tries to release a Lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const IS_STUCK: &str = "the controller is stuck";
 
-/// What outlasts restarts of the driver and changes of the leader.
+/// Starts and stops the controllers. The supervisor holds the state that survives restarts of the
+/// driver and changes of the leader.
 pub(crate) struct ControllerSupervisor {
     pub(crate) config: Arc<ResolvedConfig>,
     pub(crate) api_server: Arc<ApiServer>,
-    /// For warning events, and for the lists of the watches.
+    /// The client that writes warning events and lists the objects for the watches.
     pub(crate) shared_client: Client,
-    /// Indexed by [`Controller`], so that no controller waits for another controller's requests.
+    /// One client for each [`Controller`], indexed by the enum's value, so that no controller waits
+    /// for another controller's requests.
     pub(crate) controller_clients: [Client; 4],
-    /// Leases have to be renewed in time, however busy the controllers are.
+    /// The client for Leases. It is separate, because Leases must be renewed in time, however busy
+    /// the controllers are.
     pub(crate) lease_client: Client,
     pub(crate) driver_client: DriverClient,
     pub(crate) driver_watch: DriverWatch,
@@ -55,11 +73,12 @@ pub(crate) struct ControllerSupervisor {
     pub(crate) stuck_detector: StuckDetector,
     pub(crate) provisioner: Provisioner,
     pub(crate) capacity_changes: Arc<CapacityChanges>,
+    /// Becomes true when the controllers have to stop.
     pub(crate) stop: watch::Receiver<bool>,
 }
 
 impl ControllerSupervisor {
-    /// Runs until `stop` is set.
+    /// Runs the configured controllers until `stop` is set.
     pub(crate) async fn run(&self) {
         let controllers = &self.config.controllers;
         if self.config.deployment == DeploymentMode::LeaderElected {
@@ -70,7 +89,8 @@ impl ControllerSupervisor {
             join_all(leads).await;
             return;
         }
-        // Without a Lease, nobody else can take the work of a stuck controller.
+        // Nothing waits for this notification, because without a Lease no other replica can take
+        // over from a stuck controller.
         let is_stuck = Notify::new();
         tokio::select! {
             never = self.run_controllers(controllers, InFlightWork::default(), &is_stuck) => match never {},
@@ -78,7 +98,8 @@ impl ControllerSupervisor {
         }
     }
 
-    /// Runs a controller whenever this replica holds its Lease.
+    /// Competes for one controller's Lease until `stop` is set, and runs the controller whenever
+    /// this replica holds the Lease.
     async fn run_with_leader_election(&self, controller: &Controller, identity: &str) {
         let Self { config, driver_watch, stuck_detector, .. } = self;
         let controllers = slice::from_ref(controller);
@@ -130,6 +151,7 @@ impl ControllerSupervisor {
             if is_provisioner {
                 self.provisioner.on_handover();
             }
+            // Without a reason, the Lease was lost and cannot be released.
             let Some(reason) = reason else { continue };
             if reason == IS_STUCK {
                 candidate.let_others_lead_first();
@@ -147,7 +169,8 @@ impl ControllerSupervisor {
         }
     }
 
-    /// Waits until another replica should lead.
+    /// Waits until a handover to another replica is wanted, the running attempts have ended, and
+    /// the local driver is still not ready.
     async fn wait_for_handover(&self, successor: &Notify, in_flight: &InFlightWork) {
         loop {
             successor.notified().await;
@@ -158,6 +181,8 @@ impl ControllerSupervisor {
         }
     }
 
+    /// Retries the unfinished CreateVolume calls of deleted PVCs while this replica waits for the
+    /// Lease. The new leader does not know about these volumes, so they would otherwise leak.
     async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> Infallible {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.new_shared_watches(driver);
@@ -166,7 +191,8 @@ impl ControllerSupervisor {
         watches.run().await
     }
 
-    /// Runs some controllers, and starts them again if the driver comes back with other capabilities.
+    /// Runs these controllers forever, and restarts them when the driver returns with another name
+    /// or other capabilities.
     async fn run_controllers(
         &self,
         controllers: &[Controller],
@@ -212,6 +238,7 @@ impl ControllerSupervisor {
         }
     }
 
+    /// Creates an empty set of watches with a new connection to the API server.
     fn new_shared_watches(&self, driver: &Arc<DriverInfo>) -> SharedWatches {
         let intervals = if driver.local_node().is_some() {
             WatchIntervals::NODE
@@ -223,6 +250,7 @@ impl ControllerSupervisor {
         SharedWatches::new(self.shared_client.clone(), session, Arc::clone(driver))
     }
 
+    /// Creates the context for one controller, and starts the tasks that write its events.
     fn new_context(
         &self,
         controller: Controller,
@@ -252,8 +280,9 @@ impl ControllerSupervisor {
         }
     }
 
+    /// Waits until `stop` is set.
     async fn wait_for_stop(&self) {
-        // If the sender is gone, the signal can no longer come.
+        // If the sender was dropped, the stop signal can never arrive.
         if self.stop.clone().wait_for(|stop| *stop).await.is_err() {
             pending::<()>().await;
         }

@@ -1,4 +1,11 @@
-//! The connection to the API server.
+//! Creates the HTTP clients for the API server.
+//!
+//! A request passes these layers, in this order:
+//!
+//! - [`concurrency_limit`] and [`rate_limit`] decide when the request starts.
+//! - A timeout covers the request together with its retries.
+//! - kube's retry layer repeats the request while the server is overloaded.
+//! - [`transport`] adds the credentials, selects a connection and checks the response.
 
 mod concurrency_limit;
 mod credentials;
@@ -36,36 +43,45 @@ pub(crate) use self::rate_limit::{RateLimiter, with_retry_flag};
 use self::tls::TlsSettings;
 use self::transport::{ClientPurpose, HttpTransport};
 
-/// Its first part is the field manager of what we write.
+/// The default `User-Agent` header. The API server records the part before the slash as the field
+/// manager of our writes.
 const DEFAULT_USER_AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
 
-/// Until the response begins, and between its parts unless it is a watch.
+/// How long a read waits for the start of its response. The same timeout applies between the parts
+/// of every response body, except in a watch.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The API server can queue a write for 15 s, and then allows it 34 s. With a shorter limit, we would
-/// cancel each write that has to wait for a slow admission webhook.
+/// How long a write waits for the start of its response.
+///
+/// The API server can queue a write for 15 s, and then allows the write 34 s. A shorter timeout
+/// would cancel each write that has to wait for a slow admission webhook.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(50);
-/// Each call at the same time has its own connection, which takes memory on both sides.
+/// The default limit of concurrent requests for one client. Each concurrent request has its own
+/// connection, which takes memory in both the client and the server.
 pub(crate) const FEW_CONCURRENT_REQUESTS: usize = 8;
-/// For a controller that works for the whole cluster.
+/// The limit of concurrent requests for a controller that manages the whole cluster.
 pub(crate) const MANY_CONCURRENT_REQUESTS: usize = 16;
-/// After 429, 503 and 504. If the server says how long to wait, this is only the least.
+/// How often a request is retried after HTTP 429, 503 or 504.
 const MAX_RETRIES: u32 = 5;
+/// The backoff before the first retry of a request. The server can request a longer delay.
 const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
 
 /// Creates a client for the API server, of the same kind that the controllers use.
 ///
-/// The client has no rate limit of its own, and slows down if the server asks for that. It obeys the
-/// proxy and the impersonation of a kubeconfig, and `HTTPS_PROXY` and `NO_PROXY`. A login plugin runs
-/// at the first request. A response, or one event of a watch, can have up to 64 MiB.
+/// The client has no rate limit of its own, but slows down if the server requests that. The client
+/// uses the proxy and the impersonation of a kubeconfig, and obeys `HTTPS_PROXY` and `NO_PROXY`. A
+/// login plugin runs at the first request. A response, or one event of a watch, can have up to
+/// 64 MiB.
 ///
 /// # Errors
 ///
-/// Fails if the address, the proxy, a certificate or a key is invalid. It sends no request.
+/// Fails if the address, the proxy, a certificate or a key is invalid. This function sends no
+/// request, so an unreachable server is not an error.
 pub fn connect(config: Config) -> kube::Result<Client> {
     ApiServer::new(config)?.new_client(FEW_CONCURRENT_REQUESTS, None)
 }
 
-/// Like [`connect`], but runs the login plugin now, if there is one, and kills it after `limit`.
+/// Creates a client like [`connect`], and loads the credentials immediately. If the kubeconfig has
+/// a login plugin, the plugin is killed after `timeout`.
 ///
 /// # Errors
 ///
@@ -78,20 +94,22 @@ pub async fn log_in(config: Config, limit: Duration) -> Result<Client, ConnectEr
         .map_err(|error| ConnectError::from_error(&error))
 }
 
-/// An API server and how to reach it. Its clients share one login, but no connections.
+/// The address, TLS settings, proxy and credentials of an API server. All clients that are created
+/// from one `ApiServer` share the credentials, but no connections.
 pub(crate) struct ApiServer {
-    /// Without the credentials that `login` has.
+    /// The address and other settings, without the tokens and the login plugin, which
+    /// `credentials_provider` handles.
     config: Config,
     tls: TlsSettings,
     proxy: Option<ApiServerProxy>,
     credentials_provider: CredentialsProvider,
-    /// Counts up when all calls should use new connections.
+    /// A counter that increases whenever all clients should replace their HTTP/1 connections.
     reconnect_count: AtomicU64,
     has_responded: AtomicBool,
 }
 
 impl ApiServer {
-    /// Refuses what can never work.
+    /// Validates `config` and reads the credential files. Fails if the settings can never work.
     pub(crate) fn new(mut config: Config) -> Result<Arc<Self>, ConnectError> {
         config.cluster_url = kubeconfig::remove_url_credentials(&config.cluster_url)?;
         if !matches!(config.cluster_url.scheme_str(), Some("http" | "https")) {
@@ -104,7 +122,7 @@ impl ApiServer {
         let tls = TlsSettings::new(&config)?;
         let credentials_provider =
             CredentialsProvider::new(config.auth_info.clone(), tls.crypto_provider())?;
-        // Passwords and `auth-provider` are left to kube.
+        // kube still handles passwords and `auth-provider`.
         let user = &mut config.auth_info;
         (user.token, user.token_file, user.exec) = (None, None, None);
         let (reconnect_count, has_responded) = Default::default();
@@ -118,12 +136,14 @@ impl ApiServer {
         }))
     }
 
-    /// Finds out whether there are credentials, without a request.
+    /// Checks that the credentials can be loaded and that a client can be created. This sends no
+    /// request to the API server.
     pub(crate) async fn check_credentials(self: &Arc<Self>) -> kube::Result<()> {
         self.credentials_provider.credentials(None).await?;
         self.new_client(1, None).map(drop)
     }
 
+    /// Creates a client with its own connections and its own limit of concurrent requests.
     pub(crate) fn new_client(
         self: &Arc<Self>,
         at_once: usize,
@@ -132,14 +152,14 @@ impl ApiServer {
         self.build_client(ClientPurpose::Any, at_once, throttle)
     }
 
-    /// A client whose other requests also use the connection of its watches.
+    /// Creates a client that sends its watches and all other requests over one shared connection.
     pub(crate) fn new_watch_client(self: &Arc<Self>) -> Client {
         let client = self.build_client(ClientPurpose::Watches, MANY_CONCURRENT_REQUESTS, None);
         client
             .expect("only the settings can cause an error, and `check_credentials` has tried them")
     }
 
-    /// Makes the later calls of all clients use new connections.
+    /// Makes all clients use new HTTP/1 connections for their later requests.
     pub(crate) fn reconnect(&self) {
         self.reconnect_count.fetch_add(1, Ordering::Relaxed);
     }
@@ -149,6 +169,7 @@ impl ApiServer {
         self.has_responded.load(Ordering::Relaxed)
     }
 
+    /// Builds a client from the layers that the overview of this module lists.
     fn build_client(
         self: &Arc<Self>,
         purpose: ClientPurpose,

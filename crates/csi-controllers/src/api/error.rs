@@ -1,4 +1,4 @@
-//! What an error means for the work on an object.
+//! Defines the errors of the controllers, and what each error means for the work on an object.
 
 use std::error::Error as StdError;
 use std::iter::successors;
@@ -11,39 +11,45 @@ use crate::api::event_cause::FailureCause;
 use crate::api::missing_api::is_missing_api;
 use crate::api::single_line::to_single_line;
 
-/// Why the work on an object did not finish, and so what happens next.
+/// The reason why the work on an object did not finish. The variant decides when the work is
+/// retried, and whether the user sees the error.
 ///
-/// Its text can contain what users have written, so it is shown as one line of limited length.
+/// The message can contain text that users have written, so it is displayed as one line of limited
+/// length.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReconcileError {
-    /// The object is gone, and the work with it.
+    /// The object was deleted, so no work remains.
     #[error("the object was deleted")]
     ObjectDeleted,
-    /// Somebody else changed the object. Look at it again at once.
+    /// Another client has changed the object. The work is retried almost immediately.
     #[error("the object has changed")]
     Conflict,
-    /// It is too early for the next attempt.
+    /// The next attempt is not due yet, because a backoff or a delay is still running.
     #[error("waiting for the next attempt")]
     NotDue,
-    /// The API server is away or in trouble. Try again soon, however long that lasts.
+    /// The API server is unreachable or overloaded. The work is retried at a short, fixed interval
+    /// for as long as the outage lasts.
     #[error("{}", to_single_line(.0))]
     ApiServerUnavailable(String),
-    /// Nothing is wrong, but something takes time. Ask again after a backoff.
+    /// The operation is still in progress, and nothing is wrong. The work is retried after a
+    /// backoff, without a warning.
     #[error("{0}")]
     Pending(&'static str),
-    /// Report it, and try again after a backoff.
+    /// The work has failed. The error is reported, and the work is retried after a backoff.
     #[error("{}", to_single_line(.0))]
     Failed(String),
-    /// The same, because another object is not ready. `status` needs the cause.
+    /// Another object that the work needs is missing or not ready. This is handled like `Failed`,
+    /// and the event also records the cause for `csi-identity status`.
     #[error("{}", to_single_line(.1))]
     Blocked(FailureCause, String),
-    /// The same, because of a missing RBAC permission.
+    /// The controller lacks an RBAC permission. This is handled like `Failed`.
     #[error("API server: {}", to_single_line(.0))]
     Forbidden(String),
-    /// The same, because the cluster is too old for an API or does not have its CRD.
+    /// The cluster is too old for an API, or lacks the API's CRD. This is handled like `Failed`.
     #[error("{}", to_single_line(.0))]
     MissingApi(String),
-    /// The same, because of the driver's answer.
+    /// A call to the driver has failed with this gRPC code and message. This is handled like
+    /// `Failed`.
     #[error("{}: {}", code_name(*.0), to_single_line(.1))]
     Driver(Code, String),
 }
@@ -80,13 +86,15 @@ impl From<kube::Error> for ReconcileError {
 }
 
 impl ReconcileError {
-    /// The gRPC code, if the driver has answered with this error.
+    /// Returns the gRPC code if this is the error of a call to the driver.
     pub(crate) fn grpc_code(&self) -> Option<Code> {
         if let Self::Driver(code, _) = self { Some(*code) } else { None }
     }
 
-    /// Why an object could not be changed although it could be read. An admission webhook that is away
-    /// causes the same error as a fault of the whole API server, but only for some objects.
+    /// Converts the error of a write to an object that could be read.
+    ///
+    /// Unlike `From`, this treats HTTP 500 as a failure of this one object. An unreachable
+    /// admission webhook causes the same code as a broken API server, but only for some objects.
     pub(crate) fn from_write_error(error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if status.code == 500 => Self::from_rejected_request(&status),
@@ -99,7 +107,7 @@ impl ReconcileError {
     }
 }
 
-/// An error with what caused it, in one line.
+/// Formats an error and all its causes as one line, separated by colons.
 pub(crate) fn format_with_causes(error: &(dyn StdError + 'static)) -> String {
     use kube::Error::{Api, Auth, HttpError, HyperError, ReadEvents, RustlsTls, Service};
     let mut parts: Vec<String> = Vec::new();
@@ -109,7 +117,7 @@ pub(crate) fn format_with_causes(error: &(dyn StdError + 'static)) -> String {
                 parts.push(format!("{} ({})", status.message, status.code));
                 break;
             }
-            // These only put the name of a type before their cause.
+            // These variants only add the name of a type in front of their cause.
             Some(Auth(_) | HttpError(_) | HyperError(_) | RustlsTls(_) | Service(_)) => continue,
             Some(ReadEvents(error)) => {
                 parts.push(

@@ -1,22 +1,24 @@
-//! The cause of a warning event in machine-readable form. The controllers write it, and `status` reads it.
+//! Defines the machine-readable cause of a warning event. The controllers write the cause, and
+//! `csi-identity status` reads it.
 
-/// The annotation on an Event that holds its [`FailureCause`].
+/// The annotation that holds the [`FailureCause`] of an Event.
 pub(crate) const CAUSE_ANNOTATION: &str = "csi-identity/cause";
 
-/// Why an operation failed.
+/// The reason why an operation failed, as recorded on a warning event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureCause {
-    /// The StorageClass or the data source is missing or not bound. It may have been created together
-    /// with the PVC, so a short wait is normal.
+    /// The StorageClass or the data source is missing or not bound. That object may have been
+    /// created together with the PVC, so a short wait is normal.
     DependencyMissing,
-    /// The VolumeSnapshot to restore is not ready. Its upload can take hours.
+    /// The VolumeSnapshot to restore is not ready. The upload of a snapshot can take hours.
     SnapshotNotReady,
-    /// Any other error, and any cause that only a later release knows.
+    /// The cause is any other error, or a value that only a later release knows.
     Other,
 }
 
 impl FailureCause {
-    /// The value of the annotation. Other releases read it, so it must not change.
+    /// Returns the value of the annotation for this cause. The values must not change, because
+    /// other releases read them.
     pub(crate) fn annotation_value(self) -> &'static str {
         match self {
             Self::DependencyMissing => "DependencyMissing",
@@ -25,6 +27,7 @@ impl FailureCause {
         }
     }
 
+    /// Parses the value of the annotation. An unknown value becomes `Other`.
     pub(crate) fn from_annotation_value(name: &str) -> Self {
         let known = [Self::DependencyMissing, Self::SnapshotNotReady];
         known.into_iter().find(|cause| cause.annotation_value() == name).unwrap_or(Self::Other)

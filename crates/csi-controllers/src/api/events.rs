@@ -1,6 +1,11 @@
-//! Events on objects, which `kubectl describe` shows.
+//! Writes the Kubernetes Events that `kubectl describe` shows.
 //!
-//! They need only the RBAC permissions that the upstream sidecars have too: create, list and patch.
+//! Emitting an event never waits: the event is queued, and a background task writes it. Normal
+//! events and warnings have separate queues and tasks, so that a burst of normal events cannot
+//! delay or displace a warning. Only warnings are retried.
+//!
+//! Writing events needs only RBAC permissions that the upstream sidecars also have: create, list
+//! and patch.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -22,35 +27,41 @@ use crate::api::event_cause::{self, FailureCause};
 use crate::api::objects::Api;
 use crate::api::single_line::to_single_line;
 
-/// The limit of the API server, in bytes.
+/// The API server's limit for the length of an Event's name.
 const MAX_EVENT_NAME_BYTES: usize = 253;
-/// How many events can wait. Further events are dropped, as by the upstream sidecars.
+/// How many normal events can be queued. Further events are dropped, as in the upstream sidecars.
 const MAX_QUEUED_NORMAL_EVENTS: usize = 1000;
+/// How many warnings can be queued. Further warnings are dropped.
 const MAX_QUEUED_WARNINGS: usize = 10_000;
-/// While the API server is unreachable. Some warnings, such as a leak, are reported only once.
+/// How often the write of a warning is retried while the API server is unreachable. Retries matter
+/// because some warnings, such as a leak, are reported only once.
 const WARNING_RETRIES: u32 = 12;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// What an overloaded API server returns, or a gateway without an API server. A slow webhook also
-/// causes 504, so that code is not retried.
+/// The HTTP status codes after which a warning is retried. An overloaded API server returns them,
+/// and so does a gateway that has lost its API server. 504 is not retried, because a slow webhook
+/// also causes that code.
 const OUTAGE_CODES: [u16; 3] = [429, 502, 503];
 
+/// The `type` of an Event. The `Debug` output is the value that is written.
 #[derive(Clone, Copy, Debug, Hash)]
 enum EventType {
     Normal,
     Warning,
 }
 
-/// Writes events in the name of a driver.
+/// Queues events, which background tasks write with the driver's name as their source.
 #[derive(Clone)]
 pub(crate) struct EventRecorder {
     normal_events: mpsc::Sender<QueuedEvent>,
-    /// The order in which the `warnings` are written.
+    /// The keys of the queued `warnings`, in the order in which the warnings are written.
     warning_keys: mpsc::UnboundedSender<u64>,
     warnings: QueuedWarnings,
 }
 
+/// The warnings that wait to be written, by a key that identifies duplicates.
 type QueuedWarnings = Arc<Mutex<HashMap<u64, Box<QueuedEvent>>>>;
 
+/// An event that waits to be written.
 struct QueuedEvent {
     involved_object: ObjectReference,
     event_type: EventType,
@@ -61,11 +72,12 @@ struct QueuedEvent {
 }
 
 impl EventRecorder {
-    /// Writes events in the background until all clones are dropped. The `instance` is the name of the
-    /// node, or of this replica.
+    /// Starts the background tasks that write events. The tasks end when all clones of the recorder
+    /// are dropped. `instance` is the name of the node or of this replica.
     ///
-    /// Normal events take turns with the other requests of `client`, so they do not slow down a burst.
-    /// Warnings wait for neither, unless a rate limit applies to both clients.
+    /// Normal events share the concurrency limit of `client` with its other requests, so that they
+    /// do not slow down a burst of work. Warnings use `warning_client`, so they wait for neither,
+    /// unless a rate limit applies to both clients.
     pub(crate) fn start(
         client: Client,
         warning_client: Client,
@@ -86,6 +98,7 @@ impl EventRecorder {
         Self { normal_events, warning_keys, warnings }
     }
 
+    /// Queues an event of type Normal. The event is dropped if the queue is full.
     pub(crate) fn emit_normal(
         &self,
         involved_object: ObjectReference,
@@ -97,6 +110,8 @@ impl EventRecorder {
         }
     }
 
+    /// Queues a warning about an error. The warning replaces a queued warning for the same object
+    /// and reason.
     pub(crate) fn emit_warning(
         &self,
         involved_object: ObjectReference,
@@ -121,8 +136,11 @@ impl EventRecorder {
         );
     }
 
-    /// Reports storage that we leave alone, because it may be in use. The text has the ID and what to
-    /// do. It is also logged, because the object may be gone, and events expire.
+    /// Warns about a volume or snapshot that may have leaked, and that the controllers do not
+    /// delete because it may be in use.
+    ///
+    /// `message` contains the ID and says what to do. The message is also logged, because the
+    /// object may already be deleted, and events expire.
     pub(crate) fn report_leak(&self, involved_object: ObjectReference, message: &str) {
         tracing::warn!(
             kind = involved_object.kind,
@@ -143,7 +161,8 @@ impl EventRecorder {
         );
     }
 
-    /// Replaces a waiting warning with the same key, so that retries cannot crowd out other objects.
+    /// Queues a warning, and replaces a queued warning with the same key. The retries of one object
+    /// therefore cannot displace the warnings of other objects.
     fn queue_warning(&self, key: u64, note: QueuedEvent) {
         let mut warnings = self.warnings.lock();
         let has_space = warnings.len() < MAX_QUEUED_WARNINGS || warnings.contains_key(&key);
@@ -172,10 +191,12 @@ impl QueuedEvent {
     }
 }
 
+/// The background task that writes queued events to the API server.
 struct EventWriter {
     client: Client,
     driver: String,
     instance: String,
+    /// Ensures that a missing RBAC permission is logged only once.
     forbidden_warning: Once,
 }
 
@@ -197,7 +218,8 @@ impl EventWriter {
         }
     }
 
-    /// If the same event is already there, it counts up.
+    /// Writes one event, and retries up to `retries` times while the API server is unavailable. If
+    /// an identical Event exists, its count is increased instead.
     async fn write(&self, note: QueuedEvent, mut retries: u32) {
         let event = self.build_event(note);
         while let Err(error) = create_or_count_event(self.client.clone(), &event).await {
@@ -206,7 +228,8 @@ impl EventWriter {
                 && !matches!(&error, kube::Error::Api(status) if !OUTAGE_CODES.contains(&status.code));
             match ReconcileError::from(error) {
                 ReconcileError::ApiServerUnavailable(_) if may_retry => retries -= 1,
-                // A namespace that is being deleted takes no events.
+                // A namespace that is being deleted also rejects events, but no permission is
+                // missing then.
                 ReconcileError::Forbidden(message) if !message.contains("being terminated") => {
                     let warn =
                         || tracing::warn!("cannot write events: {}", to_single_line(&message));
@@ -218,7 +241,8 @@ impl EventWriter {
         }
     }
 
-    /// The same event always has the same name, so that nothing has to be remembered.
+    /// Builds the Event object. Identical events always get the same name, so that a repeated event
+    /// is detected without any state in this process.
     fn build_event(&self, note: QueuedEvent) -> Event {
         let QueuedEvent { involved_object, event_type, cause, reason, message, time: now } = note;
         let suffix = hash((&involved_object.uid, event_type, reason, &message, &self.instance));
@@ -252,6 +276,8 @@ impl EventWriter {
     }
 }
 
+/// Creates an Event. If an Event with this name exists, increases its count and updates its time
+/// instead.
 async fn create_or_count_event(client: Client, event: &Event) -> kube::Result<()> {
     let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
     let name = event.metadata.name.as_deref().unwrap_or_default();
@@ -282,8 +308,11 @@ mod tests {
 
     use super::*;
 
-    /// Each request takes a second, and fails during the first `outage`. The failure is a `status`, or else
-    /// a refused connection. Returns the written warnings.
+    /// Starts a recorder with a fake API server, and returns the recorder and the messages of the
+    /// written warnings.
+    ///
+    /// Each request takes one second. For the duration of `outage`, requests fail with the HTTP
+    /// code `status`, or with a refused connection if `status` is `None`.
     fn start(
         outage: Duration,
         status: Option<u16>,

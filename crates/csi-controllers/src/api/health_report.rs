@@ -1,7 +1,9 @@
-//! What keeps the controllers of one process from working, as they tell it to `status`.
+//! Defines the report in which the controllers of one process tell `csi-identity status` why they
+//! cannot work.
 //!
-//! The report is an event about the CSIDriver, because events are the only objects that every chart
-//! lets its sidecars create. A process has one such event, and creates it only when trouble begins.
+//! The report is an Event about the CSIDriver, because Events are the only objects that every Helm
+//! chart lets its sidecars create. Each process has one such Event, and creates the Event only when
+//! a problem begins.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,63 +11,70 @@ use std::time::Duration;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Kubernetes keeps the events of cluster-scoped objects here.
+/// The namespace of the health Event. Kubernetes keeps the Events of all cluster-scoped objects
+/// there.
 pub(crate) const HEALTH_EVENT_NAMESPACE: &str = "default";
 pub(crate) const HEALTH_EVENT_REASON: &str = "ControllerHealth";
-/// Has the [`HealthReport`] as JSON.
+/// The annotation of the health Event that holds the [`HealthReport`] as JSON.
 pub(crate) const HEALTH_ANNOTATION: &str = "csi-identity/health";
-/// How often trouble is confirmed. A killed process cannot withdraw its report.
+/// How often a report is written again while its problem lasts. A killed process cannot withdraw
+/// its report, so readers ignore reports that are no longer refreshed.
 pub(crate) const HEALTH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The current problems of the controllers in one process.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct HealthReport {
     pub(crate) outages: Vec<Outage>,
     pub(crate) pause: Option<Pause>,
-    /// The features that cannot work in this cluster.
+    /// One message for each feature that cannot work in this cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
 }
 
-/// A kind of call to the driver that keeps failing or hanging.
+/// A CSI method whose calls to the driver keep failing or hanging.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Outage {
-    /// The pod or node whose controllers make the calls.
+    /// The name of the pod or node whose controllers make the calls.
     pub instance: String,
-    /// Such as `CreateVolume`.
+    /// The name of the CSI method, such as `CreateVolume`.
     pub method: String,
-    /// Whether the calls time out or still run, instead of returning an error.
+    /// Whether the calls time out or are still running, instead of returning an error.
     pub hanging: bool,
-    /// When the first of these calls failed, or the last success if that is later.
+    /// The start of the outage: the time of the first failed call, or of the last success if that
+    /// is later.
     pub since: Timestamp,
-    /// The number of objects, such as PVCs, that are affected.
+    /// The number of affected objects, such as PVCs.
     pub objects: usize,
-    /// None if no such call has succeeded since the controllers started.
+    /// The time of the method's last successful call, or `None` if no call has succeeded since the
+    /// controllers started.
     pub last_success: Option<Timestamp>,
-    /// When a call last failed. After a repair, the outage stays until the next retry.
+    /// The time of the latest failed call. After a repair, the outage is still reported until the
+    /// next retry.
     pub last_attempt: Option<Timestamp>,
-    /// The most informative error.
+    /// The most informative error message of the failed calls.
     pub error: String,
 }
 
-/// Controllers that wait because their driver is not ready.
+/// A report that controllers have paused their work because their driver is not ready.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Pause {
-    /// The pod or node of the controllers.
+    /// The name of the pod or node that runs the controllers.
     pub instance: String,
-    /// Such as `provisioner`.
+    /// The names of the paused controllers, such as `provisioner`.
     pub controllers: Vec<String>,
-    /// When they began to wait.
+    /// The time when the controllers began to wait.
     pub since: Timestamp,
-    /// The failing check, or the result of Probe.
+    /// The reason why the driver is not ready: the failing check, or the result of Probe.
     pub reason: String,
 }
 
 impl HealthReport {
+    /// Whether the report contains no problem.
     pub(crate) fn is_empty(&self) -> bool {
         self.outages.is_empty() && self.pause.is_none() && self.warnings.is_empty()
     }

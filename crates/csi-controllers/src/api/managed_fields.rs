@@ -1,5 +1,7 @@
-//! Reads objects without their `managedFields`. No controller needs them, each of their keys
-//! costs several allocations, and any user can write values there that cannot be parsed.
+//! Deserializes Kubernetes objects without their `managedFields`.
+//!
+//! No controller needs these fields, each of their keys costs several allocations, and any user can
+//! write values there that cannot be parsed.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,6 +9,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
+/// A Kubernetes object that is deserialized without `metadata.managedFields`.
 pub(crate) struct WithoutManagedFields<K>(pub(crate) K);
 
 impl<'de, K: Deserialize<'de>> Deserialize<'de> for WithoutManagedFields<K> {
@@ -15,7 +18,8 @@ impl<'de, K: Deserialize<'de>> Deserialize<'de> for WithoutManagedFields<K> {
     }
 }
 
-/// Wraps each party of serde on the way to the fields of the object, and to those of its metadata.
+/// Wraps a serde deserializer, visitor or seed, so that the fields of the object and of its
+/// metadata are read through [`FilteredMapAccess`].
 struct ManagedFieldsFilter<T>(T);
 
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for ManagedFieldsFilter<D> {
@@ -55,13 +59,15 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for ManagedFieldsFilter<
     }
 }
 
-/// Unlike a plain `Cow`, it borrows from the input.
+/// A map key that borrows from the input where possible. A plain `Cow` would always allocate.
 #[derive(Deserialize)]
 #[serde(transparent)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
+/// Reads the entries of a map, and skips the entry `managedFields`.
 struct FilteredMapAccess<A> {
     map: A,
+    /// Whether the latest key was `metadata`, so that the next value has to be filtered too.
     is_metadata: bool,
 }
 

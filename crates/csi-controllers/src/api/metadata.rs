@@ -1,4 +1,4 @@
-//! Changes the metadata of objects that others change at the same time.
+//! Changes the finalizers and other metadata of objects that other clients change concurrently.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{ApiResource, DynamicObject, Patch};
@@ -10,8 +10,10 @@ use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::{Api, ApiObject};
 
-/// Sets whether an object of a built-in kind has a finalizer. The API server merges the lists, so this
-/// takes one request and has no conflicts.
+/// Adds or removes a finalizer on a cluster-scoped object of a built-in kind, as `is_wanted` says.
+///
+/// The API server merges the lists of finalizers, so this takes one request and never conflicts
+/// with another write.
 pub(crate) async fn merge_finalizer<K>(
     client: &Client,
     object: &K,
@@ -35,9 +37,10 @@ where
     }
 }
 
-/// Sets whether a custom resource has a finalizer.
+/// Adds or removes a finalizer on a custom resource, as `is_wanted` says, and retries after a
+/// conflict.
 ///
-/// Does nothing if the object is gone, or another one has its name now.
+/// Does nothing if the object was deleted, or was replaced by an object with another UID.
 pub(crate) async fn set_custom_resource_finalizer<K>(
     objects: &Api<K>,
     name: &str,
@@ -55,7 +58,8 @@ where
         {
             return Ok(());
         }
-        // With the version, the API server refuses the patch if the object has changed since.
+        // Because the patch contains the resourceVersion, the API server rejects the patch if the
+        // object has changed in the meantime.
         let ObjectMeta { resource_version, finalizers, .. } = object.meta();
         let patch = json!({"metadata": {
             "resourceVersion": resource_version,
@@ -67,10 +71,11 @@ where
     }
 }
 
-/// The same for any change, which says whether it was needed. Writes the whole object: charts allow
-/// external-provisioner to update claims and VolumeSnapshots, but not to patch them.
+/// Applies `change` to the metadata of a namespaced object, and retries after a conflict. Returns
+/// whether the object was changed.
 ///
-/// Returns whether it has changed the object.
+/// `change` returns whether it has modified the metadata. The whole object is written, because Helm
+/// charts allow external-provisioner to update PVCs and VolumeSnapshots, but not to patch them.
 pub(crate) async fn update_metadata<K: Resource<DynamicType = ()>>(
     client: &Client,
     id: &ObjectId,
@@ -90,7 +95,8 @@ pub(crate) async fn update_metadata<K: Resource<DynamicType = ()>>(
     }
 }
 
-/// Adds or removes a finalizer. Returns whether that was needed.
+/// Adds or removes a finalizer in `metadata`, without a request. Returns whether the finalizers
+/// have changed.
 pub(crate) fn change_finalizer(
     metadata: &mut ObjectMeta,
     finalizer: &str,
@@ -106,7 +112,8 @@ pub(crate) fn change_finalizer(
     is_there != is_wanted
 }
 
-/// False if somebody else was faster.
+/// Returns `true` if a write has succeeded or the object was deleted, and `false` if the write has
+/// to be retried after a conflict.
 fn is_write_finished<T>(result: kube::Result<T>) -> Result<bool, ReconcileError> {
     match result.map_err(ReconcileError::from_write_error) {
         Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(true),

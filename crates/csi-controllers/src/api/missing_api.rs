@@ -1,15 +1,18 @@
-//! Tells an API that the cluster does not have from an object that does not exist.
+//! Distinguishes an API that the cluster lacks from an object that does not exist.
 //!
-//! The API server returns 404 for both, and its message for a missing API names nothing. So the
-//! client replaces that message, while it still knows the path of the request.
+//! The API server returns 404 for both, and its message for a missing API does not name the API.
+//! The HTTP client therefore replaces that message, because only the client still knows the path of
+//! the request.
 
 use kube::core::Status;
 use serde_json::json;
 
-/// The cause that marks a replaced response. The response keeps the usual code and reason.
+/// The entry in `details.causes` that marks a 404 response as a missing API. The response keeps its
+/// usual code and reason.
 const MISSING_API_CAUSE: &str = "MissingAPI";
 
-/// The first Kubernetes version with each API that is younger than CSI 1.0 (Kubernetes 1.13).
+/// The first Kubernetes version with each API that is newer than CSI 1.0 (Kubernetes 1.13). Each
+/// entry has the API version, the resource and the Kubernetes version.
 const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 5] = [
     ("coordination.k8s.io/v1", "leases", "1.14"),
     ("storage.k8s.io/v1", "csinodes", "1.17"),
@@ -21,8 +24,10 @@ const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 5] = [
 /// The API groups whose CRDs are part of external-snapshotter.
 const SNAPSHOT_GROUPS: [&str; 2] = ["snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
 
-/// Returns a new body for a 404 response if it is about a whole API. `path` is the request's path,
-/// without the path in the server's URL.
+/// Returns a new body with advice if a 404 response means that a whole API is missing. Returns
+/// `None` for any other 404 response.
+///
+/// `path` is the path of the request, without the prefix from the server's URL.
 pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> {
     let (api, plural) = parse_resource_path(path)?;
     let group = api.split('/').next().unwrap_or_default();
@@ -37,7 +42,7 @@ pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> 
         None if SNAPSHOT_GROUPS.contains(&group) => {
             format!("; install the CRD {plural}.{group} from a current external-snapshotter")
         }
-        // Every cluster has the other resources of these groups, so a gateway has responded.
+        // Every cluster has the other resources of these groups, so the 404 comes from a gateway.
         None if ["v1", "storage.k8s.io"].contains(&group) => return None,
         None => String::new(),
     };
@@ -62,15 +67,18 @@ pub(crate) fn is_missing_api(status: &Status) -> bool {
         .any(|cause| cause.reason == MISSING_API_CAUSE)
 }
 
+/// Whether the body of a 404 response is what the API server returns for an unknown API.
+///
 /// The server returns plain text for an unknown group, and a Status for an unknown resource in a
-/// known group. The Status of a missing object or namespace has a name.
+/// known group. The Status for a missing object or namespace differs, because it contains a name.
 fn is_unknown_api_response(body: &[u8], group: &str) -> bool {
     match serde_json::from_slice::<Status>(body) {
         Ok(status) => {
             status.message == "the server could not find the requested resource"
                 && status.details.is_none_or(|details| details.name.is_empty())
         }
-        // Gateways that are written in Go use the same words, and every cluster has these groups.
+        // Gateways that are written in Go return the same text. Every cluster has these two groups,
+        // so for them the text comes from a gateway.
         Err(_) => {
             body.trim_ascii() == b"404 page not found"
                 && !["storage.k8s.io", "coordination.k8s.io"].contains(&group)
@@ -78,7 +86,8 @@ fn is_unknown_api_response(body: &[u8], group: &str) -> bool {
     }
 }
 
-/// The API version and the resource in a path, such as `storage.k8s.io/v1` and `csinodes`.
+/// Returns the API version and the resource in a request's path, such as `storage.k8s.io/v1` and
+/// `csinodes`.
 fn parse_resource_path(path: &str) -> Option<(String, &str)> {
     let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     let (api, rest) = match segments.as_slice() {

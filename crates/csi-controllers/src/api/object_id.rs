@@ -1,4 +1,4 @@
-//! Names objects.
+//! Identifies Kubernetes objects by namespace, name and UID.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::ReconcileError;
 use crate::api::objects::{Api, ApiObject};
 
-/// Where an object is. Objects that belong to no namespace have an empty one.
+/// The namespace and name of an object. The namespace is empty for a cluster-scoped object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
 pub(crate) struct ObjectKey {
     pub(crate) namespace: String,
@@ -32,7 +32,8 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-/// An object, as opposed to a later one with the same name.
+/// The namespace, name and UID of an object. The UID distinguishes the object from a later object
+/// with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ObjectId {
     pub(crate) key: ObjectKey,
@@ -44,12 +45,13 @@ impl ObjectId {
         Self { key: ObjectKey::from_object(object), uid: object.uid() }
     }
 
-    /// Any object with this name and no namespace.
+    /// Returns the ID of a cluster-scoped object with this name, without a UID.
     pub(crate) fn from_name(name: &str) -> Self {
         Self { key: ObjectKey { namespace: String::new(), name: name.to_owned() }, uid: None }
     }
 
-    /// Reads the object, which has a namespace. It is gone too if another one has its name now.
+    /// Reads this namespaced object from the API server. Fails with `ObjectDeleted` if the object
+    /// does not exist or has another UID.
     pub(crate) async fn read_object<K>(&self, client: &Client) -> Result<K, ReconcileError>
     where
         K: ApiObject<DynamicType = (), Scope = NamespaceResourceScope>,
@@ -59,7 +61,7 @@ impl ObjectId {
         if object.meta().uid == self.uid { Ok(object) } else { Err(ReconcileError::ObjectDeleted) }
     }
 
-    /// What an event about the object refers to.
+    /// Returns a reference to this object, for the `involvedObject` of an Event.
     pub(crate) fn object_reference<K: Resource>(&self, kind: &K::DynamicType) -> ObjectReference {
         ObjectReference {
             api_version: Some(K::api_version(kind).into()),

@@ -1,7 +1,7 @@
-//! Reads and writes objects of one kind.
+//! Reads and writes Kubernetes objects of one kind.
 //!
-//! This takes the place of kube's `Api`, which logs a whole response that it cannot parse, fails a
-//! whole list for one object, and takes a missing API for a missing object.
+//! [`Api`] replaces kube's `Api`, which logs a whole response that it cannot parse, fails a whole
+//! list because of one object, and mistakes a missing API for a missing object.
 
 use std::any::TypeId;
 use std::borrow::Borrow;
@@ -22,7 +22,7 @@ use serde_json::Value;
 use crate::api::missing_api::is_missing_api;
 use crate::api::parse::{self, ListPage};
 
-/// What an object has to be for [`Api`].
+/// A Kubernetes object that [`Api`] can read and write.
 pub(crate) trait ApiObject:
     Resource<Scope: 'static> + DeserializeOwned + Send + 'static
 {
@@ -30,10 +30,13 @@ pub(crate) trait ApiObject:
 
 impl<K: Resource<Scope: 'static> + DeserializeOwned + Send + 'static> ApiObject for K {}
 
+/// A client for the Kubernetes objects of one kind, in one namespace or in the whole cluster.
 pub(crate) struct Api<K> {
     client: Client,
+    /// Builds the requests for the URL path of the resource.
     requests: Request,
-    /// The path of one namespace, if `path` spans all.
+    /// The URL path of the resource in the namespace `default`, if this client spans all
+    /// namespaces.
     single_key_path: Option<String>,
     kind: PhantomData<fn() -> K>,
 }
@@ -46,16 +49,19 @@ impl<K> Clone for Api<K> {
 }
 
 impl<K: ApiObject<DynamicType = ()>> Api<K> {
+    /// Creates a client for cluster-scoped objects, or for the objects in all namespaces.
     pub(crate) fn all(client: Client) -> Self {
         Self::all_with(client, &())
     }
 
+    /// Creates a client for the objects in one namespace.
     pub(crate) fn namespaced(client: Client, namespace: &str) -> Self {
         Self::namespaced_with(client, namespace, &())
     }
 }
 
 impl<K: ApiObject> Api<K> {
+    /// Creates a client for the whole cluster, for a kind that is only known at runtime.
     pub(crate) fn all_with(client: Client, kind: &K::DynamicType) -> Self {
         let has_namespace = TypeId::of::<K::Scope>() == TypeId::of::<NamespaceResourceScope>();
         let single_key_path = has_namespace.then(|| K::url_path(kind, Some("default")));
@@ -67,17 +73,19 @@ impl<K: ApiObject> Api<K> {
         }
     }
 
+    /// Creates a client for one namespace, for a kind that is only known at runtime.
     pub(crate) fn namespaced_with(client: Client, namespace: &str, kind: &K::DynamicType) -> Self {
         let requests = Request::new(K::url_path(kind, Some(namespace)));
         Self { client, requests, single_key_path: None, kind: PhantomData }
     }
 
-    /// The name of the resource, such as `persistentvolumes`.
+    /// Returns the name of the resource, such as `persistentvolumes`.
     pub(crate) fn plural(&self) -> &str {
         self.requests.url_path.rsplit('/').next().unwrap_or_default()
     }
 
-    /// A path in which a name selects one key of etcd.
+    /// Returns a URL path of this resource in which a list by name reads only one key of etcd. The
+    /// connection check uses this path for a cheap read.
     pub(crate) fn single_key_path(&self) -> &str {
         self.single_key_path.as_ref().unwrap_or(&self.requests.url_path)
     }
@@ -89,7 +97,7 @@ impl<K: ApiObject> Api<K> {
         )
     }
 
-    /// None if the object does not exist. A missing API is an error.
+    /// Reads an object, or returns `None` if the object does not exist. A missing API is an error.
     pub(crate) async fn get_opt(&self, name: &str) -> kube::Result<Option<K>> {
         match self.get(name).await {
             Err(kube::Error::Api(status)) if status.is_not_found() && !is_missing_api(&status) => {
@@ -99,13 +107,14 @@ impl<K: ApiObject> Api<K> {
         }
     }
 
-    /// Reads one page. [`pagination`](super::pagination) reads whole lists.
+    /// Reads one page of a list. Use [`pagination`](super::pagination) to read a whole list.
     pub(crate) async fn list(&self, query: &ListParams) -> kube::Result<ListPage<K>> {
         let build = if K::metadata_api() { Request::list_metadata } else { Request::list };
         parse::parse_list_page(&send_request(&self.client, build(&self.requests, query)).await?)
     }
 
-    /// Starts a watch over the connection of `client`. The server ends it after `seconds`.
+    /// Starts a watch at the resourceVersion `version`, over the connection of `client`. The server
+    /// ends the watch after `timeout_seconds`.
     pub(crate) async fn watch(
         &self,
         client: &Client,
@@ -115,7 +124,8 @@ impl<K: ApiObject> Api<K> {
     ) -> kube::Result<Response<Body>> {
         let request = self.requests.watch(&WatchParams { timeout: None, ..query }, version);
         let mut request = request.map_err(kube::Error::BuildRequest)?;
-        // kube refuses more than 294 s.
+        // kube rejects a timeout of more than 294 s, so its default is replaced in the finished
+        // URI.
         let timeout = format!("timeoutSeconds={seconds}");
         let uri = request.uri().to_string().replacen("timeoutSeconds=290", &timeout, 1);
         *request.uri_mut() =
@@ -151,20 +161,24 @@ impl<K: ApiObject + Serialize> Api<K> {
         parse::parse_object(&self.post(object).await?)
     }
 
-    /// Like `create`, but parses only enough of the response to know that it is the API server's.
-    /// An owned object is freed before the request waits for its turn.
+    /// Creates an object, and parses only enough of the response to know that the API server has
+    /// sent it.
+    ///
+    /// If `object` is passed by value, its memory is freed before the request waits to be sent.
     pub(crate) async fn create_without_parsing(&self, object: impl Borrow<K>) -> kube::Result<()> {
         let saved = parse::parse_minimal_metadata(&self.post(object).await?);
         saved.resource_version.map(drop).ok_or_else(parse::unexpected_response_error)
     }
 
-    /// The API server keeps the `managedFields`, which our objects do not have.
+    /// Replaces a whole object. `object` has no `managedFields`, so the API server keeps the
+    /// existing entries.
     pub(crate) async fn replace(&self, name: &str, object: &K) -> kube::Result<K> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         let request = self.requests.replace(name, &PostParams::default(), body);
         parse::parse_object(&send_request(&self.client, request).await?)
     }
 
+    /// Sends the request that creates an object, and returns the response body.
     async fn post(&self, object: impl Borrow<K>) -> kube::Result<String> {
         let body = serde_json::to_vec(object.borrow()).map_err(kube::Error::SerdeError)?;
         drop(object);
@@ -172,6 +186,8 @@ impl<K: ApiObject + Serialize> Api<K> {
     }
 }
 
+/// Sends a request and returns the response body as text, so that kube neither parses nor logs the
+/// body.
 pub(super) async fn send_request(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, BuildError>,

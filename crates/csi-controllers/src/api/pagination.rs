@@ -1,4 +1,4 @@
-//! Reads long lists from the API server.
+//! Reads long lists from the API server page by page.
 
 use kube::api::ListParams;
 
@@ -6,13 +6,13 @@ use crate::api::client::is_response_too_large;
 use crate::api::objects::{Api, ApiObject};
 use crate::api::parse::ListPage;
 
-/// Objects that are in memory at the same time.
+/// The number of objects in one page of a list. Only one page is in memory at a time.
 pub(crate) const PAGE_SIZE: u32 = 100;
 
-/// A list that is being read.
+/// Reads a list of objects one page at a time.
 pub(crate) struct PaginatedList<'a, K> {
     objects: &'a Api<K>,
-    /// None after the last page.
+    /// The query for the next page, or `None` after the last page.
     query: Option<ListParams>,
 }
 
@@ -21,12 +21,14 @@ impl<'a, K: ApiObject> PaginatedList<'a, K> {
         Self { objects, query: Some(query.limit(PAGE_SIZE)) }
     }
 
-    /// Logs the objects that cannot be parsed.
+    /// Reads the next page, or returns `None` after the last page. Objects that cannot be parsed
+    /// are logged.
     pub(crate) async fn next_page(&mut self) -> kube::Result<Option<ListPage<K>>> {
         let Some(mut query) = self.query.take() else { return Ok(None) };
         let page = loop {
             match (self.objects.list(&query).await, &mut query.limit) {
-                // One team's large objects must not hide other teams' objects.
+                // A smaller page is requested, so that the large objects of one namespace cannot
+                // hide the objects of other namespaces.
                 (Err(error), Some(limit)) if is_response_too_large(&error) && *limit > 1 => {
                     *limit = limit.div_ceil(4);
                 }
@@ -42,7 +44,7 @@ impl<'a, K: ApiObject> PaginatedList<'a, K> {
     }
 }
 
-/// Goes through all objects that match a query and can be parsed.
+/// Calls `handle` for each object that matches `query`. Objects that cannot be parsed are skipped.
 pub(crate) async fn for_each_object<K: ApiObject>(
     objects: &Api<K>,
     query: ListParams,
@@ -55,7 +57,8 @@ pub(crate) async fn for_each_object<K: ApiObject>(
     any_object(objects, query, never).await.map(drop)
 }
 
-/// Like [`for_each_object`], until an object is wanted. Returns whether there was one.
+/// Returns whether `is_wanted` is true for any object that matches `query`. Reading stops at the
+/// first such object.
 pub(crate) async fn any_object<K: ApiObject>(
     objects: &Api<K>,
     query: ListParams,
@@ -79,7 +82,8 @@ mod tests {
 
     use super::*;
 
-    /// Callers delete and detach what no object in a list needs.
+    /// A partial list must be an error, because callers delete and detach the volumes that no
+    /// listed object uses.
     #[tokio::test]
     async fn a_list_that_fails_on_a_later_page_is_an_error() {
         let server = tower::service_fn(async |request: http::Request<Body>| {

@@ -1,4 +1,7 @@
-//! Parses responses so that a bad object affects only itself, and no error quotes a response.
+//! Parses the responses of the API server.
+//!
+//! An object that cannot be parsed never affects other objects, and no error quotes a response,
+//! which could contain secrets.
 
 use std::borrow::Cow;
 
@@ -12,23 +15,24 @@ use serde_json::value::RawValue;
 use crate::api::managed_fields::WithoutManagedFields;
 use crate::api::single_line::to_single_line;
 
-/// One page of a list.
+/// One page of the response to a list request.
 pub(crate) struct ListPage<K> {
     pub(crate) metadata: ListMeta,
     pub(crate) items: Vec<K>,
     pub(crate) unparsable: Vec<UnparsableObject>,
 }
 
-/// An object that the API server has accepted, but that our types cannot hold, for example because of
-/// a date at the end of the year 9999.
+/// An object that the API server has accepted, but that our types cannot represent. An example is
+/// an object with a date at the end of the year 9999.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot parse {} at or after its field {field:?}", to_single_line(&self.full_name()))]
 pub(crate) struct UnparsableObject {
     pub(crate) metadata: MinimalMetadata,
+    /// The name of the last field before the parse error.
     field: String,
 }
 
-/// The metadata that can always be parsed.
+/// The metadata fields that can be parsed from every object.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct MinimalMetadata {
@@ -38,9 +42,10 @@ pub(crate) struct MinimalMetadata {
     pub(crate) resource_version: Option<String>,
 }
 
-/// One line of a watch.
+/// One line in the response to a watch request, which holds one event.
 #[derive(Deserialize)]
 pub(crate) struct WatchLine<'a, T> {
+    /// The type of the event: `ADDED`, `MODIFIED`, `DELETED`, `BOOKMARK` or `ERROR`.
     #[serde(rename = "type", borrow)]
     pub(crate) event_type: Cow<'a, str>,
     pub(crate) object: T,
@@ -55,6 +60,7 @@ pub(crate) fn parse_object<K: Resource + DeserializeOwned>(text: &str) -> kube::
     }
 }
 
+/// Parses the response to a list request. Objects that cannot be parsed are returned separately.
 pub(crate) fn parse_list_page<K: DeserializeOwned>(text: &str) -> kube::Result<ListPage<K>> {
     #[derive(Deserialize)]
     struct RawList<'a> {
@@ -79,7 +85,7 @@ pub(crate) fn parse_watch_line<'a, T: Deserialize<'a>>(
     serde_json::from_str(text).map_err(|_| unexpected_response_error())
 }
 
-/// Parses an object of a list or a watch.
+/// Parses one object from a list or a watch, without its `managedFields`.
 pub(crate) fn parse_item<K: DeserializeOwned>(text: &str) -> Result<K, UnparsableObject> {
     // serde's message can quote a value.
     serde_json::from_str(text).map(|WithoutManagedFields(object)| object).map_err(|error| {
@@ -90,6 +96,8 @@ pub(crate) fn parse_item<K: DeserializeOwned>(text: &str) -> Result<K, Unparsabl
     })
 }
 
+/// Parses only the name, namespace, UID and resourceVersion of an object. All fields are empty if
+/// `text` is not an object.
 pub(crate) fn parse_minimal_metadata(text: &str) -> MinimalMetadata {
     #[derive(Deserialize)]
     struct MetadataOnly {
@@ -98,19 +106,21 @@ pub(crate) fn parse_minimal_metadata(text: &str) -> MinimalMetadata {
     serde_json::from_str::<MetadataOnly>(text).map(|object| object.metadata).unwrap_or_default()
 }
 
-/// The error for a response that the API server would never send.
+/// Returns the error for a response that the API server would never send.
 pub(crate) fn unexpected_response_error() -> kube::Error {
     kube::Error::Service("the response is incomplete, or comes from a proxy or gateway".into())
 }
 
 impl UnparsableObject {
-    /// An object with only the name and the UID, which is enough to report a deletion.
+    /// Returns an object that has only the namespace, name and UID. These fields are enough to
+    /// report a deletion.
     pub(crate) fn to_stub_object<K: DeserializeOwned>(&self) -> Option<K> {
         let MinimalMetadata { namespace, name, uid, .. } = &self.metadata;
         let metadata = json!({"namespace": namespace, "name": name, "uid": uid});
         parse_item(&json!({"metadata": metadata}).to_string()).ok()
     }
 
+    /// Returns `namespace/name`, or only the name for a cluster-scoped object.
     fn full_name(&self) -> String {
         let MinimalMetadata { namespace, name, .. } = &self.metadata;
         namespace.iter().chain([name]).map(String::as_str).collect::<Vec<_>>().join("/")
@@ -123,7 +133,8 @@ impl From<UnparsableObject> for kube::Error {
     }
 }
 
-/// The name of the last field before an error, if it looks like a field of the API.
+/// Returns the name of the last JSON field before a parse error. Returns `metadata` if that name
+/// does not look like a field of the Kubernetes API, because the name could then be a user's data.
 fn field_before_error(text: &str, error: &serde_json::Error) -> String {
     let lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
     let position = lines.map(str::len).sum::<usize>() + error.column();

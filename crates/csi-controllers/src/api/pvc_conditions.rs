@@ -1,19 +1,20 @@
-//! Conditions in the status of a claim.
+//! Reads and builds the conditions in the status of a PersistentVolumeClaim (PVC).
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
-/// A condition that is true.
+/// A condition to set on a PVC, with the status `True`.
 pub(crate) struct PvcCondition<'a> {
     pub(crate) type_: &'a str,
     pub(crate) reason: Option<&'a str>,
     pub(crate) message: Option<&'a str>,
 }
 
-/// The conditions of a claim with new ones instead of those of some types.
+/// Returns the conditions of a PVC, with all conditions of the given `types` replaced by `new`.
 ///
-/// One that stays the same keeps its time, so that writing it changes nothing.
+/// An unchanged condition keeps its transition time, so that writing it again does not change the
+/// PVC.
 pub(crate) fn replace_conditions<'a>(
     claim: &PersistentVolumeClaim,
     types: &[&str],
@@ -37,7 +38,7 @@ pub(crate) fn replace_conditions<'a>(
     others.chain(new).collect()
 }
 
-/// Whether a claim has a condition that is true.
+/// Returns the PVC's condition of this type, if the status of that condition is `True`.
 pub(crate) fn find_true_condition<'a>(
     claim: &'a PersistentVolumeClaim,
     type_: &str,

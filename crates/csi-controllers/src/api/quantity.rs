@@ -1,10 +1,11 @@
-//! Sizes as Kubernetes writes them, such as `50Mi`.
+//! Converts between bytes and Kubernetes quantities, such as `50Mi`.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-/// Suffixes for powers of 1024.
+/// The suffixes for powers of 1024. The index is the exponent.
 const BINARY_SUFFIXES: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-/// Suffixes for powers of ten. An exponent such as `e9` can stand there too.
+/// The suffixes for powers of ten, with their exponents. A quantity can also end in an explicit
+/// exponent such as `e9`.
 const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("n", -9),
     ("u", -6),
@@ -18,7 +19,8 @@ const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("E", 18),
 ];
 
-/// Number of bytes, rounded up. None if it is not a size.
+/// Converts a quantity to bytes, rounded up. Returns `None` if the quantity is invalid, negative or
+/// too large.
 pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
     let text = &*quantity.0;
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -41,7 +43,8 @@ pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
     i64::try_from(bytes).ok()
 }
 
-/// The shortest way to write a size exactly, as the API server does.
+/// Converts bytes to a quantity with the largest binary suffix that keeps the value exact, as the
+/// API server does.
 pub(crate) fn bytes_to_quantity(bytes: i64) -> Quantity {
     let (mut rest, mut power) = (bytes, 0);
     while rest != 0 && rest % 1024 == 0 && power + 1 < BINARY_SUFFIXES.len() {

@@ -1,11 +1,13 @@
 //! Makes text from users, drivers and servers safe for a log line, an event or a status.
 
-/// The limit of the API server for the message of an event, in bytes.
+/// The API server's size limit for the message of an Event.
 const MAX_BYTES: usize = 1024;
 const OMISSION_MARK: &str = " [...] ";
 
-/// Escapes line breaks and other control characters, and cuts a long text in the middle. An error
-/// has its subject at the start and its cause at the end.
+/// Escapes line breaks and other control characters, and shortens a long text to [`MAX_BYTES`].
+///
+/// The middle of the text is removed, because an error message has its subject at the start and its
+/// cause at the end.
 pub(crate) fn to_single_line(text: &str) -> String {
     let mut line = String::new();
     for character in text.chars() {

@@ -1,5 +1,5 @@
-//! VolumeSnapshots, and the contents of snapshots and groups. They are custom resources, so
-//! k8s-openapi has no types for them.
+//! Defines VolumeSnapshot, VolumeSnapshotContent and VolumeGroupSnapshotContent. These are custom
+//! resources, so k8s-openapi has no types for them.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 pub(crate) const SNAPSHOT_API_GROUP: &str = "snapshot.storage.k8s.io";
 
-/// What a user asks for, with the fields that are needed here.
+/// A user's request for a snapshot, with only the fields that the controllers need.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct VolumeSnapshot {
@@ -32,9 +32,10 @@ pub(crate) struct VolumeSnapshotStatus {
     pub(crate) restore_size: Option<Quantity>,
 }
 
-/// A VolumeSnapshotContent or a VolumeGroupSnapshotContent, with the fields that are needed here.
+/// A VolumeSnapshotContent or a VolumeGroupSnapshotContent, with only the fields that the
+/// controllers need.
 ///
-/// Fields may be missing: one object that cannot be read would keep all others from being watched.
+/// All fields have defaults, so that an object with missing fields can still be parsed.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct SnapshotContent {
@@ -52,12 +53,13 @@ pub(crate) struct SnapshotContentSpec {
     pub(crate) source_volume_mode: Option<String>,
     #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
     pub(crate) class_name: Option<String>,
-    /// The object that a user has created for it.
+    /// The VolumeSnapshot or VolumeGroupSnapshot that this content is bound to.
     #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
     pub(crate) snapshot_ref: ObjectReference,
 }
 
-/// Has one of its fields: the volumes to make it of, or what exists already.
+/// The source of a snapshot: either the volumes to take the snapshot of, or the IDs of an existing
+/// snapshot. Exactly one field is set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct SnapshotContentSource {
@@ -67,6 +69,7 @@ pub(crate) struct SnapshotContentSource {
     pub(crate) group_snapshot_handles: Option<GroupSnapshotHandles>,
 }
 
+/// The driver's IDs of an existing group snapshot and of its member snapshots.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct GroupSnapshotHandles {
@@ -80,12 +83,14 @@ pub(crate) struct SnapshotContentStatus {
     pub(crate) snapshot_handle: Option<String>,
     pub(crate) volume_group_snapshot_handle: Option<String>,
     pub(crate) volume_snapshot_info_list: Vec<GroupMemberStatus>,
-    /// Nanoseconds since 1970 for a snapshot, a date for a group.
+    /// The time when the snapshot was taken. A VolumeSnapshotContent has nanoseconds since 1970
+    /// here, and a VolumeGroupSnapshotContent has a date.
     pub(crate) creation_time: Value,
     pub(crate) ready_to_use: Option<bool>,
     pub(crate) restore_size: Option<i64>,
 }
 
+/// The status of one snapshot in a group snapshot.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct GroupMemberStatus {
@@ -93,17 +98,19 @@ pub(crate) struct GroupMemberStatus {
     pub(crate) ready_to_use: bool,
 }
 
-/// Which resource of the API server a [`SnapshotContent`] is.
+/// The Kubernetes resource that a [`SnapshotContent`] represents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SnapshotKind {
+    /// The object is a VolumeSnapshotContent.
     #[default]
     Single,
-    /// With the version of its API.
+    /// The object is a VolumeGroupSnapshotContent in this API version.
     Group(&'static str),
 }
 
 impl SnapshotKind {
-    /// The resource of its classes.
+    /// Returns the API resource of the matching class: VolumeSnapshotClass or
+    /// VolumeGroupSnapshotClass.
     pub(crate) fn class_resource(self) -> ApiResource {
         let kind = SnapshotContent::kind(&self).replace("Content", "Class");
         ApiResource {

@@ -1,11 +1,23 @@
-//! Watches objects without keeping them, and knows whether a watch is current.
+//! Watches Kubernetes objects without storing them, and records whether each watch works.
 //!
-//! Each wait has a limit. A broken watch resumes at its last version, and a resync reads all objects
-//! again from time to time, so that lost work is found. kube's `watcher` has no resync, and stops for
-//! good at an object that it cannot parse.
+//! A [`RunningWatch`] is in one of three states:
+//!
+//! - **Unsynced**: the watch has no resourceVersion. It reads all existing objects, as
+//!   [`InitialSync`] describes, and then becomes synced.
+//! - **Synced**: the watch passes each change to its listener. When a request ends, the next
+//!   request resumes at the latest resourceVersion.
+//! - **Failing**: a request has failed. The watch records the failure in its [`WatchHealth`], waits
+//!   for a backoff, and then continues in its previous state.
+//!
+//! A synced watch becomes unsynced when the server no longer has its resourceVersion, when etcd was
+//! restored from a backup, and when the periodic resync is due. The resync finds work that was lost
+//! for any reason. Every wait for the server has a timeout.
 //!
 //! During a resync, a controller receives no new changes for that resource. A low `--kube-api-qps`
 //! therefore delays new work in a large cluster.
+//!
+//! kube's `watcher` is not used, because it has no resync, and stops permanently at an object that
+//! it cannot parse.
 
 mod event_stream;
 mod session;
@@ -27,27 +39,31 @@ use crate::api::pagination::PaginatedList;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// A missing API comes only with an upgrade of the cluster, or with a new CRD.
+/// The longest backoff while the cluster lacks the watched API. This backoff is long, because the
+/// API appears only with a cluster upgrade or a new CRD.
 const MAX_BACKOFF_WITHOUT_API: Duration = Duration::from_secs(60);
-/// How much later than its timeout the end of a watch may arrive.
+/// How long after its timeout a watch may still be open before the watch counts as broken.
 const WATCH_END_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// After a failure, only an event or a regular end proves that a watch works. So the next one is short.
+/// The timeout of the first watch request after a failure. The request is short, because only an
+/// event or a regular end proves that the watch works again.
 const WATCH_SECONDS_AFTER_FAILURE: u32 = 5;
 
-/// It must not block.
+/// A callback that receives each event of a watch. The callback must not block.
 pub(crate) type WatchListener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
 
-/// How a watch gets the objects that exist already.
+/// How a watch gets the objects that already exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InitialSync {
-    /// From a list in pages, between `Init` and `InitDone`. Before Kubernetes 1.34, etcd serves it.
+    /// The watch reads a paginated list, and reports the objects between `Init` and `InitDone`.
+    /// Before Kubernetes 1.34, etcd has to serve this list.
     List,
-    /// As `Apply` from the cache of the API server, which is cheap enough for each node of a large
-    /// cluster. It is never known when they are complete, and a break can hide a deletion.
+    /// The API server streams the objects from its cache, and the watch reports them as `Apply`.
+    /// This is cheap enough for every node of a large cluster. However, the listener never learns
+    /// when it has all objects, and an interruption can hide a deletion.
     Stream,
 }
 
-/// What to watch.
+/// The objects that a watch covers, and how the watch starts.
 pub(crate) struct WatchSpec<K> {
     pub(crate) objects: Api<K>,
     pub(crate) label_selector: Option<String>,
@@ -57,8 +73,8 @@ pub(crate) struct WatchSpec<K> {
 }
 
 impl<K: ApiObject> WatchSpec<K> {
-    /// Calls the listener with each event. After a break or a resync, the listener also gets objects
-    /// that have not changed.
+    /// Runs the watch forever, and calls `listener` with each event. After an interruption or a
+    /// resync, the listener also gets objects that have not changed.
     pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> Infallible {
         let mut relist_signal = session.relist_signal();
         let watch_health = session.register_watch(self.objects.plural(), self.is_essential);
@@ -84,27 +100,33 @@ impl<K: ApiObject> WatchSpec<K> {
     }
 }
 
+/// The state of a watch between its requests.
 struct RunningWatch<K> {
     watch: WatchSpec<K>,
     session: WatchSession,
     watch_health: Arc<WatchHealth>,
     listener: WatchListener<K>,
-    /// Where the next request resumes. None if all objects have to be read.
+    /// The resourceVersion at which the next request resumes, or `None` if all objects have to be
+    /// read.
     version: Option<String>,
-    /// When all objects were last read, and how many there were.
+    /// The time when all objects were last read.
     last_sync: Instant,
+    /// The number of objects at the last sync. The resync period grows with this number.
     object_count: u32,
-    /// When this attempt began, or last got something.
+    /// The time when the current attempt began or last received data. A failure counts from this
+    /// time.
     last_activity: Instant,
-    /// The most objects that a list has had since the last complete one.
+    /// The largest number of objects that an unfinished list has returned since the last complete
+    /// list.
     max_listed_objects: u32,
-    /// How often in a row the server has refused to stream the existing objects.
+    /// How many times in a row the server has refused to stream the existing objects.
     stream_refusals: u32,
     backoff: Duration,
 }
 
 impl<K: ApiObject> RunningWatch<K> {
-    /// Makes one watch request, after a list if that is needed, and then waits for the backoff.
+    /// Lists the objects if needed, makes one watch request, and waits for the backoff if either
+    /// step fails.
     async fn sync_and_watch_once(&mut self) {
         self.last_activity = Instant::now();
         if self.time_to_resync().is_zero() {
@@ -113,7 +135,8 @@ impl<K: ApiObject> RunningWatch<K> {
         if self.stream_refusals > 0 {
             sleep(MAX_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
         }
-        // One transient error must not make thousands of nodes list.
+        // A streaming watch falls back to a list only at the second refusal, because one transient
+        // error must not make thousands of nodes list all objects.
         let needs_list = self.watch.initial_sync == InitialSync::List || self.stream_refusals >= 2;
         if self.version.is_none()
             && needs_list
@@ -129,7 +152,7 @@ impl<K: ApiObject> RunningWatch<K> {
         };
         match result {
             Ok(()) => {}
-            // Without the permission to watch, new lists still show the changes.
+            // Without the RBAC permission to watch, repeated lists still show the changes.
             Err(error @ ReconcileError::Forbidden(_))
                 if self.watch.initial_sync == InitialSync::List =>
             {
@@ -142,6 +165,7 @@ impl<K: ApiObject> RunningWatch<K> {
         }
     }
 
+    /// Lists all objects, passes them to the listener, and stores the list's resourceVersion.
     async fn list(&mut self) -> kube::Result<()> {
         let WatchSpec { objects, label_selector, initial_sync, .. } = &self.watch;
         let query = ListParams { label_selector: label_selector.clone(), ..ListParams::default() };
@@ -159,7 +183,7 @@ impl<K: ApiObject> RunningWatch<K> {
                 let event = if is_list { Event::InitApply(object) } else { Event::Apply(object) };
                 (self.listener)(&event);
             }
-            // A list that always fails at the same page is no progress.
+            // A list that always fails at the same page makes no progress.
             if self.object_count > self.max_listed_objects {
                 self.max_listed_objects = self.object_count;
                 self.watch_health.record_list_progress();
@@ -173,13 +197,14 @@ impl<K: ApiObject> RunningWatch<K> {
         Ok(())
     }
 
-    /// Passes on the events of one request.
+    /// Makes one watch request, and passes its events to the listener until the request ends or a
+    /// resync is due.
     async fn watch_changes(&mut self, client: &Client) -> Result<(), ReconcileError> {
         let has_failed = self.watch_health.failure().is_some();
         let path = self.watch.objects.single_key_path();
         self.watch_health.on_request(path);
         if has_failed && self.version.is_some() && self.watch.is_essential {
-            // etcd may have been restored meanwhile.
+            // etcd may have been restored from a backup during the failure.
             self.session.check_connection(client, path, self.watch_health.version()).await?;
         }
         let is_streaming = self.version.is_none();
@@ -209,7 +234,8 @@ impl<K: ApiObject> RunningWatch<K> {
                 Ok(Err(error)) => return self.handle_watch_error(error),
                 Err(_) if resync.is_some() => return Ok(()),
                 Err(_) => {
-                    // The silence was normal until the watch should have ended.
+                    // An idle watch is normal, so the failure counts from when the watch should
+                    // have ended.
                     self.last_activity = Instant::now() - WATCH_END_GRACE_PERIOD;
                     return Err(ReconcileError::ApiServerUnavailable(
                         "the watch did not end in time".to_owned(),
@@ -217,7 +243,8 @@ impl<K: ApiObject> RunningWatch<K> {
                 }
             };
             self.record_success();
-            // The objects that exist already come in any order, before the first bookmark.
+            // The existing objects arrive in any order before the first bookmark, so the watch
+            // cannot resume at their resourceVersions.
             if self.version.is_some() || change.is_bookmark {
                 self.set_version(change.version);
             } else {
@@ -235,20 +262,23 @@ impl<K: ApiObject> RunningWatch<K> {
                 "the watch ended immediately".to_owned(),
             ));
         }
-        // A rolling restart of the API servers ends the watches of all nodes together.
+        // The delay is random, because a restart of an API server ends the watches of all nodes at
+        // the same time.
         sleep(FIRST_BACKOFF.mul_f64(fastrand::f64())).await;
         Ok(())
     }
 
-    /// Returns `Ok` if the next attempt can do better at once.
+    /// Handles the error of a watch request. Returns `Ok` if the next attempt can start without a
+    /// backoff, and otherwise returns the error.
     fn handle_watch_error(&mut self, error: kube::Error) -> Result<(), ReconcileError> {
-        // A quiet watch was fine until now.
+        // An idle watch worked until now, so the failure counts from now.
         self.last_activity = Instant::now();
         match &error {
-            // The server no longer has this version, or never had it.
+            // The server no longer has this resourceVersion, or never had it.
             kube::Error::Api(status) if self.version.is_some() && is_unknown_version(status) => {
                 self.set_version(None);
-                // A server that refuses each version must not get one list after the other.
+                // After a recent sync, the watch backs off, so that a server that rejects every
+                // resourceVersion does not get one list after another.
                 if self.last_sync.elapsed() > MAX_BACKOFF {
                     return Ok(());
                 }
@@ -281,6 +311,7 @@ impl<K: ApiObject> RunningWatch<K> {
         self.version = version;
     }
 
+    /// Records that the watch works, and resets the backoff.
     fn record_success(&mut self) {
         (self.last_activity, self.backoff, self.stream_refusals) =
             (Instant::now(), FIRST_BACKOFF, 0);
@@ -295,6 +326,7 @@ impl<K: ApiObject> RunningWatch<K> {
         self.back_off(is_new, &error).await;
     }
 
+    /// Logs the error if it is new, sleeps for the backoff, and doubles the backoff.
     async fn back_off(&mut self, is_new: bool, error: &ReconcileError) {
         if is_new {
             tracing::warn!("cannot watch {}, retrying: {error}", self.watch_health.resource);
@@ -303,13 +335,14 @@ impl<K: ApiObject> RunningWatch<K> {
             ReconcileError::MissingApi(_) => MAX_BACKOFF_WITHOUT_API,
             _ => MAX_BACKOFF,
         });
-        // All nodes lose their watches at the same time.
+        // The delay is random, because all nodes lose their watches at the same time.
         sleep(self.backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         self.backoff *= 2;
     }
 }
 
-/// A gateway's 504 has no reason, and says nothing about the version.
+/// Whether an error means that the server does not have the requested resourceVersion. A 504
+/// without a reason comes from a gateway, and says nothing about the resourceVersion.
 fn is_unknown_version(status: &kube::core::Status) -> bool {
     status.code == 410 || (status.code == 504 && !status.reason.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Keeps one small fact about some objects of a watch.
+//! Keeps one small value for each relevant object of a watch, instead of the whole objects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,12 +7,14 @@ use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
-/// Values by the names of objects that have no namespace. Clones share them.
+/// A map from the names of cluster-scoped objects to values, which a watch keeps up to date. Clones
+/// share the map.
 #[derive(Clone)]
 pub(crate) struct WatchIndex<V>(Arc<Mutex<IndexState<V>>>);
 
 struct IndexState<V> {
     values: HashMap<Box<str>, V>,
+    /// Whether the watch has finished its current list of all objects.
     is_complete: bool,
 }
 
@@ -23,7 +25,8 @@ impl<V> Default for WatchIndex<V> {
 }
 
 impl<V: Clone> WatchIndex<V> {
-    /// Follows an event. Objects without a value are left out. Returns whether one was added.
+    /// Applies a watch event to the index, and returns whether a new object was added. `value`
+    /// computes an object's value, or returns `None` to leave the object out.
     pub(crate) fn update<K: ResourceExt>(
         &self,
         event: &Event<K>,
@@ -44,7 +47,8 @@ impl<V: Clone> WatchIndex<V> {
         false
     }
 
-    /// Whether an object that is missing here really has no value.
+    /// Whether the watch has listed all objects. Before that, the absence of an object from the
+    /// index proves nothing.
     pub(crate) fn is_complete(&self) -> bool {
         self.0.lock().is_complete
     }
@@ -57,11 +61,12 @@ impl<V: Clone> WatchIndex<V> {
         self.0.lock().values.get(name).cloned()
     }
 
+    /// Whether any value in the index satisfies `matches`.
     pub(crate) fn any_value(&self, matches: impl Fn(&V) -> bool) -> bool {
         self.0.lock().values.values().any(matches)
     }
 
-    /// The name of an object with such a value.
+    /// Returns the name of any object whose value satisfies `matches`.
     pub(crate) fn find_name(&self, matches: impl Fn(&V) -> bool) -> Option<String> {
         self.0
             .lock()
@@ -71,12 +76,12 @@ impl<V: Clone> WatchIndex<V> {
             .map(|(name, _)| name.to_string())
     }
 
-    /// For an object whose deletion the watch has not shown.
+    /// Removes an object whose deletion the watch has not reported.
     pub(crate) fn remove(&self, name: &str) {
         self.0.lock().values.remove(name);
     }
 
-    /// Goes through the names and values.
+    /// Calls `handle` with each name and value, while the index is locked.
     pub(crate) fn for_each(&self, mut handle: impl FnMut(&str, &V)) {
         self.0.lock().values.iter().for_each(|(name, value)| handle(name, value));
     }

@@ -1,7 +1,8 @@
-//! Names that Kubernetes and its sidecars give to annotations and finalizers.
+//! Defines the annotations, labels, finalizers and naming rules that Kubernetes and the upstream
+//! sidecars use.
 
-/// The name of something in the driver: a prefix, and the UID of the object that asks for it. Of the UID,
-/// `digits` can limit the length, and then it has no dashes.
+/// Builds the name of a volume or snapshot from a prefix and the UID of its PVC or VolumeSnapshot.
+/// If `digits` is set, the UID loses its dashes and is cut to that length.
 pub(crate) fn name_from_uid(prefix: &str, uid: &str, digits: Option<usize>) -> String {
     match digits {
         None => format!("{prefix}-{uid}"),
@@ -12,7 +13,8 @@ pub(crate) fn name_from_uid(prefix: &str, uid: &str, digits: Option<usize>) -> S
     }
 }
 
-/// A name as the sidecars of Kubernetes write it where dots are not allowed.
+/// Replaces all characters except ASCII letters and digits with dashes, as the upstream sidecars do
+/// in the names of Leases and finalizers. A trailing dash is followed by `X`.
 pub(crate) fn sanitize_name(name: &str) -> String {
     let mut name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
     if name.ends_with('-') {
@@ -21,7 +23,7 @@ pub(crate) fn sanitize_name(name: &str) -> String {
     name
 }
 
-/// Reads an annotation or a feature gate, in the spellings of Go.
+/// Parses a boolean in an annotation or a feature gate, with the spellings that Go accepts.
 pub(crate) fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -30,46 +32,52 @@ pub(crate) fn parse_go_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Parameters of classes with this prefix tell Kubernetes something. The others are for the driver.
+/// The prefix of the StorageClass and snapshot class parameters that configure the controllers. All
+/// other parameters are passed to the driver.
 pub(crate) const RESERVED_PARAMETER_PREFIX: &str = "csi.storage.k8s.io/";
-/// Labels and annotations that only csi-identity writes.
+/// The prefix of the labels and annotations that only csi-identity writes.
 pub(crate) const OWN_KEY_PREFIX: &str = "csi-identity/";
-/// On a VolumeAttachment: the driver's ID of the node, as it was at the last attach.
+/// The VolumeAttachment annotation that holds the driver's node ID from the last attach.
 pub(crate) const NODE_ID_ANNOTATION: &str = "csi.alpha.kubernetes.io/node-id";
-/// On a claim: its StorageClass. It has been a field for a long time, but this still comes first.
+/// The legacy PVC annotation that names the StorageClass. The annotation takes precedence over
+/// `spec.storageClassName`.
 pub(crate) const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-/// On a claim: the driver that has to create its volume. The second is the older name.
+/// The PVC annotations that name the driver that has to create the volume. The second key is the
+/// older one.
 pub(crate) const PROVISIONER_ANNOTATIONS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
-/// On a claim: the node that the scheduler has chosen.
+/// The PVC annotation that names the node that the scheduler has selected.
 pub(crate) const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
-/// On a claim: it has its volume.
+/// The PVC annotation that says that the PVC is bound to its PV.
 pub(crate) const BIND_COMPLETED_ANNOTATION: &str = "pv.kubernetes.io/bind-completed";
-/// On a PersistentVolume: the driver that has created it.
+/// The PV annotation that names the driver that has created the volume.
 pub(crate) const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
-/// On a claim or volume from before CSI: the driver that serves it now.
+/// The annotation on an in-tree PVC or PV that names the CSI driver that now manages the volume.
 pub(crate) const MIGRATED_TO_ANNOTATION: &str = "pv.kubernetes.io/migrated-to";
-/// On a PersistentVolume: the secret for its deletion. Always there, empty without a secret.
+/// The PV annotations with the name and namespace of the Secret for DeleteVolume. Both are always
+/// present, and are empty if there is no Secret.
 pub(crate) const DELETION_SECRET_ANNOTATIONS: [&str; 2] = [
     "volume.kubernetes.io/provisioner-deletion-secret-name",
     "volume.kubernetes.io/provisioner-deletion-secret-namespace",
 ];
-/// On a PersistentVolume: the secret for changes of its attributes, if there is one.
+/// The PV annotations with the name and namespace of the Secret for ControllerModifyVolume. Both
+/// are absent if there is no Secret.
 pub(crate) const MODIFY_SECRET_ANNOTATIONS: [&str; 2] = [
     "volume.kubernetes.io/controller-modify-secret-name",
     "volume.kubernetes.io/controller-modify-secret-namespace",
 ];
-/// On a PersistentVolume: the volume in the driver still exists.
+/// The finalizer that keeps a PV until the driver has deleted its volume.
 pub(crate) const PROVISIONER_FINALIZER: &str =
     "external-provisioner.volume.kubernetes.io/finalizer";
-/// On a claim: its volume is being copied.
+/// The finalizer that keeps a PVC while its volume is being cloned.
 pub(crate) const CLONE_FINALIZER: &str = "provisioner.storage.kubernetes.io/cloning-protection";
-/// On a VolumeSnapshot: it is being copied to a volume.
+/// The finalizer that keeps a VolumeSnapshot while it is being restored to a new volume.
 pub(crate) const RESTORE_FINALIZER: &str =
     "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
-/// On a VolumeSnapshotContent: the node that has the snapshot.
+/// The VolumeSnapshotContent label that names the node that stores the snapshot.
 pub(crate) const MANAGED_BY_LABEL: &str = "snapshot.storage.kubernetes.io/managed-by";
-/// On a VolumeSnapshotContent: a raw block volume may become a file system, or the other way round.
+/// The VolumeSnapshotContent annotation that allows a restore to change the volume mode between
+/// Block and Filesystem.
 pub(crate) const ALLOW_MODE_CHANGE_ANNOTATION: &str =
     "snapshot.storage.kubernetes.io/allow-volume-mode-change";
 

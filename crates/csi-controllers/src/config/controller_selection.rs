@@ -1,4 +1,5 @@
-//! Which controllers run, and whether they manage one node or the whole cluster.
+//! Defines the options that select which controllers run, and whether they manage one node or the
+//! whole cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,12 +11,14 @@ use crate::config::tuning_flags::{
     DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX, FlagGroup,
 };
 
-/// Selects the controllers and the API server. It is a part of [`Args`](crate::Args).
+/// The options that select the controllers and the API server. This is the `controllers` field of
+/// [`Args`](crate::Args).
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The controllers to run in this process. None run by default.
+    /// The controllers to run in this process. By default, no controller runs.
     pub controllers: Vec<Controller>,
-    /// The directory where the provisioner records unfinished volumes, so that a restart leaks none.
+    /// The directory where the provisioner records unfinished volumes, so that a restart leaks
+    /// none.
     pub state_dir: Option<PathBuf>,
     /// The name of the Node object, if it differs from the node ID.
     pub node_name: Option<String>,
@@ -23,13 +26,16 @@ pub struct Options {
     pub pod_name: Option<String>,
     /// The UID of the driver's pod.
     pub pod_uid: Option<String>,
-    /// The API server. By default, the controllers use the pod's service account.
+    /// The address and credentials of the API server. By default, the controllers use the pod's
+    /// service account.
     pub api_server: Option<Config>,
-    /// If this is set, the controllers manage the volumes of the whole cluster and not of one node.
+    /// The options for managing the volumes of the whole cluster. If this is `None`, the
+    /// controllers manage only the volumes of their own node.
     pub cluster: Option<ClusterOptions>,
 }
 
-/// Options for controllers that manage all volumes of a driver, and not only the volumes of one node.
+/// Options for controllers that manage all volumes of a driver, and not only the volumes of one
+/// node.
 ///
 /// The deprecated fields still work. Their successors in [`Settings`] take precedence.
 #[derive(Clone, Debug)]
@@ -51,7 +57,8 @@ pub struct ClusterOptions {
     pub default_fstype: String,
     /// Whether the provisioner publishes the free capacity of each topology segment.
     pub enable_capacity: bool,
-    /// The owner of the CSIStorageCapacity objects: 0 for the pod, 1 for the pod's owner, and so on.
+    /// The owner of the CSIStorageCapacity objects: 0 for the pod, 1 for the pod's owner, and so
+    /// on.
     #[deprecated(note = "use `Settings::capacity_ownerref_level`")]
     pub capacity_owner: Option<u32>,
     /// Whether a PV is read-only if the only access mode of its PVC is ReadOnlyMany.
@@ -66,20 +73,22 @@ pub struct ClusterOptions {
     /// The prefix of volume names.
     #[deprecated(note = "use `Settings::volume_name_prefix`")]
     pub volume_name_prefix: String,
-    /// How many digits of the PVC's UID a volume name has. None means all digits, with dashes.
+    /// How many digits of the PVC's UID a volume name has. `None` means all digits, with dashes.
     #[deprecated(note = "use `Settings::volume_name_uuid_length`")]
     pub volume_name_digits: Option<usize>,
     /// The prefix of snapshot names.
     #[deprecated(note = "use `Settings::snapshot_name_prefix`")]
     pub snapshot_name_prefix: String,
-    /// How many digits of the VolumeSnapshot's UID a snapshot name has. None means all, with dashes.
+    /// How many digits of the VolumeSnapshot's UID a snapshot name has. `None` means all digits,
+    /// with dashes.
     #[deprecated(note = "use `Settings::snapshot_name_uuid_length`")]
     pub snapshot_name_digits: Option<usize>,
 }
 
 #[expect(deprecated, reason = "this is where the old fields reach their successors")]
 impl ClusterOptions {
-    /// Copies each deprecated field to its successor, unless the successor is set.
+    /// Copies each deprecated field to the field of `settings` that replaces it, unless that field
+    /// is already set.
     pub(crate) fn copy_deprecated_fields_to(&self, settings: &mut Settings) {
         let default = Self::default();
         if settings.default_fstype.is_empty() {
@@ -148,7 +157,8 @@ pub enum Controller {
 }
 
 impl Controller {
-    /// Whether a binary that runs only this controller has the flag. True for unknown flags.
+    /// Whether a binary that runs only this controller accepts the given flag. Unknown flags are
+    /// accepted.
     #[doc(hidden)]
     pub fn has_flag(self, flag: &clap::Arg) -> bool {
         use Controller::*;
@@ -167,7 +177,7 @@ impl Controller {
         controllers.contains(&self)
     }
 
-    /// As in `--controllers`.
+    /// Returns the name of this controller as it is written in `--controllers`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Attacher => "attacher",
@@ -177,7 +187,8 @@ impl Controller {
         }
     }
 
-    /// Name of the Lease, as the sidecar of Kubernetes with this job has it.
+    /// Returns the name of this controller's Lease, which is the same as in the matching upstream
+    /// sidecar.
     pub(crate) fn lease_name(self, driver: &str) -> String {
         match self {
             Self::Attacher => format!("external-attacher-leader-{driver}"),
@@ -189,7 +200,8 @@ impl Controller {
 }
 
 impl FlagGroup {
-    /// None if the topic concerns all controllers.
+    /// Returns the controller that the flags of this group configure, or `None` if they apply to
+    /// all controllers.
     pub(crate) fn controller(self) -> Option<Controller> {
         match self {
             Self::General | Self::NodeDeployment | Self::Election => None,

@@ -1,4 +1,5 @@
-//! The one value of each setting, decided at the start from options, flags and defaults.
+//! Computes the final value of each setting at startup, from the options, the flags and the
+//! defaults.
 
 mod feature_gates;
 mod flag_warnings;
@@ -14,39 +15,53 @@ pub(crate) use self::feature_gates::FeatureGates;
 use crate::config::tuning_flags::{DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX};
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
-/// As in external-attacher and external-resizer.
+/// The default resync period for shared volumes, which is the same as in external-attacher and
+/// external-resizer.
 const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// The default resync period for local volumes. The period is longer, because every node reads the
+/// objects.
 const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
 
-/// Most fields have the name of their flag, whose help says what they do.
+/// The final configuration of the controllers. Most fields are named after their flag, and the
+/// flag's help text explains them.
 #[derive(Debug)]
 pub(crate) struct ResolvedConfig {
     pub(crate) deployment: DeploymentMode,
+    /// Whether `--node-deployment` is set, so that local volumes are managed with the RBAC
+    /// permissions and behaviour of the upstream sidecars.
     pub(crate) node_deployment: bool,
     pub(crate) controllers: Vec<Controller>,
     pub(crate) features: FeatureGates,
-    /// This and the gate can change while the controllers run.
+    /// The options for the CSINode annotation and the startup taint. They can change while the
+    /// controllers run.
     pub(crate) identity_options: watch::Sender<IdentityOptions>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) node_name: Option<String>,
     pub(crate) pod_name: Option<String>,
     pub(crate) pod_uid: Option<String>,
-    /// Tells the volumes of this process from those of others, as with external-provisioner.
+    /// A unique ID of this process. As in external-provisioner, the ID becomes part of the
+    /// provisioner identity in each new PV.
     pub(crate) process_id: String,
-    /// What is not obeyed, or is dangerous.
+    /// The warnings to log at startup, about flags that are ignored or dangerous.
     pub(crate) warnings: Vec<String>,
 
     pub(crate) api_server: Option<kube::Config>,
     pub(crate) kube_api_qps: Option<f64>,
     pub(crate) kube_api_burst: NonZeroU32,
     pub(crate) retry_interval_start: Duration,
+    /// The longest delay before a retry: `--retry-interval-max`, or the resync period if that is
+    /// shorter.
     pub(crate) max_backoff: Duration,
     pub(crate) resync_period: Duration,
+    /// Whether the controllers pause while the driver is not ready. The value can change while the
+    /// controllers run.
     pub(crate) gate_on_readiness: watch::Sender<bool>,
     pub(crate) probe_interval: Duration,
+    /// The timeout of driver calls for all controllers, or `None` if each controller uses its
+    /// default.
     timeout: Option<Duration>,
     worker_threads: Option<NonZeroUsize>,
-    /// What was set for a single controller: its time limit and its number of workers.
+    /// The timeout and worker count that flags have set for each single controller.
     controller_limits: [(Controller, Option<Duration>, Option<NonZeroUsize>); 4],
 
     pub(crate) leader_election_namespace: Option<String>,
@@ -69,9 +84,11 @@ pub(crate) struct ResolvedConfig {
     pub(crate) node_deployment_base_delay: Option<Duration>,
     pub(crate) node_deployment_max_delay: Duration,
 
-    /// None on a node, where it is published if the driver knows it.
+    /// Whether the provisioner publishes CSIStorageCapacity objects. The value is `None` for a
+    /// driver with local volumes, which publishes them if it supports GetCapacity.
     pub(crate) enable_capacity: Option<bool>,
-    /// How many levels above the pod the owner is. None for the pod, if its UID is known.
+    /// How many owner references lead from the pod to the owner of the CSIStorageCapacity objects.
+    /// `None` means that the pod is the owner if its UID is known.
     pub(crate) capacity_owner_level: Option<u32>,
     pub(crate) capacity_namespace: Option<String>,
     pub(crate) capacity_poll_interval: Duration,
@@ -92,26 +109,28 @@ pub(crate) struct ResolvedConfig {
     pub(crate) group_snapshot_name_format: NameFormat,
 }
 
-/// How the processes of a driver share the work.
+/// How the processes of a driver divide the work on volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeploymentMode {
-    /// Each node manages its volumes.
+    /// The process on each node manages the volumes of that node.
     PerNode,
-    /// One process manages all.
+    /// One process manages all volumes, without leader election.
     SingleReplica,
-    /// The replica with the Lease manages all.
+    /// The replica that holds the Lease manages all volumes.
     LeaderElected,
 }
 
-/// How the name for the driver is made from a UID.
+/// How the name of a volume or snapshot in the driver is built from an object's UID.
 #[derive(Debug)]
 pub(crate) struct NameFormat {
     pub(crate) prefix: String,
-    /// None for all, with dashes.
+    /// How many digits of the UID the name has. `None` means the whole UID, with dashes.
     pub(crate) uid_digits: Option<usize>,
 }
 
 impl ResolvedConfig {
+    /// Combines the options and settings with the defaults, and collects warnings about flags that
+    /// are ignored or corrected.
     pub(crate) fn new(agent: &AgentOptions, options: Options, mut settings: Settings) -> Self {
         let deployment = match &options.cluster {
             None => DeploymentMode::PerNode,
@@ -130,7 +149,8 @@ impl ResolvedConfig {
             warnings.push("Topology=false has no effect on a node".to_owned());
         }
 
-        // Two of a kind would both hold the Lease.
+        // Duplicates are removed, because two controllers of the same kind would both hold the same
+        // Lease.
         let mut controllers = options.controllers;
         controllers.sort_by_key(|it| *it as u8);
         controllers.dedup();
@@ -241,7 +261,8 @@ impl ResolvedConfig {
         self.controllers.contains(&controller)
     }
 
-    /// The time limit of a controller's calls. The defaults are those of the sidecars.
+    /// Returns the timeout of a controller's driver calls. The defaults are the same as in the
+    /// upstream sidecars.
     pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
         let own = self
             .controller_limits
@@ -256,13 +277,14 @@ impl ResolvedConfig {
         ))
     }
 
-    /// The time limit of the calls that ask the driver what it can do. A provisioner's own limit may
-    /// be hours, and all controllers wait for these calls.
+    /// Returns the timeout of the calls that query the driver's name and capabilities. The timeouts
+    /// of single controllers do not apply, because they may be hours, and all controllers wait for
+    /// these calls.
     pub(crate) fn startup_timeout(&self) -> Duration {
         self.timeout.filter(|it| !it.is_zero()).unwrap_or(AgentOptions::default().timeout)
     }
 
-    /// On how many objects of one kind a controller works at once.
+    /// Returns how many objects of one kind a controller reconciles at the same time.
     pub(crate) fn worker_count(&self, controller: Controller) -> usize {
         let default = if controller == Controller::Provisioner { 100 } else { 10 };
         let own = self
@@ -272,18 +294,22 @@ impl ResolvedConfig {
         own.or(self.worker_threads).map_or(default, NonZeroUsize::get)
     }
 
-    /// Whether Probe has to be called also when no health check asks for it.
+    /// Whether a setting needs periodic Probe calls, even if no health check causes them.
     pub(crate) fn needs_probes(&self) -> bool {
         *self.gate_on_readiness.borrow() || !self.identity_options.borrow().is_idle()
     }
 
-    /// The name of the pod, or of the host.
+    /// Returns the name of the pod, or the host name if the pod's name is unknown.
     pub(crate) fn replica_name(&self) -> String {
         let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         self.pod_name.clone().unwrap_or_else(host)
     }
 
-    /// A leader has to stop before its Lease ends, and needs time to renew it before that.
+    /// Replaces durations that cannot work, and adds a warning for each.
+    ///
+    /// A leader has to stop before its Lease expires, and needs time to renew the Lease before
+    /// that. The retry period must therefore be shorter than the renew deadline, and the renew
+    /// deadline shorter than the lease duration.
     fn correct_invalid_durations(&mut self) {
         let warnings = &mut self.warnings;
         if self.reconcile_sync.is_zero() {

@@ -1,4 +1,4 @@
-//! Declares the flags that [`Options`] and [`ClusterOptions`] are parsed from, for each kind of binary.
+//! Declares the command-line flags of [`Options`] and [`ClusterOptions`] for each kind of binary.
 
 use std::path::PathBuf;
 
@@ -12,9 +12,9 @@ use crate::{ClusterOptions, Controller, Options, Settings};
 /// The kind of binary that parses the flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BinaryKind {
-    /// A driver with `Args<Local>`.
+    /// A driver with local volumes, which uses `Args<Local>`.
     Local,
-    /// A driver with `Args<Shared>`.
+    /// A driver with shared volumes, which uses `Args<Shared>`.
     Shared,
     /// A binary where `--leader-election` selects between local and shared volumes.
     Agent,
@@ -24,19 +24,21 @@ pub(crate) enum BinaryKind {
     Custom,
 }
 
-/// The flags of [`ClusterOptions`]. With `IS_SIDECAR`, clap accepts any combination of them.
+/// The command-line flags of [`ClusterOptions`] for the `csi-identity` binary. If `IS_SIDECAR` is
+/// set, clap accepts any combination of the flags.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFlags<const IS_SIDECAR: bool>(ClusterOptions);
 
 impl<const IS_SIDECAR: bool> ClusterFlags<IS_SIDECAR> {
-    /// Writes the flags that also apply to local volumes to `settings`, and returns the options.
+    /// Returns the parsed options, and copies the flags that also apply to local volumes into
+    /// `settings`.
     pub fn apply(&self, settings: &mut Settings) -> ClusterOptions {
         self.0.copy_deprecated_fields_to(settings);
         self.0.clone()
     }
 }
 
-/// The flags of [`Options`].
+/// Returns the flags that set the fields of [`Options`].
 pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
     // A driver with local volumes still parses `attacher`, so that its error can give the reason.
     let controllers = Controller::value_variants().iter().filter_map(|controller| {
@@ -67,7 +69,8 @@ pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
     ]
 }
 
-/// The flags of [`ClusterOptions`]. A driver with local volumes gets only the two that it can use.
+/// Returns the flags that set the fields of [`ClusterOptions`]. A driver with local volumes gets
+/// only `--default-fstype` and `--extra-create-metadata`.
 pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
     let election = |is_required: bool| is_required.then_some("leader_election");
     let is_optional = matches!(binary, BinaryKind::Agent | BinaryKind::Custom);
@@ -86,7 +89,8 @@ pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
         bool_flag("leader_election", "leader-election")
             .help("Manage the volumes of all nodes, in one elected replica")
             .help_heading(FlagGroup::Election.help_heading())
-            // Another replica may long ago have finished what the directory records.
+            // A state directory is unsafe with leader election, because another replica may have
+            // finished the recorded volumes long ago.
             .conflicts_with_all(is_optional.then_some("state_dir"))
             .hide(binary == BinaryKind::Shared),
         flag_with_value("leader_election_namespace", "leader-election-namespace", "NAME")
@@ -209,7 +213,8 @@ impl<const IS_SIDECAR: bool> FromArgMatches for ClusterFlags<IS_SIDECAR> {
     }
 }
 
-/// The explicit parser lets the CLI recognize a switch before clap has built the command.
+/// Declares a flag that takes no value. The explicit value parser lets the CLI recognize such a
+/// flag before clap has built the command.
 fn bool_flag(id: &'static str, long: &'static str) -> Arg {
     Arg::new(id).long(long).action(ArgAction::SetTrue).value_parser(clap::value_parser!(bool))
 }
@@ -218,20 +223,23 @@ fn flag_with_value(id: &'static str, long: &'static str, value_name: &'static st
     Arg::new(id).long(long).value_name(value_name).action(ArgAction::Set)
 }
 
-/// clap needs the group to flatten a type as an `Option`.
+/// Adds flags to a command as one argument group. clap needs the group to flatten a type as an
+/// `Option`.
 fn add_flag_group(command: Command, id: Option<Id>, flags: Vec<Arg>) -> Command {
     let members = flags.iter().map(Arg::get_id);
     let group = id.map(|id| ArgGroup::new(id).multiple(true).args(members));
     command.groups(group).args(flags)
 }
 
+/// Creates the default options, and applies the parsed flags to them.
 fn parse_from_default<T: Default + FromArgMatches>(matches: &ArgMatches) -> Result<T, clap::Error> {
     let mut options = T::default();
     options.update_from_arg_matches(matches)?;
     Ok(options)
 }
 
-/// None if the flag has no value, or if this binary does not have the flag.
+/// Returns the value of a flag, or `None` if the flag has no value or this binary does not have the
+/// flag.
 fn flag_value<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
     matches.try_get_one(id).ok().flatten().cloned()
 }

@@ -1,5 +1,7 @@
-//! The settings of the controllers. Each entry of the table below is the only declaration of its
-//! flag, for drivers in Rust, for `csi-identity agent`, and for the replacements of the sidecars.
+//! Declares [`Settings`]: the limits, intervals and feature gates of the controllers.
+//!
+//! Each entry of the table below is the only declaration of its flag. The declaration serves
+//! drivers in Rust, `csi-identity agent`, and the replacements of the upstream sidecars.
 
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::time::Duration;
@@ -13,13 +15,16 @@ use crate::node_status::IdentityOptions;
 pub(crate) const DEFAULT_VOLUME_NAME_PREFIX: &str = "pvc";
 pub(crate) const DEFAULT_SNAPSHOT_NAME_PREFIX: &str = "snapshot";
 
-/// Turns the table of flags into [`Settings`], [`VolumeScopeFlags`] and the [`FlagGroup`] of each flag.
+/// Generates [`Settings`], [`VolumeScopeFlags`] and the [`FlagGroup`] of each flag from the table
+/// of flags.
 macro_rules! settings {
     ($($topic:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {
-        /// Limits, intervals and feature gates. It is a part of [`Args`](crate::Args), and its fields
-        /// are named after the flags of the upstream sidecars.
+        /// The limits, intervals and feature gates of the controllers. This is the `settings` field
+        /// of [`Args`](crate::Args), and the fields are named after the flags of the upstream
+        /// sidecars.
         ///
-        /// For [`start_with`](crate::start_with), flatten it into your arguments, or change the default:
+        /// To use the settings with [`start_with`](crate::start_with), flatten them into your
+        /// arguments, or change the default:
         ///
         /// ```
         /// let mut settings = csi_controllers::Settings::default();
@@ -36,32 +41,36 @@ macro_rules! settings {
                 pub $field: $type,
             )*)*
 
-            /// What the driver publishes about itself on this node, with or without controllers.
+            /// The options that publish the driver's state on this node. They work with or without
+            /// controllers.
             #[command(flatten)]
             #[serde(skip)]
             pub identity: IdentityOptions,
-            /// The timeout of all calls. [`Args`](crate::Args) sets it if `--timeout` is given.
+            /// The timeout of all driver calls. [`Args`](crate::Args) sets this field if
+            /// `--timeout` is given.
             ///
-            /// If it is None, the controllers use the plugin's timeout, unless that has its default
-            /// value. Otherwise the attacher uses 15 s, the snapshotter 1 min, and the others 10 s.
+            /// If this is `None`, the controllers use the plugin's timeout, unless that timeout has
+            /// its default value. In that case, the attacher uses 15 s, the snapshotter 1 min, and
+            /// the other controllers 10 s.
             #[arg(skip)]
             pub timeout: Option<Duration>,
-            /// Whether the driver gets the names of PVCs, PVs and snapshots. [`Args`](crate::Args) sets
-            /// it from `--extra-create-metadata`.
+            /// Whether the driver gets the names of PVCs, PVs and snapshots. [`Args`](crate::Args)
+            /// sets this field from `--extra-create-metadata`.
             #[arg(skip)]
             pub extra_create_metadata: bool,
-            /// The filesystem of a volume whose StorageClass sets none. [`Args`](crate::Args) sets it
-            /// from `--default-fstype`.
+            /// The filesystem of a volume whose StorageClass sets none. [`Args`](crate::Args) sets
+            /// this field from `--default-fstype`.
             #[arg(skip)]
             pub default_fstype: String,
-            /// Whether the driver's code has said if volumes are local, so that no flag can.
+            /// Whether the driver's code has chosen between local and shared volumes, so that no
+            /// flag can change that choice.
             #[arg(skip)]
             pub(crate) is_mode_fixed: bool,
         }
 
         // The flags of `Settings` for a driver with local or with shared volumes. Flags that do not
-        // apply are hidden and not removed, so that existing manifests keep working. This is no doc
-        // comment, because clap would take that as the description of the binary.
+        // apply are hidden and not removed, so that existing manifests keep working. This is not a
+        // doc comment, because clap would use a doc comment as the description of the binary.
         #[derive(Args)]
         #[group(skip)]
         #[allow(dead_code, reason = "the values are read into `Settings`")]
@@ -73,11 +82,11 @@ macro_rules! settings {
             )*)*
         }
 
-        /// The name of each field that has a flag, with its topic.
+        /// The name of each field of [`Settings`] that has a flag, with the flag's group.
         const FLAG_GROUPS: &[(&str, FlagGroup)] = &[$($((stringify!($field), FlagGroup::$topic),)*)*];
 
         impl Settings {
-            /// The name and topic of each flag that does not have its default value.
+            /// Returns the name and group of each flag that differs from its default value.
             pub(crate) fn changed_flags(&self) -> Vec<(String, FlagGroup)> {
                 let default = Self::default();
                 let differences = [$($(self.$field != default.$field,)*)*];
@@ -258,16 +267,17 @@ impl Default for Settings {
     }
 }
 
-/// What a flag is about. This decides what has to run for the flag to have an effect.
+/// The part of the controllers that a flag configures. The group decides the heading in `--help`,
+/// and what has to run for the flag to have an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FlagGroup {
     General,
     NodeDeployment,
     Election,
     Provisioner,
-    /// How the provisioner of shared volumes uses the topology of the cluster.
+    /// The flags for how the provisioner of shared volumes uses the topology of the cluster.
     ClusterTopology,
-    /// How the provisioners of local volumes select a node.
+    /// The flags for how the provisioners of local volumes select a node for a PVC.
     Placement,
     Capacity,
     Attacher,
@@ -276,12 +286,14 @@ pub(crate) enum FlagGroup {
 }
 
 impl FlagGroup {
-    /// The group of a field of [`Settings`].
+    /// Returns the group of the flag for this field of [`Settings`], or `None` if there is no such
+    /// flag.
     pub(crate) fn from_field_name(field: &str) -> Option<Self> {
         FLAG_GROUPS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
     }
 
-    /// Whether the topic applies to local volumes, or else to shared volumes.
+    /// Whether the flags of this group apply to local volumes (if `is_local` is true) or to shared
+    /// volumes (if it is false).
     fn applies_to_scope(self, is_local: bool) -> bool {
         match self {
             Self::NodeDeployment | Self::Placement => is_local,
@@ -290,7 +302,7 @@ impl FlagGroup {
         }
     }
 
-    /// The heading in `--help`.
+    /// Returns the heading under which `--help` lists the flags of this group.
     pub(crate) fn help_heading(self) -> &'static str {
         match self {
             Self::General | Self::NodeDeployment => "Controllers",
@@ -305,8 +317,9 @@ impl FlagGroup {
     }
 }
 
+/// Parses a duration such as `5m`, and limits it to ten years.
 fn parse_bounded_duration(text: &str) -> Result<Duration, String> {
-    // Longer times would overflow the clock.
+    // A longer duration could overflow the clock.
     const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
     Ok(parse_duration(text).map_err(|error| error.to_string())?.min(TEN_YEARS))
 }
@@ -317,6 +330,7 @@ fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected more than 0".to_owned())
 }
 
+/// Parses and validates a Kubernetes label in the form `KEY:VALUE`.
 fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once(':').ok_or("expected KEY:VALUE")?;
     csi_identity::check_label_syntax(key, value).map_err(|error| error.to_string())?;

@@ -1,11 +1,13 @@
-//! The annotation on a CSINode that says what a driver is and how it is doing.
+//! Formats and parses the CSINode annotation that describes a driver's version, capabilities and
+//! health.
 //!
-//! It has a line `name: value` for each fact, because `kubectl describe` prints lines as they are and
-//! cuts long ones. An indented line continues the one before. Readers skip names they do not know.
+//! The annotation has one line `name: value` for each field, because `kubectl describe` prints
+//! lines unchanged and truncates long lines. An indented line continues the previous line. Readers
+//! skip unknown names, so later versions can add fields.
 //!
-//! An indented line continues the line before it, and later versions may add lines. `capabilities` is `none`
-//! if the driver has none, and is missing if the call failed. The namespace in `pod` comes from the service
-//! account, or from the context of `--kubeconfig`.
+//! `capabilities` is `none` if the driver has no capabilities, and is missing if
+//! GetPluginCapabilities has failed. The namespace in `pod` comes from the service account, or from
+//! the context of `--kubeconfig`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,44 +17,50 @@ use csi_identity::{Readiness, State};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-/// The key is this and the driver's name, which always fits the rules for the rest of a key.
+/// The prefix of the annotation's key. The driver's name follows, and every valid driver name is
+/// also valid in that part of a key.
 pub(crate) const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
 
-/// `kubectl describe` shows 138 bytes of a line.
+/// The width in bytes at which lines are wrapped. `kubectl describe` shows only 138 bytes of a
+/// line.
 const MAX_LINE_WIDTH: usize = 100;
-/// All annotations of an object share 256 KiB.
+/// The size limit of each text from the driver. All annotations of an object share 256 KiB.
 const MAX_TEXT_BYTES: usize = 1024;
 const READY_STATE: &str = "ready";
 const NOT_READY_STATE: &str = "not_ready";
 
-/// What a driver on a node has published about itself. It may have been killed since.
+/// The version, capabilities and health that a driver on a node has published. The driver may have
+/// been killed since it wrote them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Identity {
     /// The vendor version from GetPluginInfo.
     pub version: String,
-    /// The result of GetPluginCapabilities, unless that call failed.
+    /// The names of the capabilities from GetPluginCapabilities, or `None` if that call failed.
     pub capabilities: Option<Vec<String>>,
-    /// The latest Probe: `ready`, `not_ready` for `ready=false`, or `broken` for an error.
+    /// The result of the latest Probe. The state is `ready`, `not_ready` for `ready=false`, or
+    /// `broken` for an error.
     pub readiness: Condition,
-    /// The parts of its storage that do not work, as reported by the latest Probe.
+    /// The parts of the driver's storage that do not work, as reported by the latest Probe.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub faults: Option<String>,
-    /// A [`State`] of the registration, unless another process registers the driver.
+    /// The [`State`] of the driver's registration with the kubelet, or `None` if another process
+    /// registers the driver.
     pub registration: Option<Condition>,
-    /// The pod that wrote this, as `namespace/name`.
+    /// The pod that wrote the annotation, as `namespace/name`.
     pub pod: Option<String>,
 }
 
-/// A state with its time and reason.
+/// The state of a driver's readiness or registration, with the start time and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Condition {
-    /// One word. Newer versions may write words that this one does not know.
+    /// The name of the state, as one word. Newer versions may write states that this version does
+    /// not know.
     pub state: String,
-    /// When the state began, by the clock of the node.
+    /// The time when the state began, by the clock of the node.
     pub since: Timestamp,
-    /// Empty if there is nothing to say.
+    /// The explanation of the state. The text is empty if there is no explanation.
     pub reason: String,
 }
 
@@ -70,11 +78,14 @@ impl Identity {
         self.registration.as_ref().is_some_and(|it| it.state == state.as_str())
     }
 
-    /// The latest time at which the writer is known to have run.
+    /// Returns the time of the latest change of the readiness or the registration. The driver is
+    /// known to have run at that time.
     pub(crate) fn last_change_time(&self) -> Timestamp {
         self.registration.iter().map(|it| it.since).fold(self.readiness.since, Ord::max)
     }
 
+    /// Returns this identity with all explanatory texts cleared, so that only the states are
+    /// compared.
     pub(crate) fn without_reasons(mut self) -> Self {
         self.readiness.reason.clear();
         self.faults.iter_mut().for_each(String::clear);
@@ -84,12 +95,14 @@ impl Identity {
 }
 
 impl Condition {
+    /// Creates a condition. The time is truncated to whole seconds, and the reason is sanitized.
     pub(crate) fn new(state: &str, since: Timestamp, reason: &str) -> Self {
         let since = Timestamp::from_second(since.as_second()).unwrap_or(since);
         Self { state: state.to_owned(), since, reason: sanitize_text(reason) }
     }
 
-    /// The answer to a Probe. It keeps the time of the `last` one if the state is the same.
+    /// Converts the result of a Probe into a condition. If the state is the same as in `previous`,
+    /// the condition keeps the previous start time.
     pub(crate) fn from_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
         let (state, reason) = match readiness.reason() {
             None => (READY_STATE, ""),
@@ -105,6 +118,7 @@ impl Condition {
         write_field(f, name, &format!("{state} since {since}{colon}{reason}"))
     }
 
+    /// Parses `STATE since TIME`, optionally followed by `: REASON`.
     fn parse(text: &str) -> Result<Self, String> {
         let (head, reason) = text.split_once(": ").unwrap_or((text, ""));
         let parts = head.split_once(" since ");
@@ -150,13 +164,14 @@ impl FromStr for Identity {
     }
 }
 
-/// Turns text from a driver into one short line without control characters.
+/// Turns text from a driver into one line of limited length, without control characters.
 pub(crate) fn sanitize_text(text: &str) -> String {
     let words = text.split(|it: char| it.is_whitespace() || it.is_control());
     let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
     line[..line.floor_char_boundary(MAX_TEXT_BYTES)].trim_end().to_owned()
 }
 
+/// Writes `name: value`, and wraps a long value onto indented lines.
 fn write_field(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
     write!(f, "{name}:")?;
     let mut column = name.len() + 1;
@@ -215,6 +230,8 @@ pod: kube-system/disk-x7k2p
         assert_eq!(since(Readiness::Ready), late);
     }
 
+    /// A regular expression for arbitrary text that often contains the separators of the
+    /// annotation's format.
     const ANY_TEXT_PATTERN: &str =
         "((?s:.){0,9}|\n|\n  |: | since |\npod: a/b|\u{1b}|\u{85}){0,200}";
 

@@ -18,6 +18,7 @@ const WATCH_TIMEOUT_SECONDS: u32 = 290;
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
+/// A client for one cluster-scoped object with the name of this node: the Node or the CSINode.
 pub(super) struct NodeObjectClient {
     client: Client,
     objects: Api<DynamicObject>,
@@ -30,12 +31,15 @@ impl NodeObjectClient {
         Self { client: client.clone(), objects, name: name.to_owned() }
     }
 
+    /// Reads the object, or returns `None` if it does not exist.
     pub(super) async fn get(&self) -> Result<Option<DynamicObject>, ReconcileError> {
         Ok(self.objects.get_opt(&self.name).await?)
     }
 
-    /// Yields the object now and after each change, and None when it is deleted. The server ends the
-    /// stream after some minutes.
+    /// Returns a stream that yields the current object, and then the object after each change. An
+    /// item is `None` if the object does not exist.
+    ///
+    /// The server ends the stream after a few minutes.
     pub(super) async fn watch(
         &self,
     ) -> Result<BoxStream<'static, Result<Option<DynamicObject>, ReconcileError>>, ReconcileError>
@@ -61,15 +65,17 @@ impl NodeObjectClient {
         Ok(stream::iter([Ok(list.items.pop())]).chain(changes).boxed())
     }
 
+    /// Applies a JSON merge patch to the object.
     pub(super) async fn patch(&self, patch: Value) -> Result<(), ReconcileError> {
         self.objects.patch(&self.name, &Patch::Merge(patch)).await?;
         Ok(())
     }
 }
 
-/// Backoff between attempts, with one warning for a whole series of failures.
+/// An exponential backoff between attempts, which logs only one warning for a whole series of
+/// failures.
 pub(super) struct RetryBackoff {
-    /// Completes "cannot ...".
+    /// The description of the attempted action in log messages, where it follows the word "cannot".
     action: &'static str,
     backoff: Duration,
     has_warned: bool,
@@ -80,6 +86,7 @@ impl RetryBackoff {
         Self { action, backoff: MIN_BACKOFF, has_warned: false }
     }
 
+    /// Resets the backoff, and logs the recovery if a warning was logged before.
     pub(super) fn on_success(&mut self) {
         if self.has_warned {
             tracing::info!("can {} again", self.action);
@@ -87,11 +94,14 @@ impl RetryBackoff {
         *self = Self::new(self.action);
     }
 
+    /// Warns that the Node or CSINode does not exist, which usually means that the node name is
+    /// wrong.
     pub(super) fn warn_missing_object(&mut self, kind: &str, name: &str) {
         self.log_failure(&format!("{kind} {name:?} not found; check --node-name or $NODE_NAME"));
     }
 
-    /// Waits after an attempt has ended.
+    /// Sleeps for the backoff after an attempt with this result, and logs an error. A success
+    /// resets the backoff.
     pub(super) async fn wait(&mut self, result: Result<(), ReconcileError>) {
         match result {
             Ok(()) => self.backoff = MIN_BACKOFF,
@@ -102,6 +112,7 @@ impl RetryBackoff {
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 
+    /// Logs the first failure of a series as a warning, and all further failures at debug level.
     fn log_failure(&mut self, error: &str) {
         if std::mem::replace(&mut self.has_warned, true) {
             tracing::debug!("cannot {}: {error}", self.action);

@@ -1,4 +1,5 @@
-//! Puts the driver's answers, its readiness and its registration together into its identity.
+//! Combines the driver's version, capabilities, readiness and registration state into its
+//! [`Identity`].
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,18 +14,20 @@ use tokio::sync::watch;
 
 use super::annotation::{Condition, Identity, sanitize_text};
 
-/// The kubelet gives NodeGetInfo this much time.
+/// The timeout of NodeGetInfo, which is the same as in the kubelet.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
-/// CSI defines fewer than ten.
+/// The largest number of capabilities that is published. CSI defines fewer than ten.
 const MAX_CAPABILITIES: usize = 32;
 
+/// A driver's name, and the identity to publish for that driver.
 #[derive(Clone, PartialEq)]
 pub(super) struct ObservedIdentity {
     pub(super) driver: String,
     pub(super) identity: Identity,
 }
 
-/// What stays the same while a driver's process runs.
+/// The driver's name, version and capabilities, which stay the same while the driver's process
+/// runs.
 #[derive(Clone)]
 struct PluginDescription {
     name: PluginName,
@@ -32,7 +35,8 @@ struct PluginDescription {
     capabilities: Option<Vec<String>>,
 }
 
-/// Sends each change, once the driver has said its name. A driver that is down keeps its last version.
+/// Sends the driver's identity to `observed` whenever it changes, starting when the driver has
+/// reported its name. A driver that is down keeps its last known version.
 pub(super) async fn observe_identity(
     monitor: &Monitor,
     plugin: &Options,
@@ -71,7 +75,7 @@ pub(super) async fn observe_identity(
     }
 }
 
-/// Asks until the driver has a node ID.
+/// Calls NodeGetInfo until the call succeeds, and returns the driver's node ID.
 pub(super) async fn wait_for_node_id(plugin: &Options) -> String {
     let mut has_warned = false;
     let mut backoff = Backoff::new(plugin.endpoint.clone());
@@ -88,7 +92,8 @@ pub(super) async fn wait_for_node_id(plugin: &Options) -> String {
     }
 }
 
-/// Asks again whenever the connection was lost, because the next process may be another version.
+/// Sends the driver's name, version and capabilities to `sender`. Queries them again after each
+/// lost connection, because the next driver process may be another version.
 async fn keep_describing_plugin(
     monitor: &Monitor,
     plugin: &Options,
@@ -103,7 +108,8 @@ async fn keep_describing_plugin(
         if answers.is_some() {
             sender.send_replace(answers);
         }
-        // Some drivers close each connection after a call.
+        // The backoff also applies after a success, because some drivers close the connection after
+        // each call.
         tokio::join!(
             backoff.wait(Backoff::AFTER_ERROR),
             OptionFuture::from(is_complete.then(|| channel.closed()))
@@ -111,12 +117,15 @@ async fn keep_describing_plugin(
     }
 }
 
-/// Registration and health report why a driver does not answer.
+/// Queries the driver's name, version and capabilities. Returns `None` if the driver does not
+/// respond or its name is invalid.
+///
+/// Errors are not logged here, because the registration and the health checks already report them.
 async fn describe_plugin(client: &Client) -> Option<PluginDescription> {
     let info = client.plugin_info().await.ok()?;
     let capabilities = client.capabilities().await.ok().map(|answer| {
         let mut names: Vec<_> = answer.capabilities.iter().filter_map(capability_name).collect();
-        // Drivers that keep them in a map answer in any order.
+        // A driver that keeps its capabilities in a map returns them in any order.
         names.sort();
         names.dedup();
         names.truncate(MAX_CAPABILITIES);
@@ -126,6 +135,7 @@ async fn describe_plugin(client: &Client) -> Option<PluginDescription> {
     Some(PluginDescription { name, version, capabilities })
 }
 
+/// Returns the name of a plugin capability in the annotation, such as `CONTROLLER_SERVICE`.
 fn capability_name(capability: &PluginCapability) -> Option<String> {
     Some(match capability.r#type? {
         Type::Service(it) => match service::Type::try_from(it.r#type) {

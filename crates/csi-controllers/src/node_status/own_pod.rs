@@ -1,9 +1,8 @@
-//! Finds the pod and the node of this process in its service account token.
+//! Finds the names of this process's pod and node in its service account token.
 //!
-//! A chart in which only the images can change gives the registrar neither POD_NAME nor NODE_NAME.
-//! The token names the pod since Kubernetes 1.21, and the node since 1.30.
-//!
-//! Between these versions, the process needs the RBAC permission to `get` its pod.
+//! A Helm chart in which only the images can change gives the registrar neither `POD_NAME` nor
+//! `NODE_NAME`. The token names the pod since Kubernetes 1.21, and the node since 1.30. Between
+//! these versions, the process needs the RBAC permission to `get` its pod.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,6 +17,7 @@ use crate::api::objects::Api;
 
 const SERVICE_ACCOUNT_TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
+/// The names of this process's pod and node, as far as the service account token contains them.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct OwnPod {
     pub(super) name: Option<String>,
@@ -25,12 +25,17 @@ pub(super) struct OwnPod {
 }
 
 impl OwnPod {
+    /// Reads the names from the service account token. Both names are `None` if there is no valid
+    /// token.
     pub(super) fn read() -> Self {
         let token = std::fs::read_to_string(SERVICE_ACCOUNT_TOKEN_FILE).unwrap_or_default();
         Self::from_token(&token).unwrap_or_default()
     }
 
-    /// None if the token names no pod, or if the pod cannot be read for good.
+    /// Returns the name of the pod's node, from the token or else from the Pod object. Transient
+    /// errors are retried.
+    ///
+    /// Returns `None` if the token names no pod, or if the Pod is missing or may not be read.
     pub(super) async fn find_node_name(&self, client: &Client) -> Option<String> {
         if self.node.is_some() {
             return self.node.clone();
@@ -52,6 +57,7 @@ impl OwnPod {
         }
     }
 
+    /// Reads the names from the payload of a JSON Web Token, without verifying the signature.
     fn from_token(token: &str) -> Option<Self> {
         let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let claims: Value = serde_json::from_slice(&payload).ok()?;

@@ -1,8 +1,8 @@
-//! Keeps the annotation on the CSINode up to date, and removes it at the end.
+//! Keeps the identity annotation on the CSINode up to date, and removes the annotation at shutdown.
 //!
-//! The annotation is written when something changes, and when the CSINode is created again. An idle node
-//! keeps one watch open and writes nothing. A failed request causes one warning, and is retried with a
-//! backoff of up to 15 s.
+//! The annotation is written when the identity changes, and when the CSINode is created again. An
+//! idle node keeps one watch open and writes nothing. A failed request causes one warning, and is
+//! retried with a backoff of up to 15 s.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -19,16 +19,20 @@ use super::observer::ObservedIdentity;
 use super::write_schedule::WriteSchedule;
 use crate::api::error::ReconcileError;
 
-/// The process waits for the removal before it ends.
+/// How long the removal of the annotation may take. The timeout is short, because the process waits
+/// for the removal before it exits.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Writes the observed identity of the driver to the annotation on the CSINode.
 pub(super) struct IdentityPublisher {
     csi_node: NodeObjectClient,
+    /// The identity to publish, or `None` until the driver has responded.
     observed: watch::Receiver<Option<ObservedIdentity>>,
-    /// Empty until the driver has answered.
+    /// The driver's name in the annotation's key. The name is empty until the driver has responded.
     driver: String,
     schedule: WriteSchedule,
-    /// The latest patch. It may have been stored even if no answer came.
+    /// The annotation value in the latest patch. The API server may have stored the value even if
+    /// no response arrived.
     last_sent: Option<String>,
     retry: RetryBackoff,
 }
@@ -43,6 +47,8 @@ impl IdentityPublisher {
         Self { csi_node, observed, driver: String::new(), schedule, last_sent: None, retry }
     }
 
+    /// Keeps the annotation up to date forever. If the driver's name changes, removes the
+    /// annotation for the old name.
     pub(super) async fn run(&mut self) -> Infallible {
         loop {
             let observed = self.observed.wait_for(Option::is_some).await.ok();
@@ -56,13 +62,15 @@ impl IdentityPublisher {
         }
     }
 
-    /// Removes the annotation, unless a successor has written its own.
+    /// Removes the annotation from the CSINode, unless a newer process has replaced it with its own
+    /// value.
     pub(super) async fn remove_annotation(&mut self) {
         let Some(last_sent) = self.last_sent.take() else { return };
         let attempts = async {
             loop {
                 match self.try_remove_annotation(&last_sent).await {
-                    // The kubelet takes the driver out of the same object just now.
+                    // A conflict is likely, because the kubelet removes the driver from the same
+                    // CSINode at the same time.
                     Err(ReconcileError::Conflict) => {}
                     result => return result.map_err(|error| error.to_string()),
                 }
@@ -74,6 +82,7 @@ impl IdentityPublisher {
         }
     }
 
+    /// Makes one attempt to remove the annotation, if this process has written the stored value.
     async fn try_remove_annotation(&self, last_sent: &str) -> Result<(), ReconcileError> {
         let Some(object) = self.csi_node.get().await? else { return Ok(()) };
         let stored = object.annotations().get(&self.annotation_key());
@@ -86,7 +95,8 @@ impl IdentityPublisher {
         self.csi_node.patch(json!({"metadata": metadata})).await
     }
 
-    /// Writes what is due, until the watch ends or the driver has another name.
+    /// Watches the CSINode and writes the annotation whenever a write is due. Returns when the
+    /// watch ends or the driver's name changes.
     async fn publish_until_watch_ends(&mut self) -> Result<(), ReconcileError> {
         let mut changes = self.csi_node.watch().await?;
         loop {

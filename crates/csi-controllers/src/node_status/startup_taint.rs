@@ -1,7 +1,10 @@
 //! Removes the startup taint from the Node once the driver can mount volumes.
 //!
-//! The Node stays watched: it gets the taint again when it is created again, and some autoscalers add
-//! their taints after the kubelet has registered it.
+//! The taint is removed only while the driver is registered and ready, and while the CSINode of
+//! this Node lists the driver.
+//!
+//! The Node stays watched after the removal. The Node gets the taint again when it is recreated,
+//! and some autoscalers add their taints after the kubelet has registered the Node.
 
 use std::convert::Infallible;
 use std::mem::replace;
@@ -17,13 +20,16 @@ use tokio::time::{Instant, sleep};
 use super::node_object::{NodeObjectClient, RetryBackoff};
 use crate::api::error::ReconcileError;
 
-/// While only the entry in the CSINode is missing.
+/// How often the CSINode is read while the taint waits only for the driver's entry there.
 const CSI_NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The kubelet writes the CSINode in much less.
+/// How long the driver's entry can be missing from the CSINode before a warning is logged. The
+/// kubelet normally writes the entry much sooner.
 const CSI_NODE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// Removes the startup taint from this Node whenever the driver can mount volumes.
 pub(super) struct StartupTaintRemover<'a> {
+    /// The key of the taint to remove.
     pub(super) key: &'a str,
     pub(super) node: NodeObjectClient,
     pub(super) csi_node: NodeObjectClient,
@@ -41,7 +47,8 @@ impl StartupTaintRemover<'_> {
         }
     }
 
-    /// Runs until the watch ends.
+    /// Watches the Node, and removes the taint whenever the driver is ready. Returns when the watch
+    /// ends.
     async fn remove_taint_until_watch_ends(
         &self,
         retry: &mut RetryBackoff,
@@ -83,8 +90,11 @@ impl StartupTaintRemover<'_> {
         }
     }
 
-    /// Why a driver that is ready cannot mount volumes on this Node. The kubelet's confirmation may be
-    /// older than that.
+    /// Returns the reason why the CSINode does not allow a ready driver to mount volumes on this
+    /// Node, or `None` if the CSINode is correct.
+    ///
+    /// A successful registration is not enough, because the Node or CSINode may have changed since
+    /// the kubelet confirmed the registration.
     async fn csi_node_problem(
         &self,
         node: &DynamicObject,
@@ -103,16 +113,18 @@ impl StartupTaintRemover<'_> {
         })
     }
 
-    /// The name of the driver, if it is registered and ready.
+    /// Returns the name of the driver if it is registered and ready.
     fn ready_driver_name(&self) -> Option<String> {
         let status = self.monitor.registration().borrow().clone()?;
         let is_ready = *self.monitor.readiness().borrow() == Some(Readiness::Ready);
         status.driver.filter(|_| is_ready && status.state == State::Registered && !status.problem)
     }
 
+    /// Removes the startup taint from `node`, and keeps all other taints.
     async fn remove_taint(&self, node: &DynamicObject) -> Result<(), ReconcileError> {
         let others: Vec<_> = taints(node).filter(|it| it["key"] != self.key).collect();
-        // A patch replaces the whole list. The version protects taints that were added since.
+        // A merge patch replaces the whole list. The resourceVersion makes the patch fail if
+        // another taint was added in the meantime.
         let metadata = json!({"resourceVersion": node.resource_version()});
         self.node.patch(json!({"metadata": metadata, "spec": {"taints": others}})).await?;
         tracing::info!(node = self.node.name, key = self.key, "startup taint removed");

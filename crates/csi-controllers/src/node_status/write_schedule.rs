@@ -1,7 +1,9 @@
-//! Decides when the annotation is written, as a state machine without I/O.
+//! Decides when the identity annotation is written. This is a state machine without I/O.
 //!
-//! A driver that flaps gets ten writes, and then one write in 30 s on average. A change from ready to not
-//! ready is never delayed.
+//! The schedule tracks what the CSINode currently contains, as a [`StoredAnnotation`], and limits
+//! the writes with a token bucket. A driver whose readiness flaps gets ten writes, and then one
+//! write in 30 s on average. A change from ready to not ready is never delayed, because all other
+//! writes leave one token in the bucket.
 
 use std::time::Duration;
 
@@ -10,25 +12,34 @@ use tokio::time::Instant;
 
 use super::annotation::Identity;
 
-/// A token bucket: this many writes at once, and then one in each interval.
+/// The number of tokens in the full bucket. Each write of the annotation takes one token.
 const BUCKET_SIZE: u32 = 10;
+/// The time in which the bucket gains one token.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
-/// Two processes with the same driver must not overwrite each other as fast as they can.
+/// How long this process waits before it restores an annotation that another process has
+/// overwritten. Without the delay, two processes with the same driver would overwrite each other as
+/// fast as they can.
 const OVERWRITE_DELAY: Duration = Duration::from_secs(60);
 
+/// Decides whether and when the identity annotation on the CSINode has to be written.
 pub(super) struct WriteSchedule {
     stored: StoredAnnotation,
+    /// The identity that this process has last written successfully.
     last_written: Option<Identity>,
-    /// When the bucket is full again.
+    /// The time at which the token bucket is full again.
     full_at: Instant,
 }
 
-/// What the API server has.
+/// What the CSINode in the API server currently contains.
 #[derive(Clone, Copy)]
 enum StoredAnnotation {
+    /// The CSINode does not exist, or has not been read yet.
     NoObject,
+    /// The CSINode has no annotation for this driver.
     NoAnnotation,
+    /// The annotation has the value that this process last wrote.
     FromThisProcess,
+    /// The annotation has had a value from another process since this time.
     FromOtherProcess { since: Instant },
 }
 
@@ -37,10 +48,12 @@ impl WriteSchedule {
         Self { stored: StoredAnnotation::NoObject, last_written: None, full_at: now }
     }
 
+    /// Records that the CSINode does not exist.
     pub(super) fn on_missing_object(&mut self) {
         self.stored = StoredAnnotation::NoObject;
     }
 
+    /// Records the value of the annotation that the watch has reported for the CSINode.
     pub(super) fn on_object(&mut self, annotation: Option<&str>, now: Instant) {
         self.stored = match (annotation, self.stored) {
             (None, _) => StoredAnnotation::NoAnnotation,
@@ -50,17 +63,19 @@ impl WriteSchedule {
         };
     }
 
+    /// Records a successful write, and takes one token from the bucket.
     pub(super) fn on_written(&mut self, identity: Identity, now: Instant) {
         self.stored = StoredAnnotation::FromThisProcess;
         self.last_written = Some(identity);
         self.full_at = self.full_at.max(now) + TOKEN_INTERVAL;
     }
 
+    /// Whether `text` is the annotation value that this process last wrote.
     pub(super) fn has_written(&self, text: &str) -> bool {
         self.last_written.as_ref().is_some_and(|it| it.to_string() == text)
     }
 
-    /// How long to wait before `wanted` is written. None if there is nothing to write.
+    /// Returns how long to wait before `wanted` is written, or `None` if nothing has to be written.
     pub(super) fn delay(&self, wanted: &Identity, now: Instant) -> Option<Duration> {
         let until_tokens = |tokens: u32| {
             let until_full = self.full_at.saturating_duration_since(now);
@@ -68,7 +83,7 @@ impl WriteSchedule {
         };
         match (self.stored, &self.last_written) {
             (StoredAnnotation::NoObject, _) => None,
-            // The process that has the registration socket speaks for the node.
+            // Only the process that owns the registration socket publishes the state of the node.
             (StoredAnnotation::FromOtherProcess { .. }, _)
                 if wanted.has_registration_state(State::Blocked) =>
             {
@@ -78,13 +93,15 @@ impl WriteSchedule {
                 Some((since + OVERWRITE_DELAY).saturating_duration_since(now).max(until_tokens(2)))
             }
             (StoredAnnotation::FromThisProcess, Some(old)) if old == wanted => None,
-            // The last token is kept for this, so a driver that flaps rests at "not ready".
+            // The last token is reserved for this change, so that a flapping driver stays at "not
+            // ready" when the bucket is empty.
             (StoredAnnotation::FromThisProcess, Some(old))
                 if old.is_ready() && !wanted.is_ready() =>
             {
                 Some(until_tokens(1))
             }
-            // A reason with a time or a counter in it must not delay the recovery.
+            // If only a reason has changed, the write leaves half of the tokens. Otherwise a reason
+            // that contains a time or a counter would delay the change to "ready".
             (StoredAnnotation::FromThisProcess, Some(old))
                 if old.clone().without_reasons() == wanted.clone().without_reasons() =>
             {
@@ -101,11 +118,13 @@ mod tests {
 
     const NO_DELAY: Option<Duration> = Some(Duration::ZERO);
 
+    /// Parses an identity with this readiness state. `suffix` is appended to the annotation's text.
     fn identity(state: &str, rest: &str) -> Identity {
         format!("version: 1\nreadiness: {state} since 2026-01-02T03:04:05Z{rest}").parse().unwrap()
     }
 
-    /// Offers an identity in each second of an hour. Returns the number of writes.
+    /// Simulates one hour in which the wanted identity is offered every second, and returns the
+    /// number of writes. `check` runs after each second.
     fn count_writes_in_one_hour(
         wanted: impl Fn(u64) -> Identity,
         check: impl Fn(&WriteSchedule, u64, Instant),

@@ -1,7 +1,10 @@
-//! Records the calls that the controllers make for each object, to notice outages of the storage.
+//! Records the driver calls that the controllers make for each object, to detect outages of the
+//! storage backend.
 //!
-//! A queue runs the work on an object in the [scope](TrackedObject::run_in_scope) of that object, and the functions of
-//! this module refer to it. Calls outside such a scope, such as Probe, are not recorded.
+//! A work queue runs each attempt in the [scope](TrackedObject::run_in_scope) of a
+//! [`TrackedObject`], and the free functions of this module apply to that current object. Calls
+//! outside any scope, such as Probe, are not recorded. [`history`] decides whether the recorded
+//! calls amount to an outage.
 
 mod history;
 
@@ -15,18 +18,20 @@ use self::history::{CallContext, CallHistory};
 use crate::api::error::ReconcileError;
 
 tokio::task_local! {
-    /// The object that this task works on.
+    /// The object that the current task is reconciling.
     static CURRENT_OBJECT: Arc<TrackedObject>;
 }
 
-/// The history of the calls of all controllers. Clones share it.
+/// A handle to the history of the driver calls of all controllers. Clones share the history.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallTracker(Arc<Mutex<CallHistory>>);
 
-/// An object that needs work. Its failed calls count until it is dropped.
+/// An object that needs work, and whose driver calls are recorded. The object's failed calls count
+/// towards an outage until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct TrackedObject {
     tracker: CallTracker,
+    /// The unique key of this object in the [`CallHistory`].
     tracking_id: u64,
     state: Mutex<TrackedObjectState>,
 }
@@ -36,11 +41,13 @@ struct TrackedObjectState {
     call_context: CallContext,
     /// Whether the current attempt has called the driver.
     has_called_driver: bool,
-    /// Whether the calls of the current attempt only clean up after a deleted object.
+    /// Whether the failures of the current attempt are ignored, because the attempt only cleans up
+    /// after a deleted object.
     ignores_failures: bool,
 }
 
 impl CallTracker {
+    /// Starts to record the driver calls for one object in this namespace.
     pub(crate) fn track_object(&self, namespace: &str) -> Arc<TrackedObject> {
         static NEXT_TRACKING_ID: AtomicU64 = AtomicU64::new(0);
         let tracking_id = NEXT_TRACKING_ID.fetch_add(1, Ordering::Relaxed);
@@ -51,13 +58,14 @@ impl CallTracker {
         Arc::new(TrackedObject { tracker: self.clone(), tracking_id, state })
     }
 
+    /// Locks the call history and returns the guard.
     pub(crate) fn history(&self) -> MutexGuard<'_, CallHistory> {
         self.0.lock()
     }
 }
 
 impl TrackedObject {
-    /// Attributes the calls in `work` to this object.
+    /// Runs `work`, and attributes all its driver calls to this object.
     pub(crate) fn run_in_scope<F: Future>(
         self: Arc<Self>,
         work: F,
@@ -65,8 +73,10 @@ impl TrackedObject {
         CURRENT_OBJECT.scope(self, work)
     }
 
-    /// Ends an attempt. If it has failed before it reached the driver, the earlier calls no longer count,
-    /// because the object now waits for something else, such as its StorageClass.
+    /// Records that an attempt to reconcile this object has ended.
+    ///
+    /// If the attempt has failed before it called the driver, the object's earlier calls no longer
+    /// count. The object then waits for something else, such as its StorageClass.
     pub(crate) fn end_attempt(&self, error: Option<&ReconcileError>) {
         let mut state = self.state.lock();
         let is_retried_soon = matches!(
@@ -91,7 +101,8 @@ impl Drop for TrackedObject {
     }
 }
 
-/// Sets the namespace of the PVC or VolumeSnapshot for which a cluster-scoped object exists.
+/// Attributes the current object's calls to a namespace. A cluster-scoped object uses the namespace
+/// of its PVC or VolumeSnapshot.
 pub(crate) fn set_call_namespace(namespace: &str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
         namespace.clone_into(&mut subject.state.lock().call_context.namespace);
@@ -99,25 +110,26 @@ pub(crate) fn set_call_namespace(namespace: &str) {
     });
 }
 
-/// Whether the object has a namespace, of its own or from [`set_call_namespace`].
+/// Whether the current object has a namespace, either its own or from [`set_call_namespace`].
 pub(crate) fn has_call_namespace() -> bool {
     CURRENT_OBJECT
         .try_with(|subject| !subject.state.lock().call_context.namespace.is_empty())
         .unwrap_or(false)
 }
 
-/// Sets the node that the next calls attach to or detach from.
+/// Sets the node that the current object's next calls attach a volume to or detach a volume from.
 pub(crate) fn set_call_node(node: &str) {
     _ = CURRENT_OBJECT
         .try_with(|subject| subject.state.lock().call_context.node = Some(node.to_owned()));
 }
 
-/// Sets whether the next calls copy data, so that being slow is not a failure.
+/// Sets whether the current object's next calls copy data, as a clone, restore or snapshot does.
+/// Such calls do not count as failed when they are slow.
 pub(crate) fn set_call_copies_data(is_copy: bool) {
     _ = CURRENT_OBJECT.try_with(|subject| subject.state.lock().call_context.copies_data = is_copy);
 }
 
-/// Forgets the object's failed calls, and does not count the failures of this attempt.
+/// Forgets the current object's failed calls, and ignores all failures of the current attempt.
 pub(crate) fn ignore_call_failures() {
     _ = CURRENT_OBJECT.try_with(|subject| {
         subject.state.lock().ignores_failures = true;
@@ -125,7 +137,7 @@ pub(crate) fn ignore_call_failures() {
     });
 }
 
-/// Records the start of a call.
+/// Records that a driver call for the current object has started.
 pub(crate) fn record_call_start(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|subject| {
         let mut state = subject.state.lock();
@@ -148,7 +160,8 @@ pub(crate) fn record_call_success(method: &'static str) {
     });
 }
 
-/// Records a failed call. For a timeout, returns the object's earlier error if that says more.
+/// Records that the current object's driver call has failed. If the call has timed out, and an
+/// earlier error of the object is more informative, returns that earlier message.
 pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) -> Option<String> {
     let record = |subject: &Arc<TrackedObject>| {
         subject.tracker.history().record_failure(
@@ -161,7 +174,8 @@ pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) ->
     CURRENT_OBJECT.try_with(record).ok()?
 }
 
-/// Records a call that cannot be made without its Secret. One Secret often serves all namespaces.
+/// Records a failed call for a driver call that could not be made because its Secret is
+/// unavailable. This can be an outage, because one Secret often serves all namespaces.
 pub(crate) fn record_secret_failure(method: &'static str, error: &ReconcileError) {
     if matches!(error, ReconcileError::Failed(_) | ReconcileError::Forbidden(_)) {
         record_call_start(method);

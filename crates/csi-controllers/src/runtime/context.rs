@@ -1,4 +1,4 @@
-//! What every controller works with.
+//! Bundles the clients, settings and shared state that every controller uses.
 
 use std::sync::Arc;
 
@@ -13,14 +13,16 @@ use crate::runtime::metrics::ControllerMetrics;
 use crate::volumes::capacity_changes::CapacityChanges;
 use crate::volumes::driver_info::DriverInfo;
 
+/// The clients, settings and shared state of one running controller.
 #[derive(Clone)]
 pub(crate) struct ControllerContext {
-    /// The API server.
+    /// The controller's client for the API server.
     pub(crate) client: Client,
-    /// With the time limit of this controller.
+    /// The client for the driver, with the call timeout of this controller.
     pub(crate) driver_client: DriverClient,
-    /// On how many objects each queue of this controller works at once.
+    /// How many objects each work queue of this controller reconciles at the same time.
     pub(crate) worker_count: usize,
+    /// The driver's name and capabilities at the time when the controller started.
     pub(crate) driver: Arc<DriverInfo>,
     pub(crate) driver_watch: DriverWatch,
     pub(crate) config: Arc<ResolvedConfig>,
@@ -30,17 +32,19 @@ pub(crate) struct ControllerContext {
     pub(crate) capacity_changes: Arc<CapacityChanges>,
 }
 
-/// The work on objects that is going on, including its calls to the driver.
+/// Tracks the running reconcile attempts, including their driver calls, so that a leader can wait
+/// for them before it stops. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct InFlightWork(Arc<RwLock<()>>);
 
 impl InFlightWork {
-    /// Work counts until the guard is dropped.
+    /// Registers one running attempt, until the returned guard is dropped. Waits while
+    /// [`Self::drain`] is waiting.
     pub(crate) async fn enter(&self) -> OwnedRwLockReadGuard<()> {
         Arc::clone(&self.0).read_owned().await
     }
 
-    /// Waits until all work has ended. Meanwhile, none begins.
+    /// Waits until all running attempts have ended. No new attempt starts during the wait.
     pub(crate) async fn drain(&self) {
         drop(self.0.write().await);
     }

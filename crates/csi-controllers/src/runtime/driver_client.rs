@@ -1,4 +1,8 @@
-//! Calls the driver over its socket.
+//! Calls the CSI driver over its Unix socket.
+//!
+//! Every call has a timeout, and its result is recorded in [`call_tracking`]. While a call has no
+//! response, [`DriverClient::keep_connected`] checks whether the connection is dead, and replaces a
+//! dead connection.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -40,7 +44,8 @@ use crate::runtime::call_tracking;
 use crate::volumes::driver_info::{DriverInfo, LocalNode, ManagedScope};
 use crate::volumes::parameters::parameters_for_driver;
 
-/// After these errors, a driver may still be busy with the call, or have done it.
+/// The gRPC codes after which the outcome of a call is unknown. The driver may still be working on
+/// the call, or may have completed it.
 pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Cancelled,
     Code::DeadlineExceeded,
@@ -49,35 +54,38 @@ pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Aborted,
 ];
 
-/// After the deadline, so that the driver's own answer arrives.
+/// How long a call waits beyond its gRPC deadline, so that the driver's own error can still arrive.
 const DEADLINE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How long a call waits before its connection is checked, and each question of that check.
+/// How long a call waits without a response before the connection is checked. Each request of that
+/// check has the same timeout.
 const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection to a driver.
+/// A gRPC client for the CSI driver. Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct DriverClient {
-    /// Replaced when it is dead.
+    /// The current connection, which [`Self::keep_connected`] replaces when it is dead.
     channel: watch::Sender<Channel>,
-    /// Notified while a call has no answer.
+    /// Requests a connection check. A call notifies this periodically while it has no response.
     slow_call: Arc<Notify>,
-    /// The socket that the driver had when it last described itself.
+    /// The identity of the socket file at the time of the last [`Self::describe_driver`].
     socket_id: Arc<Mutex<Option<FileId>>>,
-    /// The name that the driver last returned.
+    /// The driver's name from the latest GetPluginInfo response.
     name: Arc<Mutex<Option<String>>>,
-    /// Ends the running calls.
+    /// Makes all running calls fail, after another process has taken over the socket.
     abort_calls: Arc<Notify>,
     metrics: Metrics,
     call_timeout: Duration,
 }
 
-/// Device and inode.
+/// The device and inode numbers that identify a file.
 type FileId = (u64, u64);
 
+/// A gRPC channel that counts its calls in the metrics and sends a timeout with each call.
 type DriverChannel = InterceptedService<Counted<Channel>, TimeoutInterceptor>;
 
-/// Sends the time limit as `grpc-timeout`. Some drivers plan their work by it.
+/// Adds the timeout to each call as the `grpc-timeout` header. Some drivers plan their work
+/// according to this header.
 pub(crate) struct TimeoutInterceptor(Duration);
 
 impl Interceptor for TimeoutInterceptor {
@@ -87,35 +95,41 @@ impl Interceptor for TimeoutInterceptor {
     }
 }
 
-/// The answer to GetCapacity.
+/// The driver's response to GetCapacity.
 pub(crate) struct CapacityReport {
     pub(crate) response: GetCapacityResponse,
-    /// Why the class can have no volumes in this place, if the driver says so.
+    /// The reason why the StorageClass can have no volumes in this topology segment, if the driver
+    /// gives a reason.
     pub(crate) no_capacity_reason: Option<String>,
 }
 
 impl CapacityReport {
+    /// Returns the size of the largest volume that can be created. This is the whole free space if
+    /// the driver reports no maximum.
     pub(crate) fn max_volume_size(&self) -> i64 {
         self.response.maximum_volume_size.unwrap_or(self.response.available_capacity)
     }
 }
 
 impl DriverClient {
-    /// Connects at the first call. Each call may take `call_timeout`.
+    /// Creates a client that connects at the first call. Each call may take up to `call_timeout`.
     pub(crate) fn new(endpoint: Endpoint, call_timeout: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
         let (slow_call, socket_id, name, abort_calls) = Default::default();
         Self { channel, slow_call, socket_id, name, abort_calls, metrics, call_timeout }
     }
 
+    /// Returns a client that shares this connection, but has another call timeout.
     pub(crate) fn with_timeout(&self, call_timeout: Duration) -> Self {
         Self { call_timeout, ..self.clone() }
     }
 
+    /// Returns the name that the driver last reported, or `None` before its first response.
     pub(crate) fn driver_name(&self) -> Option<String> {
         self.name.lock().clone()
     }
 
+    /// Returns a new backoff for retries while the driver is unreachable or not ready.
     pub(crate) fn backoff(&self) -> Backoff {
         Backoff::new(self.channel().endpoint().clone())
     }
@@ -143,12 +157,14 @@ impl DriverClient {
         self.channel.borrow().clone()
     }
 
+    /// Returns the identity of the file that is now at the socket's path, or `None` if there is no
+    /// such file.
     fn current_socket_id(&self) -> Option<FileId> {
         let file = std::fs::metadata(self.channel().endpoint().path()).ok()?;
         Some((file.dev(), file.ino()))
     }
 
-    /// Waits until the connection is lost.
+    /// Waits until the current connection is closed or replaced.
     pub(crate) async fn wait_until_disconnected(&self) {
         let (mut replaced, channel) = (self.channel.subscribe(), self.channel());
         tokio::select! {
@@ -157,11 +173,12 @@ impl DriverClient {
         }
     }
 
-    /// Replaces a connection that does not answer while a new one does: the socket leads to another
-    /// process by now. Pings would be simpler, but drivers in Go hang up on them.
+    /// Replaces the connection whenever it does not respond while a new connection does. This
+    /// happens when the socket's path leads to another process by now.
     ///
-    /// Running calls end only if the socket is a new file. Otherwise the old connection may just have
-    /// no stream left.
+    /// Running calls are aborted only if the socket is a new file. Otherwise the old connection may
+    /// merely have reached its limit of streams. HTTP/2 pings would be simpler, but drivers in Go
+    /// close a connection that sends pings.
     pub(crate) async fn keep_connected(&self) -> Infallible {
         let ask = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
@@ -172,7 +189,8 @@ impl DriverClient {
             self.slow_call.notified().await;
             let old = self.channel();
             let new = Channel::new(old.endpoint().clone(), &ConnectOptions::default());
-            // The driver may have been busy until the second question.
+            // The old connection is tried again, because the driver may only have been busy during
+            // the first request.
             if ask(&old).await.is_err()
                 && matches!(ask(&new).await, Ok(Ok(_)))
                 && ask(&old).await.is_err()
@@ -191,7 +209,8 @@ impl DriverClient {
         }
     }
 
-    /// Waits for an answer, but not too long. Each error is a [`ReconcileError::Driver`].
+    /// Runs a gRPC call with this client's timeout, and records the result for the outage
+    /// detection. Every error is a [`ReconcileError::Driver`].
     pub(crate) async fn call<T>(
         &self,
         answer: impl Future<Output = Result<Response<T>, Status>>,
@@ -231,7 +250,8 @@ impl DriverClient {
                 call_tracking::record_call_success(method);
                 return Ok(answer.into_inner());
             }
-            // At the deadline, grpc-go resets the stream. Only such errors of the transport have a source.
+            // At the deadline, grpc-go resets the stream. Only such errors of the transport have a
+            // source.
             Ok(Ok(Err(status))) if start.elapsed() >= limit && status.source().is_some() => {
                 (Code::DeadlineExceeded, format!("no response within {limit:?}"))
             }
@@ -247,17 +267,18 @@ impl DriverClient {
         failed(code, message, has_response)
     }
 
-    /// Asks how much free space there is for one volume of a class.
+    /// Calls GetCapacity for a StorageClass in a topology segment.
     pub(crate) async fn get_class_capacity(
         &self,
         class: &StorageClass,
         segment: Option<&Topology>,
     ) -> Result<CapacityReport, ReconcileError> {
-        // A wrong parameter is reported on the claim, which needs a node with capacity for that.
+        // Invalid reserved parameters are ignored here. They are reported on the PVC, and that
+        // report happens only after the scheduler has found a node with capacity.
         self.get_capacity(parameters_for_driver(class.parameters.iter().flatten()), segment).await
     }
 
-    /// Like `get_class_capacity`, but the driver gets exactly these parameters.
+    /// Calls GetCapacity with exactly these parameters for a topology segment.
     pub(crate) async fn get_capacity(
         &self,
         parameters: HashMap<String, String>,
@@ -281,7 +302,10 @@ impl DriverClient {
         })
     }
 
-    /// Asks the driver what it is. Fails until it is ready, unless each step waits for that itself.
+    /// Queries the driver's name, capabilities and node.
+    ///
+    /// Fails while Probe says that the driver is not ready. With `--gate-on-readiness`, Probe is
+    /// not called here, because each operation then checks the readiness itself.
     pub(crate) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
@@ -311,7 +335,8 @@ impl DriverClient {
             Some(rpc.r#type())
         });
         let mut capabilities: Vec<_> = capabilities.collect();
-        // Another order is not a change.
+        // The capabilities are sorted, so that a different order does not count as a changed
+        // driver.
         capabilities.sort();
 
         let mut identity = format!("{}-{name}", config.process_id);
@@ -334,7 +359,10 @@ impl DriverClient {
         })
     }
 
-    /// Asks the service itself, as csi-snapshotter does: not each driver that has it declares it.
+    /// Returns whether the driver supports group snapshots.
+    ///
+    /// Like csi-snapshotter, this calls the GroupController service directly, because not every
+    /// driver with that service declares it as a plugin capability.
     async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
         use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
         let request = GroupControllerGetCapabilitiesRequest {};
@@ -342,7 +370,8 @@ impl DriverClient {
             .call(self.group_controller().group_controller_get_capabilities(request))
             .await
         {
-            // After another error, the call for a group shows whether it works.
+            // After any final error except UNIMPLEMENTED, support is assumed. The first call for a
+            // group snapshot then shows whether the service works.
             Err(ReconcileError::Driver(code, _)) if !UNKNOWN_OUTCOME_CODES.contains(&code) => {
                 return Ok(code != Code::Unimplemented);
             }
@@ -352,13 +381,16 @@ impl DriverClient {
         Ok(all.any(|Type::Rpc(it)| it.r#type() == rpc::Type::CreateDeleteGetVolumeGroupSnapshot))
     }
 
+    /// Queries the name and topology of the local node, for a driver with local volumes. Fails if
+    /// the driver reports no topology.
     async fn describe_node(
         &self,
         config: &ResolvedConfig,
         has_topology: bool,
     ) -> Result<LocalNode, ReconcileError> {
         let name = config.node_name.clone();
-        // csi-snapshotter finds the snapshots of its node by their label alone.
+        // csi-snapshotter selects the snapshots of its node only by their label, and needs no
+        // topology.
         if config.node_deployment
             && config.controllers == [Controller::Snapshotter]
             && let Some(name) = name
@@ -370,7 +402,8 @@ impl DriverClient {
         let info = info.map_err(|error| format!("NodeGetInfo: {error}; {hint}"))?;
         match info.accessible_topology.filter(|it| has_topology && !it.segments.is_empty()) {
             Some(topology) => Ok(LocalNode { name: name.unwrap_or(info.node_id), topology }),
-            // Pods could use a volume on other nodes too, and no node would delete it.
+            // Without a topology, pods could use a volume on other nodes too, and no node would
+            // delete the volume.
             None => Err(format!("volumes on a node need a topology; {hint}").into()),
         }
     }
@@ -415,7 +448,7 @@ mod tests {
         let replace = async {
             let (connection, _) = hung.accept().await.unwrap();
             connection.writable().await.unwrap();
-            // An empty SETTINGS frame is all that it ever says.
+            // The hanging driver sends only an empty HTTP/2 SETTINGS frame.
             connection.try_write(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
             std::fs::remove_file(endpoint.path()).unwrap();
             let options = csi_identity::Options { endpoint, ..Default::default() };

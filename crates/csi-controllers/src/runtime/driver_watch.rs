@@ -1,4 +1,19 @@
-//! Follows whether the driver is there and ready, and what it can do.
+//! Tracks whether the driver is reachable and ready, and which capabilities it has.
+//!
+//! A background task moves between three states:
+//!
+//! - **Absent**: the driver has not described itself, so controllers do not start and Leases are
+//!   not held. The task retries with a backoff until the driver is present.
+//! - **Present**: the driver's [`DriverInfo`] is published. When the connection is lost, or when
+//!   the driver becomes ready again, the task starts to reconnect.
+//! - **Reconnecting**: the task queries the driver again, and the old [`DriverInfo`] stays
+//!   published. If the driver does not respond within [`RESTART_GRACE_PERIOD`], it becomes absent.
+//!
+//! Each time that the driver becomes present, the task signals a recovery, which ends the backoffs
+//! in all work queues.
+//!
+//! Readiness is tracked separately. With `--gate-on-readiness`, a present driver that is not ready
+//! gets no new work; see [`DriverWatch::check_ready`].
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -15,29 +30,35 @@ use crate::config::resolved::ResolvedConfig;
 use crate::runtime::driver_client::DriverClient;
 use crate::volumes::driver_info::DriverInfo;
 
-/// A driver that is back within this time keeps its Leases.
+/// How long the driver can be unreachable before it counts as absent. If the driver returns within
+/// this time, the controllers keep their Leases.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The reason of a pause until the driver's first response or error.
+/// The reason that is reported for paused controllers until the driver's first response or error.
 const NO_RESPONSE_MESSAGE: &str = "no response yet to Probe or to another first call";
+/// The delay between the loss of the connection and the next query of the driver.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// What is known about the driver, now and as it changes.
+/// A handle to the driver's current capabilities and readiness, with methods that wait for changes.
 #[derive(Clone)]
 pub(crate) struct DriverWatch {
-    /// None before its first answer, and while it stays away.
+    /// The driver's name and capabilities, or `None` while the driver is unreachable.
     driver: watch::Receiver<Option<Arc<DriverInfo>>>,
-    /// Changes each time that the driver is back, or ready again.
+    /// Signals each time that the driver is reachable or ready again.
     recoveries: watch::Receiver<()>,
-    /// Why the driver has not described itself.
+    /// The reason why the latest query of the driver's capabilities has not succeeded, or `None`
+    /// after a success.
     describe_error: watch::Receiver<Option<String>>,
-    /// Whether readiness counts.
+    /// Whether the controllers pause while the driver is not ready (`--gate-on-readiness`).
     gate_on_readiness: watch::Receiver<bool>,
+    /// The result of the latest Probe, or `None` before the first Probe.
     readiness: watch::Receiver<Option<Readiness>>,
+    /// The parts of the storage backend that the latest Probe has reported as broken.
     faults: watch::Receiver<Option<String>>,
 }
 
 impl DriverWatch {
-    /// Also returns the future that keeps it up to date.
+    /// Creates the watch, and returns it together with the future that keeps it up to date. The
+    /// caller has to poll that future.
     pub(crate) fn start<'a>(
         plugin: &'a DriverClient,
         config: &'a ResolvedConfig,
@@ -58,6 +79,8 @@ impl DriverWatch {
         };
         let mut own = driver_watch.clone();
         let follow = async move {
+            // With `--gate-on-readiness`, no controller may start before the result of the first
+            // Probe is known.
             tokio::select! {
                 _ = own.readiness.wait_for(Option::is_some) => {}
                 _ = own.gate_on_readiness.wait_for(|is_on| !is_on) => {}
@@ -85,7 +108,8 @@ impl DriverWatch {
         (driver_watch, async move { tokio::join!(plugin.keep_connected(), follow).0 })
     }
 
-    /// Waits until the driver is there, and is what `accept` wants.
+    /// Waits until the driver is reachable and `accept` returns true for it, and returns the
+    /// driver's description.
     pub(crate) async fn wait_for_matching_driver(
         &self,
         accept: impl Fn(&DriverInfo) -> bool,
@@ -99,17 +123,19 @@ impl DriverWatch {
         }
     }
 
-    /// Waits until the driver with this name stays away.
+    /// Waits until the driver with this name has been unreachable for [`RESTART_GRACE_PERIOD`], or
+    /// has been replaced by a driver with another name.
     pub(crate) async fn wait_until_gone(&self, name: &str) {
         _ = self.driver.clone().wait_for(|it| it.as_ref().is_none_or(|it| it.name != name)).await;
     }
 
-    /// Waits until the driver is back, or ready again.
+    /// Waits until the driver is reachable again or ready again.
     pub(crate) async fn wait_for_recovery(&mut self) {
         wait_for_change(&mut self.recoveries).await;
     }
 
-    /// Waits until the readiness changes, or the faults of the storage do.
+    /// Waits until the storage faults or `--gate-on-readiness` change, or until the readiness
+    /// changes while that flag is set.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
@@ -117,7 +143,8 @@ impl DriverWatch {
         }
     }
 
-    /// Fails while the driver must get no new work.
+    /// Fails if the driver must get no new work, because it is not ready and `--gate-on-readiness`
+    /// is set.
     pub(crate) fn check_ready(&self) -> Result<(), ReconcileError> {
         match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
             Some(reason) if *self.gate_on_readiness.borrow() => {
@@ -127,19 +154,21 @@ impl DriverWatch {
         }
     }
 
-    /// Why the controllers wait, at the gate or for the driver's start.
+    /// Returns the reason why the controllers are paused, or `None` if they can work. They pause
+    /// while the driver is not ready or has not started.
     pub(crate) fn pause_reason(&self) -> Option<String> {
         let at_gate = self.check_ready().err().map(|error| error.to_string());
         let describe_error = self.describe_error.borrow();
         at_gate.or_else(|| Some(format!("waiting for the driver: {}", describe_error.as_ref()?)))
     }
 
-    /// The node of a driver with local volumes.
+    /// Returns the name of the local node, if the driver is reachable and has local volumes.
     pub(crate) fn node_name(&self) -> Option<String> {
         Some(self.driver.borrow().as_ref()?.local_node()?.name.clone())
     }
 
-    /// Waits until the driver is ready again. Turning the gate off only ends the backoffs.
+    /// Waits until a change makes the driver ready while `--gate-on-readiness` is set. If the flag
+    /// is turned off instead, this signals a recovery, which ends the backoffs, and keeps waiting.
     async fn wait_until_ready_again(&mut self, recovered: &watch::Sender<()>) {
         loop {
             wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness)
@@ -153,7 +182,8 @@ impl DriverWatch {
     }
 }
 
-/// Waits until the gate is turned on or off, or the readiness changes while the gate is on.
+/// Waits until `--gate-on-readiness` is turned on or off, or until the readiness changes while the
+/// flag is on.
 async fn wait_for_gate_or_readiness_change(
     gate_on_readiness: &mut watch::Receiver<bool>,
     readiness: &mut watch::Receiver<Option<Readiness>>,
@@ -165,12 +195,15 @@ async fn wait_for_gate_or_readiness_change(
     }
 }
 
+/// Waits until the value in a channel changes. Never returns if the sender was dropped.
 async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         pending::<()>().await;
     }
 }
 
+/// Queries the driver's name and capabilities until that succeeds, and sends each error to
+/// `error_sender`.
 async fn describe_driver_with_retries(
     plugin: &DriverClient,
     config: &ResolvedConfig,

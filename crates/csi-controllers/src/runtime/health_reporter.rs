@@ -1,4 +1,8 @@
-//! Reports outages, paused controllers and unsupported APIs in the metrics, the log and an event. It changes nothing.
+//! Reports outages, paused controllers and unsupported APIs in the metrics, the log and an Event.
+//!
+//! The reporter only observes, and never affects the work of the controllers. Three loops share the
+//! current [`HealthReport`]: one updates the outages and the pause, one updates the warnings about
+//! APIs, and one writes the report as an Event for `csi-identity status`.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -28,13 +32,15 @@ use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::outdated_apis;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// A shorter pause is part of an ordinary start.
+/// How long the controllers must be paused before the pause is reported. A shorter pause is part of
+/// a normal start.
 const MIN_REPORTED_PAUSE: SignedDuration = SignedDuration::from_secs(10);
-/// How often to look for CRDs that were installed or upgraded.
+/// How often the reporter checks whether CRDs were installed or upgraded.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// How long a stop waits for the last write.
+/// How long the shutdown waits for the write that withdraws the report.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Collects the problems of the controllers in this process, and publishes them.
 pub(crate) struct HealthReporter<'a> {
     pub(crate) client: Client,
     pub(crate) config: &'a ResolvedConfig,
@@ -44,7 +50,7 @@ pub(crate) struct HealthReporter<'a> {
 }
 
 impl HealthReporter<'_> {
-    /// Reports until the controllers have stopped, and then withdraws the report.
+    /// Runs `controllers` and reports their health. When they have stopped, withdraws the report.
     pub(crate) async fn run_during(&self, controllers: impl Future<Output = ()>) {
         let (sender, reports) = watch::channel(HealthReport::default());
         tokio::select! {
@@ -58,6 +64,8 @@ impl HealthReporter<'_> {
         }
     }
 
+    /// Updates the outages and the pause in the report every second, and logs when a problem begins
+    /// or ends.
     async fn keep_updating_report(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
         let mut paused_since = None;
         loop {
@@ -72,7 +80,8 @@ impl HealthReporter<'_> {
                 reason.zip(since).and_then(|(reason, since)| self.describe_pause(&reason, since));
             let warnings = reports.borrow().warnings.clone();
             let report = HealthReport { outages: self.collect_outages(now), pause, warnings };
-            // Other numbers and texts wait for the next heartbeat.
+            // Only a problem that begins or ends causes an immediate write. Changed numbers and
+            // messages are written with the next heartbeat.
             reports.send_if_modified(|old| {
                 let has_changed = problem_names(old).ne(problem_names(&report));
                 match (has_changed, report.is_empty()) {
@@ -86,8 +95,10 @@ impl HealthReporter<'_> {
         }
     }
 
-    /// Warns of each feature whose API is too old. A node only logs its warnings, and only at its start,
-    /// because thousands of nodes would repeat them.
+    /// Periodically warns about each feature whose API version in the cluster is too old.
+    ///
+    /// A process that manages one node only logs the warnings, and only once, because thousands of
+    /// nodes would otherwise repeat them.
     async fn keep_checking_api_versions(
         &self,
         reports: &watch::Sender<HealthReport>,
@@ -111,6 +122,7 @@ impl HealthReporter<'_> {
         }
     }
 
+    /// Returns the current outages of all CSI methods, and updates their metrics.
     fn collect_outages(&self, now: Timestamp) -> Vec<Outage> {
         let mut outages = Vec::new();
         let history = self.metrics.call_tracker.history();
@@ -128,7 +140,8 @@ impl HealthReporter<'_> {
         outages
     }
 
-    /// None if the CSINode already shows why the driver on this node is not ready.
+    /// Builds the report of a pause. Returns `None` if the annotation on the CSINode already shows
+    /// why the driver on this node is not ready.
     fn describe_pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
         let is_published = self.config.deployment == DeploymentMode::PerNode
             && self.config.identity_options.borrow().publish_identity;
@@ -142,11 +155,14 @@ impl HealthReporter<'_> {
         })
     }
 
+    /// Writes the report as an Event whenever a problem begins or ends, and repeats the write as a
+    /// heartbeat while a problem lasts.
     async fn keep_publishing_report(
         &self,
         mut reports: watch::Receiver<HealthReport>,
     ) -> Infallible {
-        // A killed container may have left a report.
+        // A killed container may have left a report, so the first write clears that report unless
+        // there is a new problem.
         tokio::select! {
             _ = self.driver_watch.wait_for_matching_driver(|_| true) => drop(self.write_event(&HealthReport::default()).await),
             _ = reports.changed() => reports.mark_changed(),
@@ -155,7 +171,7 @@ impl HealthReporter<'_> {
         let mut has_warned = false;
         loop {
             tokio::select! {
-                // It cannot fail while `run_during` has the sender.
+                // `changed` cannot fail, because `run_during` keeps the sender.
                 _ = reports.changed() => {}
                 () = sleep(HEALTH_HEARTBEAT_INTERVAL), if needs_write => {}
             }
@@ -172,10 +188,12 @@ impl HealthReporter<'_> {
         }
     }
 
+    /// Creates or updates the health Event of this process. An empty report creates no Event, and
+    /// nothing is written while the driver's name is unknown.
     async fn write_event(&self, report: &HealthReport) -> kube::Result<()> {
         let Some(driver) = self.driver_client.driver_name() else { return Ok(()) };
         let instance_name = self.instance_name();
-        // A restarted container continues with the same event.
+        // The name is deterministic, so that a restarted container continues with the same Event.
         let hash = Sha256::digest(format!(
             "{instance_name}/{}",
             String::from_iter(self.controller_names())
@@ -225,6 +243,8 @@ impl HealthReporter<'_> {
         self.config.controllers.iter().map(|controller| controller.name())
     }
 
+    /// Returns the name of this process in the report: the node's name for local volumes, and
+    /// otherwise the replica's name.
     fn instance_name(&self) -> String {
         let node = self.config.node_name.clone().or_else(|| self.driver_watch.node_name());
         let node = node.filter(|_| self.config.deployment == DeploymentMode::PerNode);
@@ -232,6 +252,8 @@ impl HealthReporter<'_> {
     }
 }
 
+/// Returns one name for each problem in a report: the CSI method of each outage, and `pause` for a
+/// pause.
 fn problem_names(report: &HealthReport) -> impl Iterator<Item = &str> {
     let methods = report.outages.iter().map(|outage| outage.method.as_str());
     methods.chain(report.pause.iter().map(|_| "pause"))

@@ -1,11 +1,16 @@
-//! Lets one of several replicas work at a time.
+//! Elects the one replica that runs a controller, with a Kubernetes Lease.
 //!
-//! The Leases have the names of the sidecars of Kubernetes, and the same rules: a replica that sees
-//! no change of a Lease for its whole duration takes it. So a sidecar and this program never work at
-//! the same time. No crate does this for us, because these Leases must not trust clocks.
+//! A [`LeaseCandidate`] first waits in `acquire`, then leads during `keep_renewing`, and finally
+//! calls `release`, unless it has lost the Lease. A replica may work only during `keep_renewing`,
+//! which returns before the Lease can expire. [`election`] decides what is written to the Lease.
 //!
-//! When the process stops, it releases its Leases only if its calls finish within 10 s. Otherwise
-//! the other replicas wait for the Leases to expire.
+//! The Leases have the same names and rules as in the upstream sidecars: a replica takes a Lease
+//! after it has observed no change for the whole lease duration. An upstream sidecar and this
+//! process therefore never work at the same time. No existing crate is used, because the election
+//! must not depend on synchronized clocks.
+//!
+//! When the process stops, it releases its Leases only if its driver calls finish within 10 s.
+//! Otherwise the other replicas wait for the Leases to expire.
 
 mod election;
 
@@ -25,35 +30,43 @@ use crate::config::resolved::ResolvedConfig;
 use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::stuck_detection::STUCK_AFTER;
 
+/// The default time between two renewals of a Lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+/// The default time between two attempts to acquire a Lease.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const POD_NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
-/// A replica that wants to hold a Lease.
+/// This replica's part in the election for one Lease.
 pub(crate) struct LeaseCandidate<'a> {
     leases: Api<Lease>,
+    /// The name of the Lease. The name is empty before the first call of [`Self::acquire`].
     name: String,
     config: &'a ResolvedConfig,
     driver_watch: &'a DriverWatch,
     election: ElectionState,
-    /// From before the request, because its answer may be late.
+    /// The time of the last successful renewal. The time is taken before the write request, because
+    /// the response may arrive late.
     last_renewal: Instant,
+    /// The holder of the Lease when the Lease was last read.
     holder: Option<String>,
 }
 
-/// A name for this process. Pods with `hostNetwork` can have the same host name.
+/// Returns a unique holder identity for this process. The identity has a random suffix, because
+/// pods with `hostNetwork` can have the same host name.
 pub(crate) fn unique_holder_identity(config: &ResolvedConfig) -> String {
     format!("{}_{:08x}", sanitize_name(&config.replica_name()), fastrand::u32(..))
 }
 
 impl<'a> LeaseCandidate<'a> {
+    /// Creates a candidate with this holder identity, and selects the namespace of its Lease.
     pub(crate) fn new(
         client: Client,
         identity: &str,
         config: &'a ResolvedConfig,
         driver_watch: &'a DriverWatch,
     ) -> Self {
-        // In the order of the sidecars. Otherwise an old and a new replica would both lead.
+        // The order is the same as in the upstream sidecars. Otherwise an old and a new replica
+        // could use different Leases, and both would lead.
         let namespaces = [
             config.leader_election_namespace.clone(),
             env::var("POD_NAMESPACE").ok(),
@@ -68,10 +81,11 @@ impl<'a> LeaseCandidate<'a> {
         Self { leases, name, config, driver_watch, election, last_renewal, holder: None }
     }
 
-    /// Waits until this replica holds a Lease.
+    /// Waits until this replica holds the Lease with this name.
     ///
-    /// Calls `set_stuck` with the reason while the Lease cannot be used, and with `None` when it can be
-    /// used again or another replica leads.
+    /// Calls `set_stuck` with the error while requests for the Lease have been failing for
+    /// [`STUCK_AFTER`]. Calls `set_stuck` with `None` when the requests work again or another
+    /// replica leads.
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
         let lease = sanitize_name(lease);
         self.name.clone_from(&lease);
@@ -114,9 +128,11 @@ impl<'a> LeaseCandidate<'a> {
         tracing::info!(lease, identity = self.election.identity, "holding a Lease");
     }
 
-    /// Renews the Lease. Returns when this replica does not surely hold it any more.
+    /// Renews the Lease periodically, and returns when this replica can no longer be sure that it
+    /// holds the Lease.
     ///
-    /// Notifies `successor` if our driver is not ready, and a replica with a ready one waits or may wait.
+    /// Notifies `handover_wanted` while the local driver is not ready and a replica with a ready
+    /// driver is waiting, or may be waiting.
     pub(crate) async fn keep_renewing(&mut self, successor: &Notify) {
         let deadline = self.config.leader_election_renew_deadline;
         let default = RENEW_INTERVAL.min(deadline / 3);
@@ -131,7 +147,8 @@ impl<'a> LeaseCandidate<'a> {
             pause = if matches!(result, Ok(Err(_))) { interval / 3 } else { interval };
             let (lease, holder) = (&self.name, &self.holder);
             match result {
-                // Only another holder ends the work. A new label is a conflict too.
+                // A conflict does not end the leadership, because a new label on the Lease also
+                // causes a conflict. Only another holder does.
                 Ok(Ok(LeaseAction::Hold) | Err(ReconcileError::Conflict)) => {}
                 Ok(Ok(LeaseAction::HandOver)) => successor.notify_one(),
                 Ok(Ok(LeaseAction::Wait | LeaseAction::RequestHandover)) => {
@@ -145,14 +162,17 @@ impl<'a> LeaseCandidate<'a> {
         }
     }
 
-    /// Leaves a free Lease to other replicas for one lease duration, because this one could not work.
+    /// Makes this replica wait for one lease duration before it takes a free Lease, because its
+    /// controller was stuck.
     pub(crate) fn let_others_lead_first(&mut self) {
         self.election.let_others_lead_first();
     }
 
-    /// Lets another replica take over at once. No call may still be running.
+    /// Releases the Lease, so that another replica can take over immediately. The caller must
+    /// ensure that no driver call is still running.
     ///
-    /// If that fails within `limit`, this replica no longer renews the Lease, so it expires.
+    /// If the release does not succeed within `release_timeout`, the Lease expires, because this
+    /// replica no longer renews it.
     pub(crate) async fn release(&mut self, reason: &str, limit: Duration) {
         self.election.resign();
         let release = async {
@@ -170,6 +190,7 @@ impl<'a> LeaseCandidate<'a> {
         }
     }
 
+    /// Makes one attempt to release the Lease. Writes nothing if this replica is not the holder.
     async fn try_release(&self) -> Result<(), ReconcileError> {
         let mut lease = self.leases.get(&self.name).await?;
         if self.election.release(&mut lease) {
@@ -179,6 +200,7 @@ impl<'a> LeaseCandidate<'a> {
         }
     }
 
+    /// Reads the Lease, decides what to do, and writes the Lease if the decision requires that.
     async fn read_and_update_lease(&mut self) -> Result<LeaseAction, ReconcileError> {
         let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
@@ -197,6 +219,8 @@ impl<'a> LeaseCandidate<'a> {
         Ok(action)
     }
 
+    /// Creates or replaces the Lease. Fails with `Conflict` if another client has written the Lease
+    /// since it was read.
     async fn write_lease(&self, lease: &Lease) -> Result<Lease, ReconcileError> {
         let result = match lease.metadata.resource_version {
             None => self.leases.create(lease).await,
@@ -206,7 +230,8 @@ impl<'a> LeaseCandidate<'a> {
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 Err(ReconcileError::Conflict)
             }
-            // Such as a namespace that does not exist
+            // A 404 here can mean that the namespace does not exist, so the error has to be
+            // reported.
             Err(kube::Error::Api(status)) if status.is_not_found() => Err(status.message.into()),
             result => Ok(result?),
         }

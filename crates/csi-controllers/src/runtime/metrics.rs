@@ -1,4 +1,5 @@
-//! Numbers for Prometheus, with the names that external-provisioner gives them.
+//! Defines the Prometheus metrics of the controllers. A metric that external-provisioner also has
+//! keeps its upstream name.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,21 +20,25 @@ use crate::api::object_id::ObjectKey;
 use crate::api::watch::WatchFailure;
 use crate::runtime::call_tracking::CallTracker;
 
-/// Upper bounds in seconds. These are the ones of external-provisioner.
+/// The upper bounds in seconds of the duration histograms. external-provisioner uses the same
+/// bounds.
 const DURATION_BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
+/// The names and values of the `N` labels of one time series.
 type MetricLabels<const N: usize> = [(&'static str, String); N];
 
-/// What the controllers have done, and what waits. Clones share the numbers.
+/// The Prometheus metrics of all controllers in this process. Clones share the values.
 #[derive(Clone)]
 pub(crate) struct ControllerMetrics {
-    /// Volumes for claims, by StorageClass and kind of source.
+    /// The results of provisioning, labelled by StorageClass and kind of data source.
     pub(crate) provisioning: OperationMetrics<2>,
-    /// Volumes by StorageClass.
+    /// The results of volume deletion, labelled by StorageClass.
     pub(crate) deletion: OperationMetrics<1>,
-    /// CSIStorageCapacities that there should be.
+    /// The number of CSIStorageCapacity objects that should exist.
     pub(crate) desired_capacity_objects: Gauge,
+    /// The history of driver calls, from which the outage metrics are computed.
     pub(crate) call_tracker: CallTracker,
+    /// A gauge that is 1 while the controllers wait for a driver that is not ready.
     pub(crate) paused: Gauge,
     outage_seconds: Family<MetricLabels<1>, Gauge>,
     outage_objects: Family<MetricLabels<1>, Gauge>,
@@ -45,14 +50,16 @@ pub(crate) struct ControllerMetrics {
     watches: Family<MetricLabels<2>, Gauge>,
 }
 
-/// Shows how long the watches of some controllers have been failing, until it is dropped.
+/// The gauges that show how long the watches of some controllers have been failing. Dropping this
+/// value removes the gauges.
 pub(crate) struct WatchGauges<'a> {
     family: &'a Family<MetricLabels<2>, Gauge>,
     controllers: &'a [Controller],
-    /// Seconds by resource.
+    /// The number of seconds that the watch of each resource has been failing.
     failing_seconds: HashMap<String, u64>,
 }
 
+/// The success count, failure count and duration of one kind of operation, with `N` labels.
 #[derive(Clone)]
 pub(crate) struct OperationMetrics<const N: usize> {
     succeeded: Family<MetricLabels<N>, Counter>,
@@ -61,7 +68,7 @@ pub(crate) struct OperationMetrics<const N: usize> {
 }
 
 impl ControllerMetrics {
-    /// Shows the numbers of all controllers at `/metrics`.
+    /// Creates the metrics of the controllers, and adds them to the `/metrics` endpoint.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         let mut registry = Registry::default();
         let waiting = Family::<MetricLabels<3>, Gauge>::default();
@@ -130,6 +137,7 @@ impl ControllerMetrics {
         self.leader.get_or_create(&[("name", lease.to_owned())]).set(is_leader.into());
     }
 
+    /// Sets the gauges for the outage and the last success of one CSI method.
     pub(crate) fn set_outage(
         &self,
         method: &str,
@@ -147,16 +155,17 @@ impl ControllerMetrics {
         }
     }
 
-    /// Queues with the same name share it.
+    /// Returns the gauge for the length of a work queue. Queues with the same name share one gauge.
     pub(crate) fn queue_length(&self, queue: &str) -> Gauge {
         self.queue_lengths.get_or_create(&[("queue", queue.to_owned())]).clone()
     }
 
+    /// Creates the gauges for the failing watches of these controllers.
     pub(crate) fn watch_gauges<'a>(&'a self, controllers: &'a [Controller]) -> WatchGauges<'a> {
         WatchGauges { family: &self.watches, controllers, failing_seconds: HashMap::new() }
     }
 
-    /// Sets whether an object waits for its next attempt.
+    /// Sets whether an object waits for a retry. Only waiting objects have a time series.
     pub(crate) fn set_waiting(
         &self,
         controller: &'static str,
@@ -177,7 +186,8 @@ impl ControllerMetrics {
 }
 
 impl WatchGauges<'_> {
-    /// Of several watches for one resource, the worst counts.
+    /// Updates the gauges from the resource name and current failure of each watch. If several
+    /// watches have the same resource, the longest failure counts.
     pub(crate) fn set<'a>(
         &mut self,
         watches: impl Iterator<Item = (&'a str, Option<WatchFailure>)>,
@@ -192,6 +202,7 @@ impl WatchGauges<'_> {
         }
     }
 
+    /// Returns the labels and the value for each combination of controller and resource.
     fn labelled_values(&self) -> impl Iterator<Item = (MetricLabels<2>, u64)> {
         self.controllers.iter().flat_map(|controller| {
             self.failing_seconds.iter().map(|(resource, seconds)| {
@@ -212,6 +223,8 @@ impl<const N: usize> OperationMetrics<N>
 where
     MetricLabels<N>: prometheus_client::encoding::EncodeLabelSet,
 {
+    /// Registers the three metrics of an operation. `past_participle`, such as `deleted`, completes
+    /// their help texts.
     fn new(registry: &mut Registry, name: &str, done: &str) -> Self {
         let seconds =
             Family::<_, Histogram>::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));

@@ -1,5 +1,7 @@
-//! How many nodes run the driver. Work that any node could do is spread over a time that grows with
-//! their number, so that the load on the API server does not.
+//! Counts the nodes that run the driver.
+//!
+//! Work that any node could do is spread over a time that grows with the number of nodes, so that
+//! the load on the API server stays constant.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,18 +18,21 @@ use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
 use crate::volumes::driver_info::DriverInfo;
 
-/// The number changes quickly while the driver is rolled out, and seldom after that.
+/// The time between the first two counts. The interval doubles after each count, because the number
+/// changes quickly while the driver is rolled out, and seldom afterwards.
 const INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
+/// The time that each node adds to the shortest interval between two counts.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(2);
-/// Without the right to count them.
+/// The assumed number of nodes if they cannot be counted, for example without the RBAC permission.
 const FALLBACK_NODE_COUNT: u32 = 3;
 
-/// The number is 0 until the API server was asked.
+/// The number of nodes that run the driver. The number is 0 until the first count has finished.
 #[derive(Clone)]
 pub(crate) struct NodeCount(watch::Receiver<u32>);
 
 impl NodeCount {
-    /// Also returns the future that counts them.
+    /// Creates the count, and returns it together with the future that keeps it up to date. The
+    /// caller has to poll that future.
     pub(crate) fn start(
         client: Client,
         driver: Arc<DriverInfo>,
@@ -54,7 +59,8 @@ impl NodeCount {
         })
     }
 
-    /// The time in which each node has one turn, if some node has one each `interval`.
+    /// Returns `interval` multiplied by the number of nodes. If each node acts once in that time,
+    /// the whole cluster acts once per `interval`. Waits for the first count.
     pub(crate) async fn interval_for_all_nodes(&self, interval: Duration) -> Duration {
         interval
             * self
@@ -65,13 +71,14 @@ impl NodeCount {
                 .map_or(FALLBACK_NODE_COUNT, |nodes| *nodes)
     }
 
-    /// A random time within the [interval for all nodes](Self::interval_for_all_nodes).
+    /// Returns a random duration up to the [interval for all nodes](Self::interval_for_all_nodes).
     pub(crate) async fn random_delay(&self, interval: Duration) -> Duration {
         self.interval_for_all_nodes(interval).await.mul_f64(fastrand::f64())
     }
 }
 
-/// Takes one request. All nodes after the first page count, with or without the driver.
+/// Estimates with one request how many nodes run the driver. Only the first page of CSINodes is
+/// inspected, and all further nodes are assumed to run the driver.
 async fn count_nodes(client: &Client, driver: &DriverInfo) -> Result<u32, ReconcileError> {
     let page =
         Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;

@@ -1,4 +1,20 @@
-//! The objects that need work, as the watch has shown them, so that a first attempt reads nothing.
+//! Caches the objects that need work as the watch has reported them, so that the first attempt
+//! needs no read from the API server.
+//!
+//! An entry has one of three states:
+//!
+//! - `Waiting`: the watch has reported a version that needs work. The first attempt takes that
+//!   version.
+//! - `Taken`: an attempt has begun, so each retry reads the object from the API server. A new
+//!   version from the watch makes the entry `Waiting` again.
+//! - `Done`: the controller has finished its work with a write. Versions from before that write are
+//!   ignored, until the watch catches up.
+//!
+//! An object that needs no work has no entry.
+//!
+//! A watch can lag behind the API server, and an outdated version must never repeat a driver call
+//! that creates or destroys something. Controllers therefore mark objects as finalized or bypassed,
+//! and the cache never returns a marked object.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -11,42 +27,51 @@ use serde::de::DeserializeOwned;
 
 use crate::api::object_id::{ObjectId, ObjectKey};
 
-/// In bytes. Each compression reads the whole dictionary.
+/// The size limit of the compression dictionary. The limit is small, because each compression reads
+/// the whole dictionary.
 const MAX_DICTIONARY_BYTES: usize = 2048;
 
+/// The latest version of each object that needs work, as reported by a watch.
 #[derive(Default)]
 pub(crate) struct ObjectCache<K> {
-    /// By namespace and name, with the latest version that the watch or a write has shown.
+    /// The cached objects by `namespace/name`.
     entries: HashMap<Box<str>, (Option<u64>, CacheEntryState)>,
-    /// The JSON of the first entry. The objects of a burst differ in little more than their names.
+    /// The compression dictionary, which is the JSON of the first entry. This works well, because
+    /// the objects of a burst differ in little more than their names.
     dictionary: Vec<u8>,
-    /// Whether each object that needs work has an entry.
+    /// Whether the watch has finished its list, so that each object that needs work has an entry.
     is_complete: bool,
-    /// Deleted objects whose cleanup is done. False until the current list shows the object.
+    /// The deleted objects whose cleanup is done. During a new list, the value is false until the
+    /// list shows that the object still exists.
     finalized: HashMap<ObjectId, bool>,
-    /// The UIDs of objects that each attempt has to read. False until the current list shows the object.
+    /// The UIDs of the objects that each attempt has to read from the API server. During a new
+    /// list, the value is false until the list shows that the object still exists.
     bypassed: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
 }
 
 enum CacheEntryState {
-    /// The object as compressed JSON, because thousands of objects can wait.
+    /// The object waits for its first attempt. It is stored as compressed JSON, because thousands
+    /// of objects can wait.
     Waiting(Box<[u8]>),
-    /// An attempt has begun, so only the API server has the current object.
+    /// An attempt has begun, so the current object has to be read from the API server.
     Taken,
-    /// The watch has not shown our last write yet.
+    /// The work is finished, but the watch has not reported the controller's last write yet.
     Done,
 }
 
+/// What the cache knows about an object at the start of an attempt.
 pub(crate) enum CacheLookup<K> {
     NeedsNothing,
+    /// The object needs work, and this is its latest version from the watch.
     NeedsWork(Box<K>),
-    /// The caller has to read the object.
+    /// The cache has no usable version, so the caller has to read the object from the API server.
     Unknown,
 }
 
 impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
-    /// Follows the watch. Returns false for a version from before our last write.
+    /// Applies a watch event to the cache. Returns `false` if the event is older than the
+    /// controller's last write, and should be ignored.
     pub(crate) fn update(&mut self, event: &Event<K>, needs_work: impl FnOnce(&K) -> bool) -> bool {
         match event {
             Event::Apply(object) | Event::InitApply(object) => {
@@ -72,7 +97,8 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         true
     }
 
-    /// Returns each version only once, so that a retry reads the object.
+    /// Takes the cached version of an object for an attempt. Each version is returned only once, so
+    /// that a retry reads the object from the API server.
     pub(crate) fn take(&mut self, key: &ObjectKey) -> CacheLookup<K> {
         let state = match self.entries.get_mut(&*key.to_string()) {
             None if !self.is_complete => return CacheLookup::Unknown,
@@ -91,13 +117,16 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         }
     }
 
-    /// Makes all later attempts read the object, until the watch shows that it needs no more work.
-    /// This outlasts a new list, whose pages can be as late as a watch.
+    /// Makes all later attempts read the object from the API server, until the watch shows that the
+    /// object needs no more work.
+    ///
+    /// The mark survives a new list, because the pages of a list can be as outdated as a watch.
     pub(crate) fn always_read_from_api(&mut self, id: &ObjectId) {
         self.bypassed.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
 
-    /// Takes the result of a write or read after which nothing is left to do.
+    /// Records that an object needs no more work. `object` is the result of the controller's last
+    /// write or read.
     pub(crate) fn mark_done(&mut self, object: &K) {
         let key = ObjectKey::from_object(object).to_string();
         let Some((seen, state)) = self.entries.get_mut(&*key) else { return };
@@ -109,7 +138,8 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         }
     }
 
-    /// Never returns this object again, because a late version would repeat a destructive call.
+    /// Records that the cleanup of a deleted object is done. The cache never returns this object
+    /// again, because an outdated version would repeat a destructive driver call.
     pub(crate) fn mark_finalized(&mut self, object: &K) {
         self.finalized.insert(ObjectId::from_object(object), true);
     }
@@ -118,6 +148,8 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         self.finalized.contains_key(&ObjectId::from_object(object))
     }
 
+    /// Stores a version that the watch has reported, or removes the entry if the object needs no
+    /// work. Returns `false` if the version is older than the controller's last write.
     fn store_version(&mut self, object: &K, needs_work: bool) -> bool {
         let (id, seen) = (ObjectId::from_object(object), version(object));
         let key = id.key.to_string();
@@ -143,6 +175,8 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         true
     }
 
+    /// Compresses the JSON of an object. If the cache is empty, this JSON becomes the new
+    /// dictionary.
     fn compress(&mut self, json: &[u8]) -> Box<[u8]> {
         if self.entries.is_empty() {
             self.dictionary = json[..json.len().min(MAX_DICTIONARY_BYTES)].to_vec();
@@ -155,7 +189,9 @@ fn uid(object: &impl Resource) -> &str {
     object.meta().uid.as_deref().unwrap_or_default()
 }
 
-/// Kubernetes orders versions as numbers. With a server that has other versions, each attempt reads.
+/// Returns the resourceVersion of an object as a number, which Kubernetes increases with each
+/// change. If a server uses other resourceVersions, nothing is cached and each attempt reads the
+/// object.
 fn version(object: &impl Resource) -> Option<u64> {
     object.meta().resource_version.as_ref()?.parse().ok()
 }
@@ -193,7 +229,8 @@ mod tests {
         }
     }
 
-    /// Version 1 is the deletion, and 2 has the error of a first attempt.
+    /// An outdated VolumeAttachment would detach its volume again. Version 1 is the deletion, and
+    /// version 2 has the error of a first attempt.
     #[test]
     fn an_outdated_version_of_a_finalized_object_is_never_returned() {
         let (mut cache, key) =
@@ -215,7 +252,8 @@ mod tests {
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
     }
 
-    /// Version 2 has a new label, and 3 is bound. The call can begin at any point of a new list.
+    /// An outdated PVC would create its volume again. Version 2 has a new label, and version 3 is
+    /// bound. The CreateVolume call can begin at any point of a new list.
     #[test]
     fn an_outdated_version_of_a_bypassed_object_is_never_returned() {
         let events = [
@@ -256,7 +294,8 @@ mod tests {
         }
     }
 
-    /// Version 1 is new, 2 and 3 are our writes, and 4 is the deletion.
+    /// Version 1 is the new object, versions 2 and 3 are the controller's writes, and version 4 is
+    /// the deletion.
     #[test]
     fn a_later_deletion_needs_work_regardless_of_when_our_own_write_returns() {
         for returns_after in 1..=4 {

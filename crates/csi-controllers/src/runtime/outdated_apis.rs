@@ -1,4 +1,5 @@
-//! Finds the features that cannot work, because the cluster has their API only in an older version.
+//! Finds the features that cannot work because the cluster serves their API only in an older
+//! version.
 
 use csi_identity::ControllerCapability;
 use kube::Client;
@@ -7,14 +8,15 @@ use crate::Controller;
 use crate::config::resolved::ResolvedConfig;
 use crate::volumes::driver_info::DriverInfo;
 
-/// A resource that one feature needs.
+/// An API resource that one feature of the controllers needs.
 struct RequiredApi {
+    /// The name of the feature in the warning.
     feature: &'static str,
     group: &'static str,
     plural: &'static str,
-    /// The versions that our controllers use.
+    /// The API versions that the controllers can use.
     supported_versions: &'static [&'static str],
-    /// The versions that earlier upstream sidecars use.
+    /// The API versions that only earlier upstream sidecars use.
     older_versions: &'static [&'static str],
 }
 
@@ -47,7 +49,8 @@ const CAPACITIES: RequiredApi = RequiredApi {
     older_versions: &["v1beta1", "v1alpha1"],
 };
 
-/// Returns a warning for each such feature that is turned on, and that the driver has.
+/// Returns a warning for each feature that is enabled and that the driver supports, but whose API
+/// version in the cluster is too old.
 ///
 /// # Errors
 ///
@@ -93,13 +96,14 @@ pub(super) async fn outdated_api_warnings(
 }
 
 impl RequiredApi {
-    /// Returns the first of some versions in which the API server has this resource.
+    /// Returns the first of `versions` in which the API server serves this resource.
     async fn first_served_version(
         &self,
         client: &Client,
         versions: &[&'static str],
     ) -> kube::Result<Option<&'static str>> {
-        // Asking for a version that does not exist would look like the error of a gateway.
+        // The groups are listed first, because the 404 for an unknown version would look like the
+        // error of a gateway.
         let groups = client.list_api_groups().await?.groups;
         let served = groups.iter().filter(|group| group.name == self.group);
         let served: Vec<_> = served.flat_map(|group| &group.versions).collect();

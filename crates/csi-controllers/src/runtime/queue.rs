@@ -1,7 +1,15 @@
-//! Works on a limited number of objects at once, retries with a backoff, and reports failures.
+//! Runs a controller's work queue: reconciles a limited number of objects at once, retries with a
+//! backoff, and reports failures.
 //!
-//! kube's `Controller` would need a store of all objects. This queue knows only the names of those
-//! with work to do.
+//! A watch listener adds an object to the [`WorkQueue`]. When the object is due and a worker is
+//! free, the worker calls [`Reconciler::reconcile`]. After a success, the object leaves the queue.
+//! After a failure, the object waits for its backoff. One object never has two attempts at the same
+//! time, and a change during an attempt causes one more attempt.
+//!
+//! [`schedule`] decides the order of the objects, and [`attempts`] computes their backoffs.
+//!
+//! kube's `Controller` is not used, because it needs a store of all objects. This queue knows only
+//! the names of the objects that need work.
 
 mod attempts;
 mod schedule;
@@ -31,27 +39,31 @@ use crate::runtime::context::ControllerContext;
 use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::shared_watches::SharedWatches;
 
-/// What a controller does with one object.
+/// The logic of a controller that brings one object into its desired state.
 pub(crate) trait Reconciler: Send + Sync + 'static {
-    /// What it is called in metrics.
+    /// The name of the work queue in metrics and logs.
     const QUEUE_NAME: &str;
-    /// Whether the work on a deleted object goes on while a new one has its name.
+    /// Whether objects with the same name but different UIDs are queued separately. If so, the work
+    /// on a deleted object continues while a new object has its name.
     const IS_KEYED_BY_UID: bool = false;
 
-    /// Reads the object and does what is missing.
+    /// Reads the object and performs the steps that the object still needs.
     ///
-    /// Called after each change, and again after a failure. A change can come during the backoff, so
-    /// [`RetryState::begin_step`] has to stand before everything that must not be repeated too often.
+    /// The queue calls this after each change, and again after a failure. A change can arrive
+    /// during the backoff, so call [`RetryState::begin_step`] before everything that must not be
+    /// repeated too often.
     ///
-    /// The future is copied several times, and each worker has one. So box a PV or a
-    /// VolumeAttachment, which takes over 3 kB, if it lives across an `await` in the usual case.
+    /// The future is copied several times, and each worker has its own future. A PV or
+    /// VolumeAttachment takes over 3 kB, so box such an object if it usually lives across an
+    /// `await`.
     fn reconcile(
         &self,
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
-    /// Tells the user why `reconcile` has failed. The `step` is the last one that was begun, or empty.
+    /// Tells the user why `reconcile` has failed, usually with an event. `step` is the last step
+    /// that was begun, or empty if there is none.
     fn report_failure(
         &self,
         id: &ObjectId,
@@ -60,7 +72,7 @@ pub(crate) trait Reconciler: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// The objects that a [`Reconciler`] has to look at. Clones share them.
+/// The objects that a [`Reconciler`] has to reconcile. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct WorkQueue(Arc<WorkQueueState>);
 
@@ -68,11 +80,12 @@ struct WorkQueueState {
     name: &'static str,
     metrics: ControllerMetrics,
     schedule: Mutex<QueueSchedule>,
+    /// Wakes the loop that starts attempts, after the schedule has changed.
     changed: Notify,
 }
 
 impl WorkQueue {
-    /// Lets a worker work as long as the watches run.
+    /// Creates a queue for a reconciler. The queue's workers run as long as `watches` run.
     pub(crate) fn start<W: Reconciler>(
         context: &ControllerContext,
         watches: &mut SharedWatches,
@@ -90,12 +103,13 @@ impl WorkQueue {
         queue
     }
 
-    /// Looks at an object that has changed.
+    /// Queues an object that has changed, for an immediate attempt.
     pub(crate) fn add(&self, id: ObjectId) {
         self.update_schedule(|schedule| schedule.add(id, Instant::now()));
     }
 
-    /// Looks at an object if its latest version needs work, and otherwise saves that request.
+    /// Queues an object if its latest version needs work. Otherwise removes the object from the
+    /// queue, which avoids a needless attempt.
     pub(crate) fn add_or_cancel(&self, id: ObjectId, needs_work: bool) {
         if needs_work {
             self.add(id);
@@ -105,8 +119,10 @@ impl WorkQueue {
         }
     }
 
-    /// Like `add_or_cancel`, for an object from a watch. If somebody has edited its labels or annotations, its
-    /// backoff ends: that is how operators ask for another attempt.
+    /// Queues or cancels an object from a watch, like [`Self::add_or_cancel`].
+    ///
+    /// If a user has edited the object's labels or annotations, the current backoff is skipped.
+    /// Operators use such an edit to request a retry.
     pub(crate) fn on_watch_event(&self, object: &impl Resource, needs_work: bool) {
         let id = ObjectId::from_object(object);
         if needs_work {
@@ -119,17 +135,18 @@ impl WorkQueue {
         }
     }
 
-    /// Looks again at an object, if there is still something to do.
+    /// Makes an object due immediately, if the object is in the queue.
     pub(crate) fn wake(&self, id: &ObjectId) {
         self.update_schedule(|schedule| schedule.wake(id, Instant::now()));
     }
 
-    /// Looks at an object at once, because the cause of its failures may be gone.
+    /// Queues an object and resets its backoff, because the cause of its failures may be gone.
     pub(crate) fn end_backoff(&self, id: ObjectId) {
         self.update_schedule(|schedule| schedule.end_backoff(id, Instant::now()));
     }
 
-    /// In a queue of PersistentVolumes, looks again at each that waits and loses a VolumeAttachment.
+    /// Wakes a queued PV whenever one of its VolumeAttachments is deleted. Use this only for a
+    /// queue of PVs.
     pub(crate) fn wake_pvs_on_detach(&self, watches: &mut SharedWatches) {
         let queue = self.clone();
         watches.attachment_listeners.push(Box::new(move |event| match event {
@@ -143,16 +160,18 @@ impl WorkQueue {
         }));
     }
 
-    /// Looks again at all objects that wait, because something else has changed that they need.
+    /// Makes all queued objects due immediately, because something that they depend on has changed.
     pub(crate) fn wake_all(&self) {
         self.update_schedule(|schedule| schedule.wake_all(Instant::now()));
     }
 
+    /// Modifies the schedule, and wakes the loop that starts attempts.
     fn update_schedule(&self, change: impl FnOnce(&mut QueueSchedule)) {
         change(&mut self.0.schedule.lock());
         self.0.changed.notify_one();
     }
 
+    /// Starts an attempt whenever an object is due and a worker is free.
     async fn run<W: Reconciler>(self, context: ControllerContext, worker: Arc<W>) -> Infallible {
         let ControllerContext { config, in_flight, worker_count, mut driver_watch, .. } = context;
         let first = config.retry_interval_start;
@@ -195,6 +214,8 @@ impl WorkQueue {
         }
     }
 
+    /// Reconciles an object once, reports a failure if needed, and schedules the object's next
+    /// attempt.
     async fn run_attempt<W: Reconciler>(
         self,
         worker: Arc<W>,
@@ -206,7 +227,8 @@ impl WorkQueue {
         let subject =
             subject.unwrap_or_else(|| self.0.metrics.call_tracker.track_object(&id.key.namespace));
         let began = Instant::now();
-        // One unexpected object must not stop the work on all others.
+        // A panic is caught, because one unexpected object must not stop the work on all other
+        // objects.
         let result = AssertUnwindSafe(
             Arc::clone(&subject).run_in_scope(worker.reconcile(&id, &mut attempts)),
         )
@@ -236,9 +258,11 @@ impl WorkQueue {
     }
 }
 
-/// One queue's share of a gauge.
+/// Adds the length of one queue to a gauge that several queues can share. Dropping this value
+/// subtracts the length again.
 struct QueueLengthGauge {
     gauge: Gauge,
+    /// The amount that this queue has currently added to the gauge.
     reported_length: i64,
 }
 
@@ -257,7 +281,7 @@ impl Drop for QueueLengthGauge {
 
 impl Drop for WorkQueueState {
     fn drop(&mut self) {
-        // They wait for the next leader now.
+        // The queued objects now wait for the next leader, so this process stops reporting them.
         for id in self.schedule.get_mut().ids() {
             self.metrics.set_waiting(self.name, &id.key, false);
         }

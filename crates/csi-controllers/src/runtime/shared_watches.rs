@@ -1,4 +1,9 @@
-//! The watches that controllers share.
+//! Runs one watch for each resource that several controllers need, and their other background
+//! tasks.
+//!
+//! Controllers first add listeners and tasks to [`SharedWatches`]. [`SharedWatches::run`] then
+//! starts a watch for each resource that has listeners. Dropping that future stops all watches and
+//! tasks.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -25,21 +30,25 @@ use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
-/// The longest time that claims wait for other lists, which may be long or forbidden.
+/// How long the PVC watch waits at most for the first lists of StorageClasses and PVs. These lists
+/// may be long or forbidden.
 const MAX_PVC_WATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// All nodes together read their objects again at most once in this time.
+/// The time that each node adds to the resync period of local volumes. All nodes together therefore
+/// resync at most once in this time.
 const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
 
-/// Who wants to know of which changes, and what else the controllers do all the time.
+/// The watch listeners and background tasks of the controllers that run together.
 pub(crate) struct SharedWatches {
-    /// All claims in the cluster.
+    /// The listeners for all PVCs in the cluster.
     pub(crate) pvc_listeners: WatchListeners<PersistentVolumeClaim>,
-    /// The volumes of this driver on this node, or all volumes in the cluster.
+    /// The listeners for PVs. With local volumes, they get only this driver's PVs on this node, and
+    /// otherwise all PVs in the cluster.
     pub(crate) pv_listeners: WatchListeners<PersistentVolume>,
     pub(crate) storage_class_listeners: WatchListeners<StorageClass>,
     pub(crate) attachment_listeners: WatchListeners<VolumeAttachment>,
-    /// Whether the attachments are the work itself, and not only a condition for deletions.
+    /// Whether a controller cannot work without the VolumeAttachment watch. This is true for the
+    /// attacher. The provisioner needs the watch only to delay deletions.
     pub(crate) is_attachment_watch_essential: bool,
     pub(crate) session: WatchSession,
     client: Client,
@@ -49,7 +58,7 @@ pub(crate) struct SharedWatches {
     node_count: Option<NodeCount>,
 }
 
-/// They get each event in this order.
+/// The listeners of one watch, which get each event in the order of this list.
 pub(crate) type WatchListeners<K> = Vec<WatchListener<K>>;
 
 impl SharedWatches {
@@ -71,12 +80,12 @@ impl SharedWatches {
         }
     }
 
-    /// Runs something as long as the controllers.
+    /// Adds a background task that runs as long as the controllers.
     pub(crate) fn spawn(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
         self.tasks.push(Box::pin(task));
     }
 
-    /// Runs a watch that only one controller needs.
+    /// Adds a watch that only one controller needs.
     pub(crate) fn add_watch<K: ApiObject>(
         &mut self,
         watch: WatchSpec<K>,
@@ -85,7 +94,8 @@ impl SharedWatches {
         self.spawn(watch.run(self.session.clone(), listener));
     }
 
-    /// Which volumes are attached. Each change is known here before the listeners that are added later.
+    /// Returns an index of the PVs that are attached to a node. The index is updated before any
+    /// listener that is added after this call gets the same event.
     pub(crate) fn attached_pvs(&mut self) -> AttachedPvs {
         let attached = self.attached.get_or_insert_with(|| {
             let attached = AttachedPvs::default();
@@ -96,7 +106,8 @@ impl SharedWatches {
         attached.clone()
     }
 
-    /// What the driver calls our volumes, by the name of their PersistentVolume.
+    /// Returns an index from the name of each PV that this process manages to the driver's volume
+    /// ID.
     pub(crate) fn volume_handles(&mut self) -> WatchIndex<String> {
         let handles = WatchIndex::default();
         let (known, driver) = (handles.clone(), Arc::clone(&self.driver));
@@ -110,6 +121,8 @@ impl SharedWatches {
         handles
     }
 
+    /// Returns the number of nodes that run the driver. The first call adds the task that counts
+    /// them.
     pub(crate) fn node_count(&mut self) -> NodeCount {
         let node_count = self.node_count.get_or_insert_with(|| {
             let (node_count, task) =
@@ -120,7 +133,7 @@ impl SharedWatches {
         node_count.clone()
     }
 
-    /// Runs what was asked for. Panics if one of the listeners does.
+    /// Runs all watches and background tasks forever. Panics if a listener panics.
     pub(crate) async fn run(mut self) -> Infallible {
         let lists = join(
             wait_for_first_list(&mut self.storage_class_listeners),
@@ -131,7 +144,8 @@ impl SharedWatches {
             (take(&mut self.storage_class_listeners), take(&mut self.attachment_listeners));
         let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
         self.spawn(async move { session.keep_checking_connection().await });
-        // A class that the watch has not shown is read.
+        // This watch is not essential, because a StorageClass that the watch has not reported is
+        // read from the API server.
         self.start_shared_watch(InitialSync::List, false, classes, |_| true);
         self.start_shared_watch(
             InitialSync::List,
@@ -141,7 +155,7 @@ impl SharedWatches {
         );
         if driver.local_node().is_none() {
             self.start_shared_watch(InitialSync::List, true, volumes, |_| true);
-            // A claim that comes before these lists costs three more requests.
+            // A PVC that is reconciled before these lists are complete costs three more requests.
             tokio::select! {
                 _ = timeout(MAX_PVC_WATCH_DELAY, lists) => {}
                 Some(never) = self.tasks.next() => return never,
@@ -150,8 +164,9 @@ impl SharedWatches {
         } else {
             self.spread_resyncs();
             self.start_shared_watch(InitialSync::Stream, true, claims, |_| true);
-            // Only the affinity says where a volume is. A selector would hide a PV that was written
-            // again for this node with the labels of another.
+            // PVs are filtered here, because only the node affinity says where a volume is. A label
+            // selector would hide a PV that was recreated for this node with the labels of another
+            // node.
             self.start_shared_watch(
                 InitialSync::Stream,
                 true,
@@ -165,7 +180,7 @@ impl SharedWatches {
         pending().await
     }
 
-    /// Lets the time between the resyncs of a node grow with the number of nodes.
+    /// Adds a task that makes this node's resync period grow with the number of nodes.
     fn spread_resyncs(&mut self) {
         let Some(node_count) = self.node_count.clone() else { return };
         // Nodes start together, and should not read together.
@@ -180,6 +195,8 @@ impl SharedWatches {
         });
     }
 
+    /// Adds one watch that passes its events to all `listeners`, unless there are none. Changes of
+    /// objects that `is_wanted` rejects are skipped.
     fn start_shared_watch<K: ApiObject<DynamicType = ()>>(
         &mut self,
         initial_sync: InitialSync,
@@ -202,7 +219,8 @@ impl SharedWatches {
     }
 }
 
-/// Waits until these listeners, if there are any, have had their first list.
+/// Returns a future that completes when the watch of these listeners has finished its first list.
+/// The future completes immediately if there are no listeners.
 fn wait_for_first_list<K>(listeners: &mut WatchListeners<K>) -> impl Future<Output = ()> + use<K> {
     let (sender, mut done) = mpsc::channel(1);
     if !listeners.is_empty() {

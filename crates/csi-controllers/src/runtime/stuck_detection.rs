@@ -1,7 +1,8 @@
-//! Decides when a controller is stuck, and shows that in the health check and the metrics.
+//! Decides when a controller is stuck, and reports that in the health check and the metrics.
 //!
-//! A controller is stuck if its watch, its connection check or its Lease requests have failed for
-//! [`STUCK_AFTER`]. A missing RBAC permission is such a failure, but a missing CRD is not.
+//! A controller is stuck if an essential watch, its connection check or its Lease requests have
+//! failed for [`STUCK_AFTER`]. A missing RBAC permission is such a failure, but a missing CRD is
+//! not.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,19 +19,21 @@ use crate::api::client::ApiServer;
 use crate::api::watch::WatchSession;
 use crate::runtime::metrics::ControllerMetrics;
 
-/// A controller that cannot use the API server for so long is stuck. A restart of a server is shorter.
+/// How long a controller must be unable to use the API server to count as stuck. The restart of an
+/// API server takes less time.
 pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
-/// New watches that have not failed for so long count as working.
+/// How long new watches must run without a failure before they count as working.
 const WATCHES_WORK_AFTER: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Records which controllers are stuck, and reports them in the health check and the metrics.
 /// Clones share the state.
 #[derive(Clone)]
 pub(crate) struct StuckDetector {
     monitor: Monitor,
     metrics: ControllerMetrics,
     server: Arc<ApiServer>,
-    /// Why each controller is stuck, by its name.
+    /// The reason why each stuck controller is stuck, by the controller's name.
     reasons: Arc<Mutex<BTreeMap<&'static str, String>>>,
 }
 
@@ -43,7 +46,7 @@ impl StuckDetector {
         Self { monitor, metrics, server, reasons: Arc::default() }
     }
 
-    /// Sets why some controllers are stuck, or that they are not.
+    /// Marks these controllers as stuck for this reason, or as working if `reason` is `None`.
     pub(crate) fn set_stuck_reason(&self, controllers: &[Controller], reason: Option<&str>) {
         let mut reasons = self.reasons.lock();
         for controller in controllers.iter().map(|controller| controller.name()) {
@@ -62,13 +65,15 @@ impl StuckDetector {
         }
         let lines: Vec<_> =
             reasons.iter().map(|(name, reason)| format!("the {name} is stuck: {reason}")).collect();
-        // Charts use the check as a liveness probe. In a long outage of the API server, restart after
-        // restart would only put the container into a backoff of minutes.
+        // The check fails only if the API server has ever responded to this process. Helm charts
+        // use the check as a liveness probe, and during a long outage of the API server, repeated
+        // restarts would only put the container into a backoff of minutes.
         let fails = !lines.is_empty() && self.server.has_responded();
         self.monitor.set_controller_problem(fails.then(|| lines.join("\n")));
     }
 
-    /// Follows the watches of some controllers, and notifies `is_stuck` while they are stuck.
+    /// Checks the watches of these controllers every second, and updates their metrics and stuck
+    /// state. Notifies `is_stuck` while the controllers are stuck.
     pub(crate) async fn monitor_watches(
         &self,
         controllers: &[Controller],

@@ -7,10 +7,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::rate_limit::RateLimiter;
 
-/// A slower request frees its slot, so that a webhook that hangs for some objects delays only their
-/// own workers. The number of workers limits such requests.
+/// How long a request can occupy a slot of the [`ConcurrencyLimiter`].
+///
+/// A slower request continues without a slot, so that a webhook that hangs for some objects delays
+/// only the workers of those objects. The number of workers limits the number of slow requests.
 const MAX_SLOT_TIME: Duration = Duration::from_secs(1);
 
+/// Limits how many requests of one client run at the same time. Each running request occupies one
+/// slot.
 pub(super) struct ConcurrencyLimiter {
     free_slots: Semaphore,
     rate_limiter: Option<RateLimiter>,
@@ -21,14 +25,15 @@ impl ConcurrencyLimiter {
         Self { free_slots: Semaphore::new(count), rate_limiter }
     }
 
-    /// Starts a request when it has a slot, and the rate limit allows it.
+    /// Waits for a free slot and for the rate limit, and then runs `request`.
     pub(super) async fn run<T>(&self, mut request: impl Future<Output = T> + Unpin) -> T {
         let turn = match &self.rate_limiter {
             Some(rate_limiter) => rate_limiter.wait_for_earlier_retries().await,
             None => None,
         };
         let slot = self.free_slots.acquire().await;
-        // Waiting inside the slot keeps one client from reserving all tokens of a shared throttle.
+        // The request takes its token only after it has a slot. Otherwise one client could reserve
+        // all tokens of a shared rate limiter.
         let delay = self
             .rate_limiter
             .as_ref()

@@ -1,4 +1,9 @@
-//! Keeps the token and the client certificate of a user up to date.
+//! Keeps the token and the client certificate for the API server up to date.
+//!
+//! The credentials come from the kubeconfig and its files, or from a login plugin. The result of
+//! the latest attempt to load them is cached, even if the attempt failed. A request loads the
+//! credentials again if they have expired, if the server has rejected them, or if the attempt
+//! failed. Only one attempt runs at a time, and attempts are at least [`MIN_LIFETIME`] apart.
 
 mod exec_plugin;
 
@@ -20,39 +25,49 @@ use tokio::time::Instant;
 use super::error::ConnectError;
 use super::tls::parse_client_certificate;
 
-/// The size limit of a kubeconfig, of each file that it names, and of a login plugin's output.
+/// The size limit in MiB of a kubeconfig, of each file that a kubeconfig references, and of a login
+/// plugin's output.
 pub(super) const MAX_CONFIG_FILE_MIB: u32 = 16;
-/// How often files are read.
+/// How long credentials from files are used before the files are read again.
 const FILE_LIFETIME: Duration = Duration::from_secs(60);
-/// Also after a refusal or a failure, so that a burst of requests causes one login.
+/// How long the result of a login attempt is reused in any case, even after a failure or a
+/// rejection. A burst of requests therefore causes only one login.
 const MIN_LIFETIME: Duration = Duration::from_secs(2);
-/// So that a token does not expire on its way.
+/// How long before its expiry a token is renewed, so that the token does not expire on the way to
+/// the server.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
+/// The default time after which a login plugin is killed.
 const LOGIN_PLUGIN_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// Loads the credentials of a kubeconfig's user, caches them, and renews them when needed.
 pub(super) struct CredentialsProvider {
     user: AuthInfo,
     crypto_provider: Arc<CryptoProvider>,
+    /// The cached result of the latest login, or `None` before a login plugin has run. The lock is
+    /// held during a login.
     latest_attempt: Arc<Mutex<Option<LoginAttempt>>>,
 }
 
+/// The token and the client certificate that authenticate a request.
 #[derive(Default)]
 pub(super) struct Credentials {
-    /// The value of `Authorization`.
+    /// The value of the `Authorization` header.
     pub(super) token: Option<HeaderValue>,
     pub(super) certificate: Option<Arc<CertifiedKey>>,
-    /// None if they last until they are refused.
+    /// How long the credentials are valid. `None` means until the server rejects them.
     lifetime: Option<Duration>,
     is_rejected: AtomicBool,
 }
 
+/// The result of one attempt to load the credentials.
 struct LoginAttempt {
     finished_at: Instant,
     result: Result<Arc<Credentials>, ConnectError>,
 }
 
 impl CredentialsProvider {
-    /// Reads files at once. A plugin runs when the credentials are needed.
+    /// Creates the provider, and reads the credential files immediately. A login plugin runs later,
+    /// when the credentials are first needed.
     pub(super) fn new(
         user: AuthInfo,
         crypto_provider: Arc<CryptoProvider>,
@@ -68,7 +83,8 @@ impl CredentialsProvider {
         Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first)) })
     }
 
-    /// Renews them if it is time. The limit is for a plugin.
+    /// Returns the current credentials, and first renews them if needed. A login plugin is killed
+    /// after the given timeout, or by default after [`LOGIN_PLUGIN_TIMEOUT`].
     pub(super) async fn credentials(
         &self,
         limit: Option<Duration>,
@@ -86,7 +102,8 @@ impl CredentialsProvider {
             return latest_attempt.insert(LoginAttempt::new(result)).result.clone();
         };
         let crypto_provider = Arc::clone(&self.crypto_provider);
-        // In a task, so that a request that gives up does not end the login of the others.
+        // The plugin runs in its own task, so that a cancelled request does not abort the login
+        // that other requests wait for.
         let login = tokio::spawn(async move {
             let answer =
                 exec_plugin::run_login_plugin(&exec, limit.unwrap_or(LOGIN_PLUGIN_TIMEOUT)).await;
@@ -101,11 +118,14 @@ impl CredentialsProvider {
 }
 
 impl Credentials {
-    /// The server has answered with 401.
+    /// Records that the server has returned HTTP 401 for these credentials, so that they are
+    /// renewed.
     pub(super) fn mark_rejected(&self) {
         self.is_rejected.store(true, Ordering::Relaxed);
     }
 
+    /// Reads the token and the client certificate from a kubeconfig's user and from the files that
+    /// the user references.
     fn from_kubeconfig_user(
         user: &AuthInfo,
         crypto_provider: &CryptoProvider,
@@ -124,7 +144,7 @@ impl Credentials {
         let (data, file) = (&user.client_certificate_data, &user.client_certificate);
         let chain = read_data_or_file(data.as_deref(), file.as_deref(), "client-certificate")?;
         let data = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
-        // As in client-go, a key without a certificate does not count.
+        // As in client-go, a key without a certificate is ignored.
         let key = match chain {
             Some(_) => read_data_or_file(data, user.client_key.as_deref(), "client-key")?,
             None => None,
@@ -134,6 +154,7 @@ impl Credentials {
         Ok(Self { token, certificate, lifetime: Some(FILE_LIFETIME), ..Self::default() })
     }
 
+    /// Parses the credentials that a login plugin has printed.
     fn from_plugin_output(
         answer: &exec_plugin::ExecCredentialStatus,
         crypto_provider: &CryptoProvider,
@@ -157,6 +178,7 @@ impl LoginAttempt {
         Self { finished_at: Instant::now(), result }
     }
 
+    /// Whether the result of this attempt can still be used without a new login.
     fn is_reusable(&self) -> bool {
         let age = self.finished_at.elapsed();
         age < MIN_LIFETIME
@@ -166,7 +188,8 @@ impl LoginAttempt {
     }
 }
 
-/// A value of a kubeconfig that is given as `KEY-data` in Base64, or as the file `KEY`.
+/// Reads a kubeconfig value that is either inline as Base64 (`KEY-data`) or in a file (`KEY`). The
+/// inline value takes precedence. Returns `None` if neither is set.
 pub(super) fn read_data_or_file(
     data: Option<&str>,
     file: Option<&str>,
@@ -183,6 +206,7 @@ pub(super) fn read_data_or_file(
     result.map(Some).map_err(ConnectError)
 }
 
+/// Returns the `Authorization` header for a token, or `None` if the token is empty.
 fn bearer_header(token: &[u8]) -> Result<Option<HeaderValue>, ConnectError> {
     let token = token.trim_ascii();
     if token.is_empty() {
@@ -194,6 +218,7 @@ fn bearer_header(token: &[u8]) -> Result<Option<HeaderValue>, ConnectError> {
     Ok(Some(value))
 }
 
+/// Parses a client certificate and its key from PEM. Fails if only one of the two is present.
 fn parse_certificate_and_key(
     chain: Option<&[u8]>,
     key: Option<&[u8]>,

@@ -1,4 +1,4 @@
-//! Why the API server cannot be reached, in words for its user.
+//! Explains to the user why the API server cannot be reached.
 
 use std::error::Error as StdError;
 use std::io;
@@ -16,6 +16,7 @@ use crate::api::error::format_with_causes;
 pub struct ConnectError(pub(super) String);
 
 impl ConnectError {
+    /// Returns the error for an invalid server URL, with any user and password hidden.
     pub(super) fn invalid_address(server: &str) -> Self {
         // Everything before the last @ may be a password.
         let server =
@@ -23,7 +24,10 @@ impl ConnectError {
         Self(format!("invalid server {server:?}: expected a URL such as https://HOST:PORT"))
     }
 
-    /// It keeps no source: kube would take an unexpected end for the end of a watch, and log it.
+    /// Converts an error of the HTTP client or of TLS into a readable message.
+    ///
+    /// The original error is not kept as the source, because kube would mistake an unexpected EOF
+    /// for the end of a watch, and would log the error.
     pub(super) fn from_error(error: &(dyn StdError + 'static)) -> Self {
         // The source of an `io::Error` leaves out the error that it wraps.
         let mut causes = successors(Some(error), |&it| match it.downcast_ref::<io::Error>() {
@@ -45,7 +49,8 @@ impl From<ConnectError> for kube::Error {
     }
 }
 
-/// For the errors that rustls shows by the name of a variant.
+/// Returns a readable message for a TLS error that rustls shows only as the name of an enum
+/// variant. Returns `None` for all other errors.
 fn explain_tls_error(error: &rustls::Error) -> Option<&'static str> {
     use CertificateError::*;
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage, PeerIncompatible};

@@ -1,8 +1,8 @@
-//! Tells the API server's own errors from the errors of a gateway or proxy.
+//! Distinguishes the API server's own errors from the errors of a gateway or proxy.
 //!
-//! Callers act on some codes: 404 ends the work on an object, 403 turns an optional feature off. So
-//! these codes pass only if the API server has sent them. A foreign body never passes, because kube
-//! would log it.
+//! Callers act on some status codes: 404 ends the work on an object, and 403 turns an optional
+//! feature off. Callers therefore get these codes only if the API server has sent them. The body of
+//! any other sender is always replaced, because kube would log that body.
 
 use http::StatusCode;
 use serde::Deserialize;
@@ -10,19 +10,20 @@ use serde_json::json;
 
 use crate::api::missing_api;
 
-/// The codes that callers take as facts about an object or a permission.
+/// The HTTP status codes from which callers draw conclusions about an object or an RBAC permission.
 const CODES_THAT_CALLERS_ACT_ON: [StatusCode; 4] =
     [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::GONE];
 
-/// What an error response is.
+/// The decision whether an error response reaches the caller unchanged.
 #[derive(Debug, PartialEq)]
 pub(super) enum ErrorResponse {
-    /// A Status of the API server.
+    /// The response is a Status object from the API server, and stays unchanged.
     FromApiServer,
-    /// Callers get this code and body instead.
+    /// The caller gets this status code and this body instead of the original response.
     Replaced(StatusCode, String),
 }
 
+/// The fields of a Kubernetes Status object that show whether the API server has sent it.
 #[derive(Deserialize)]
 struct StatusBody {
     kind: String,
@@ -32,12 +33,14 @@ struct StatusBody {
 
 #[derive(Deserialize)]
 struct StatusDetails {
+    /// The name of the object that the error is about.
     #[serde(default)]
     name: String,
 }
 
 impl ErrorResponse {
-    /// `path` is the request's path, without the path in the server's URL.
+    /// Decides whether an error response stays unchanged or is replaced. `path` is the path of the
+    /// request, without the prefix from the server's URL.
     pub(super) fn classify(code: StatusCode, path: &str, body: &[u8]) -> Self {
         let status = serde_json::from_slice::<StatusBody>(body).ok();
         let status = status.filter(|status| status.kind == "Status" && status.code == code);
@@ -52,7 +55,7 @@ impl ErrorResponse {
         } else if status.is_some() {
             return Self::FromApiServer;
         }
-        // kube takes a redirect, such as one to a login page, for a success.
+        // kube mistakes a redirect, for example to a login page, for a success.
         let is_misleading = CODES_THAT_CALLERS_ACT_ON.contains(&code) || code.is_redirection();
         // The API server itself returns some errors as plain text, such as 429.
         let sender = if is_misleading { "a proxy or gateway" } else { "the server" };
@@ -69,7 +72,8 @@ impl ErrorResponse {
     }
 }
 
-/// Whether a 404 is about the requested object or its namespace.
+/// Whether the object name in a 404 response is a segment of the request's path. If so, the
+/// response is about the requested object or its namespace.
 fn path_contains_name(name: &str, path: &str) -> bool {
     // Some names are percent-encoded in the path.
     !name.is_empty() && path.split('/').any(|segment| segment == name || segment.contains('%'))
@@ -94,7 +98,7 @@ mod tests {
             (404, PV_PATH, status(404, ""), Some(502)),
             (404, PV_PATH, status(404, "cluster-1"), Some(502)),
             (404, PV_PATH, r#"{"code": 404, "message": "secret"}"#.to_owned(), Some(502)),
-            // Traefik uses the same words as the API server does for an unknown group.
+            // Traefik returns the same text as the API server does for an unknown API group.
             (404, PV_PATH, "404 page not found\n".to_owned(), Some(502)),
             (
                 404,

@@ -1,11 +1,11 @@
-//! Finds the cluster as kubectl does.
+//! Finds the API server and its credentials in the same way as kubectl.
 //!
-//! kube parses the files. Its own search fails at a missing file and at an empty entry in `NO_PROXY`,
-//! and it reads files of any size.
+//! kube only parses the files. kube's own search is not used, because it fails at a missing file
+//! and at an empty entry in `NO_PROXY`, and reads files of any size.
 //!
-//! A kubeconfig, each token, key or certificate file that it references, and the output of a login plugin may
-//! each have at most 16 MiB. A user and password in the server's URL are ignored with a warning, and the
-//! password is never printed.
+//! A kubeconfig, each token, key or certificate file that it references, and the output of a login
+//! plugin may each have at most 16 MiB. A user and password in the server's URL are ignored with a
+//! warning, and the password is never printed.
 
 use std::env;
 use std::io::{self, ErrorKind};
@@ -22,13 +22,14 @@ use super::tls::parse_certificates;
 
 /// Finds the API server and the credentials for it, as kubectl does.
 ///
-/// It reads `file`, or the files in `$KUBECONFIG` that exist, or `~/.kube/config`. If nothing names a
-/// cluster, it takes the service account of the pod. Pass the result to [`log_in`](crate::log_in) or
-/// [`connect`](crate::connect), which also obey the proxy of the environment.
+/// This function reads `file`, or else the existing files in `$KUBECONFIG`, or else
+/// `~/.kube/config`. If none of these selects a cluster, the pod's service account is used. Pass
+/// the result to [`log_in`](crate::log_in) or [`connect`](crate::connect), which also obey the
+/// proxy variables of the environment.
 ///
 /// # Errors
 ///
-/// Fails if a kubeconfig cannot be read, lacks the context, or if nothing names a cluster.
+/// Fails if a kubeconfig cannot be read or lacks the context, or if no cluster is configured.
 pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config, ConnectError> {
     let variable = env::var_os("KUBECONFIG").filter(|it| !it.is_empty());
     let files: Vec<PathBuf> = match (file, &variable) {
@@ -39,7 +40,7 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
     let merged = read_and_merge_kubeconfigs(&files, file.is_none())?;
     let current = merged.as_ref().and_then(|it| it.current_context.clone());
     let context = context.filter(|it| !it.is_empty()).or(current.as_deref());
-    // If the user has named a cluster, the pod's own must not take its place.
+    // If the user has selected a cluster, the pod's own cluster must not be used instead.
     if file.is_none()
         && variable.is_none()
         && context.is_none()
@@ -56,7 +57,9 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
     }))
 }
 
-/// The first file that has a name or a current context wins. None if no file exists.
+/// Reads and merges several kubeconfigs. Returns `None` if none of the files exists.
+///
+/// If several files define the same name or a current context, the first file takes precedence.
 fn read_and_merge_kubeconfigs(
     files: &[PathBuf],
     may_be_missing: bool,
@@ -88,7 +91,7 @@ fn read_and_merge_kubeconfigs(
     Ok(merged)
 }
 
-/// Reads UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
+/// Reads a text file in UTF-8, or in UTF-16 with a byte-order mark, which PowerShell writes.
 fn read_unicode_file(file: &Path) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit))
@@ -103,7 +106,8 @@ fn read_unicode_file(file: &Path) -> io::Result<String> {
     text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "expected UTF-8 or UTF-16"))
 }
 
-/// As in client-go, paths are relative to the kubeconfig's `directory`, and empty values are not set.
+/// Resolves the paths in a kubeconfig against the kubeconfig's `directory`, and unsets empty
+/// values, as client-go does.
 fn normalize_kubeconfig(file: &mut Kubeconfig, directory: &Path) {
     let resolve = |path: &mut Option<String>| {
         let given = path.take().filter(|it| !it.is_empty());
@@ -132,7 +136,7 @@ fn normalize_kubeconfig(file: &mut Kubeconfig, directory: &Path) {
 pub(super) fn remove_url_credentials(url: &Uri) -> Result<Uri, ConnectError> {
     let invalid = || ConnectError::invalid_address(&url.to_string());
     let Some(authority) = url.authority().map(|it| it.as_str()) else { return Ok(url.clone()) };
-    // A password with /, ? or # ends the host early.
+    // A password that contains /, ? or # ends the authority early, so the @ is in the path.
     if authority.contains(':') && url.path_and_query().is_some_and(|it| it.as_str().contains('@')) {
         return Err(invalid());
     }
@@ -147,12 +151,14 @@ pub(super) fn remove_url_credentials(url: &Uri) -> Result<Uri, ConnectError> {
 
 /// Parses a server's URL, and removes its user and password.
 fn parse_server_url(server: &str) -> Result<Uri, ConnectError> {
-    // The parser drops everything after #, and would keep the start of such a password as the port.
+    // The parser drops everything after #. If a password contains #, the parser would keep the
+    // start of the password as the port.
     let is_cut = server.split_once('#').is_some_and(|(_, rest)| rest.contains('@'));
     let url = server.parse().ok().filter(|_| !is_cut);
     remove_url_credentials(&url.ok_or_else(|| ConnectError::invalid_address(server))?)
 }
 
+/// Builds the client configuration for the kubeconfig's context with this name.
 fn config_for_context(file: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
     let missing = |kind, name: &str| ConnectError(format!("the kubeconfig has no {kind} {name:?}"));
     let given = |text: &Option<String>| text.clone().filter(|it| !it.is_empty());

@@ -1,4 +1,4 @@
-//! Gives up an answer that has begun and does not go on, or that is too large.
+//! Aborts a response body that stalls or is too large.
 
 use std::error::Error as _;
 use std::future::poll_fn;
@@ -12,7 +12,7 @@ use tokio::time::{Sleep, sleep};
 use super::error::ConnectError;
 use crate::api::error::format_with_causes;
 
-/// The limit of a response, and of one event of a watch.
+/// The size limit of a response, and of one event of a watch.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const TOO_LARGE_MESSAGE: &str = "the response is larger than 64 MiB";
 
@@ -21,24 +21,28 @@ pub(crate) fn is_response_too_large(error: &kube::Error) -> bool {
     format_with_causes(error).ends_with(TOO_LARGE_MESSAGE)
 }
 
-/// How long a body may be silent, and what a longer silence means.
+/// How long a response body may send no data, and what happens after that time.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum IdleTimeout {
+    /// The body returns an error.
     Fails(Duration),
-    /// The connection may be fine, but there is no way to know.
+    /// The body ends without an error. The connection may still work, but the client cannot know
+    /// that.
     Ends(Duration),
 }
 
+/// A response body with a size limit and an idle timeout.
 pub(super) struct LimitedBody {
-    /// None after its end.
+    /// The body that is being received, or `None` after the body has ended or failed.
     body: Option<Incoming>,
-    /// The whole body, if it is in memory.
+    /// The bytes to return after `body` has ended. See [`Self::set_buffered`].
     buffered: Option<Bytes>,
     idle_timeout: IdleTimeout,
-    /// Whether the size limit applies to each line.
+    /// Whether this is the body of a watch, where the size limit applies to each line separately.
     is_watch: bool,
+    /// The number of bytes received so far. In a watch, only the current line counts.
     received_bytes: usize,
-    /// It runs only while the reader waits.
+    /// The timer for the idle timeout. The timer runs only while the reader waits for data.
     idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -54,7 +58,7 @@ impl LimitedBody {
         }
     }
 
-    /// Takes the whole body out.
+    /// Reads the whole body into memory and returns its bytes.
     pub(super) async fn read_to_end(&mut self) -> Result<Vec<u8>, ConnectError> {
         let mut bytes = Vec::new();
         while let Some(frame) = poll_fn(|context| Pin::new(&mut *self).poll_frame(context)).await {
@@ -63,11 +67,12 @@ impl LimitedBody {
         Ok(bytes)
     }
 
-    /// Gives the reader these bytes, after [`take`](Self::take).
+    /// Sets the bytes that the next reader gets, after [`Self::read_to_end`] has consumed the body.
     pub(super) fn set_buffered(&mut self, bytes: Vec<u8>) {
         self.buffered = Some(bytes.into());
     }
 
+    /// Adds a frame to the received size, and fails if the size exceeds the limit.
     fn check_size(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, ConnectError> {
         let data = frame.data_ref().map_or(&[][..], |data| data);
         let last_line = self.is_watch.then(|| data.iter().rev().position(|byte| *byte == b'\n'));
@@ -111,7 +116,8 @@ impl Body for LimitedBody {
     }
 }
 
-/// After a ping without an answer, h2 only says that a pipe is broken.
+/// Converts an error in a response body into "connection lost". The original message is unclear:
+/// after a ping times out, h2 reports only a broken pipe.
 fn connection_lost_error(error: hyper::Error) -> ConnectError {
     ConnectError(format!(
         "connection lost: {}",

@@ -1,4 +1,5 @@
-//! Chooses the proxy by the rules of Go, which kubectl and the original sidecars follow.
+//! Selects the proxy for the API server by the rules of Go, as kubectl and the upstream sidecars
+//! do.
 
 use std::net::IpAddr;
 
@@ -9,13 +10,15 @@ use kube::Config;
 
 use super::error::ConnectError;
 
+/// The proxy through which the API server is reached.
 pub(super) enum ApiServerProxy {
     Http(Intercept),
     Socks(Intercept),
 }
 
 impl ApiServerProxy {
-    /// That of the kubeconfig, whatever `NO_PROXY` says, or else that of the environment.
+    /// Returns the proxy of the kubeconfig, or else the proxy from the environment variables.
+    /// `NO_PROXY` applies only to the proxy from the environment.
     pub(super) fn choose(
         config: &Config,
         environment: impl Fn(&str) -> Option<String>,
@@ -39,8 +42,11 @@ impl ApiServerProxy {
         }
     }
 
+    /// Parses the URL of a proxy. `origin` names the setting that contains the URL, for error
+    /// messages.
     fn parse(url: String, origin: &str, server: &Uri) -> Result<Self, ConnectError> {
-        // A part of such a password would be taken for the address, which errors show.
+        // If the password contains one of these characters, a part of the password would be parsed
+        // as the address, and errors show the address.
         let address = url.split_once("://").map_or(&*url, |(_, rest)| rest);
         if address.rsplit_once('@').is_some_and(|(login, _)| login.contains(['/', '?', '#', '@'])) {
             let advice = "write /, ?, # and @ in its user and password as %2F, %3F, %23 and %40";
@@ -52,13 +58,15 @@ impl ApiServerProxy {
             Some("socks5" | "socks5h") => Some(Self::Socks(it)),
             _ => None,
         });
-        // The value may contain a password.
+        // The error omits the URL, because the URL may contain a password.
         proxy.ok_or_else(|| {
             ConnectError(format!("invalid {origin}: expected a URL with http, https or socks5"))
         })
     }
 }
 
+/// Whether a host is reached without the proxy, because the host is local or matches the `no_proxy`
+/// list.
 fn bypasses_proxy(host: &str, port: u16, no_proxy: &str) -> bool {
     let host = host.trim_matches(['[', ']']).to_lowercase();
     let address = parse_ip_address(&host);
@@ -84,6 +92,8 @@ fn bypasses_proxy(host: &str, port: u16, no_proxy: &str) -> bool {
         || no_proxy.to_lowercase().split(',').map(str::trim).any(|it| it == "*" || covers(it))
 }
 
+/// Parses an IP address, with or without brackets. An IPv4-mapped IPv6 address becomes an IPv4
+/// address.
 fn parse_ip_address(text: &str) -> Option<IpAddr> {
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(text);
     bare.parse().ok().map(|it: IpAddr| it.to_canonical())
@@ -100,6 +110,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the URL of the proxy that is selected with these environment variables.
     fn choose(config: &Config, variables: &[(&str, &str)]) -> Result<Option<String>, String> {
         let environment = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
         let proxy = ApiServerProxy::choose(config, environment).map_err(|it| it.to_string())?;

@@ -1,8 +1,9 @@
-//! Limits the rate of requests.
+//! Limits the rate of requests to the API server.
 //!
-//! Requests for Leases and watches are never throttled. The retries of all failing objects wait in one
-//! line, and only the first of them competes for a token. So a healthy object never waits for more than
-//! one retry, and the limit still holds for all requests together.
+//! Requests for Leases and watches are never limited. The retries of all failing objects wait for
+//! one lock, and only the retry that holds the lock competes for a token. A healthy object
+//! therefore never waits for more than one retry, and the limit still holds for all requests
+//! together.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ tokio::task_local! {
     static IS_RETRY: bool;
 }
 
-/// Runs `work`, and tells the rate limit whether its requests belong to a retry.
+/// Runs `work`, and tells the [`RateLimiter`] whether the requests of `work` belong to a retry.
 pub(crate) fn with_retry_flag<F: Future>(
     is_retry: bool,
     work: F,
@@ -25,19 +26,23 @@ pub(crate) fn with_retry_flag<F: Future>(
     IS_RETRY.scope(is_retry, work)
 }
 
-/// A token bucket. Clones share the tokens.
+/// A token bucket that limits the rate of requests. Clones share the tokens.
 #[derive(Clone, Debug)]
 pub(crate) struct RateLimiter {
+    /// The time in which the bucket gains one token.
     token_interval: Duration,
+    /// The number of tokens in a full bucket.
     burst: u32,
-    /// When the bucket is full again.
+    /// The time at which the bucket is full again.
     full_at: Arc<Mutex<Instant>>,
-    /// Held by the one retry that waits for a token.
+    /// The lock that a retry holds while it waits for a token, so that only one retry waits at a
+    /// time.
     retry_lock: Arc<AsyncMutex<()>>,
 }
 
 impl RateLimiter {
-    /// None if there is no limit. As in client-go, 0 means 5 a second, and less means no limit.
+    /// Creates a rate limiter, or returns `None` if the rate is unlimited. As in client-go, a rate
+    /// of 0 means 5 requests per second, and a negative rate means no limit.
     pub(crate) fn new(per_second: Option<f64>, burst: NonZeroU32) -> Option<Self> {
         let per_second = per_second.map(|it| if it == 0.0 { 5.0 } else { it })?;
         let token_interval = Duration::try_from_secs_f64(per_second.recip()).ok()?;
@@ -45,12 +50,14 @@ impl RateLimiter {
         Some(Self { token_interval, burst: burst.get(), full_at, retry_lock: Arc::default() })
     }
 
-    /// Waits until a retry is the first in its line. Returns None at once for other requests.
+    /// Waits for the retry lock and returns its guard, if the current task is a retry. Returns
+    /// `None` immediately for all other tasks.
     pub(super) async fn wait_for_earlier_retries(&self) -> Option<MutexGuard<'_, ()>> {
         if IS_RETRY.try_get().unwrap_or(false) { Some(self.retry_lock.lock().await) } else { None }
     }
 
-    /// Takes a token. Returns how long the request has to wait for it.
+    /// Reserves one token, and returns how long the request has to wait until that token is
+    /// available.
     pub(super) fn reserve_token(&self, now: Instant) -> Duration {
         let mut full_at = self.full_at.lock();
         *full_at = now.max(*full_at) + self.token_interval;

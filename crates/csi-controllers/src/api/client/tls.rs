@@ -1,4 +1,4 @@
-//! Which server is trusted, and the certificate of the client.
+//! Configures TLS for the API server: the trusted certificates and the client certificate.
 
 use std::sync::Arc;
 
@@ -21,15 +21,20 @@ use rustls::{
 
 use super::error::ConnectError;
 
+/// The supported kinds of keys, as text for error messages.
 const SUPPORTED_KEY_ALGORITHMS: &str = "RSA with at least 2048 bits, P-256, P-384 or Ed25519";
 
+/// The TLS configuration for connections to the API server.
 #[derive(Clone)]
 pub(super) struct TlsSettings {
     config: ClientConfig,
+    /// Selects the name that the server's certificate must have.
     server_name: Arc<dyn ResolveServerName + Send + Sync>,
 }
 
 impl TlsSettings {
+    /// Builds the TLS configuration, without a client certificate. Fails if `tls-server-name` or
+    /// the certificate authority is invalid.
     pub(super) fn new(config: &Config) -> Result<Self, ConnectError> {
         let provider = default_crypto_provider()?;
         let server_name: Arc<dyn ResolveServerName + Send + Sync> =
@@ -43,12 +48,12 @@ impl TlsSettings {
         let roots = config.root_cert.as_ref().filter(|_| !config.accept_invalid_certs);
         let roots =
             roots.map(|it| build_root_store(it, &provider).map(|store| (it, store))).transpose()?;
-        // With credentials, kube would run the login plugin.
+        // The credentials are removed, because kube would otherwise run the login plugin.
         let mut anonymous = config.clone();
         anonymous.auth_info = Default::default();
         let mut tls =
             anonymous.rustls_client_config().map_err(|it| ConnectError::from_error(&it))?;
-        // The file of a pod stays with kube, which reads it again each minute.
+        // In a pod, kube's own verifier stays, because it reads the CA file again every minute.
         if let (Some((trusted_certificates, store)), None) = (roots, &config.root_cert_file) {
             let chain_verifier =
                 WebPkiServerVerifier::builder_with_provider(store.into(), provider).build();
@@ -66,17 +71,19 @@ impl TlsSettings {
         Arc::clone(self.config.crypto_provider())
     }
 
+    /// Returns a copy of these settings that presents the given client certificate.
     pub(super) fn with_client_certificate(&self, certificate: Option<Arc<CertifiedKey>>) -> Self {
         let mut tls = self.clone();
         if let Some(certificate) = certificate {
             tls.config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
-            // A resumed session would have the former certificate.
+            // A resumed TLS session would still use the previous certificate.
             tls.config.resumption = Resumption::default();
         }
         tls
     }
 
-    /// Adds TLS to the connections for `https`, and offers these protocols.
+    /// Wraps a connector so that connections to `https` URLs use TLS and offer these ALPN
+    /// protocols.
     pub(super) fn wrap_connector<C>(&self, connector: C, protocols: &[&str]) -> HttpsConnector<C> {
         let mut config = self.config.clone();
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
@@ -84,7 +91,7 @@ impl TlsSettings {
     }
 }
 
-/// Reads a client certificate and its key from PEM.
+/// Parses a client certificate chain and its private key from PEM, and checks that they match.
 pub(super) fn parse_client_certificate(
     chain: &[u8],
     key: &[u8],
@@ -99,7 +106,8 @@ pub(super) fn parse_client_certificate(
         ConnectError(format!("unsupported client key: expected {SUPPORTED_KEY_ALGORITHMS}"))
     })?;
     let certificate = CertifiedKey::new(chain, key);
-    // rustls cannot parse X.509 version 1. It need not: judging this certificate is the server's job.
+    // Other errors are ignored, because rustls cannot parse X.509 version 1. Only the server has to
+    // validate this certificate.
     match certificate.keys_match() {
         Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err(ConnectError("the client key does not belong to the client certificate".to_owned()))
@@ -108,7 +116,8 @@ pub(super) fn parse_client_certificate(
     }
 }
 
-/// The certificates in a PEM file, at least one.
+/// Parses the certificates in a PEM file, and fails if the file has none. `description` names the
+/// file in the error.
 pub(super) fn parse_certificates(
     pem: &[u8],
     what: &str,
@@ -118,15 +127,18 @@ pub(super) fn parse_certificates(
         .ok_or_else(|| ConnectError(format!("cannot read {what}: expected certificates in PEM")))
 }
 
-/// The provider of the process, which kube uses too. rustls would panic if none is installed and the
-/// build has two.
+/// Returns the process-wide crypto provider of rustls, and installs one if needed.
+///
+/// kube uses the same provider. rustls would panic if no provider is installed and the build
+/// contains two.
 fn default_crypto_provider() -> Result<Arc<CryptoProvider>, ConnectError> {
     if CryptoProvider::get_default().is_none() {
-        // It fails if another thread was faster.
+        // The installation fails only if another thread has just installed a provider.
         #[cfg(feature = "ring")]
         #[allow(deprecated, reason = "no post-quantum key exchange, but small, and easy to build")]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // This installs the only provider of the build. rustls has no way to ask for it.
+        // Creating a builder installs the only provider of the build. rustls has no function that
+        // returns this provider.
         #[cfg(not(feature = "ring"))]
         #[allow(deprecated, reason = "its successor needs the provider that we look for")]
         let _ = std::panic::catch_unwind(ClientConfig::builder);
@@ -136,6 +148,8 @@ fn default_crypto_provider() -> Result<Arc<CryptoProvider>, ConnectError> {
     provider.ok_or_else(|| ConnectError(format!("rustls has no crypto provider; {advice}")))
 }
 
+/// Builds the store of trusted root certificates. Fails if no certificate is valid, or if all
+/// certificates use the curve P-521 and the provider does not support that curve.
 fn build_root_store(
     certificates: &[Vec<u8>],
     provider: &CryptoProvider,
@@ -145,7 +159,7 @@ fn build_root_store(
     if store.is_empty() {
         return Err(ConnectError("the certificate authority has no valid certificate".to_owned()));
     }
-    // The key begins with the tag and the length of its algorithm.
+    // The first two bytes are the DER tag and the length of the key's algorithm.
     let is_p521 = |it: &TrustAnchor<'_>| {
         it.subject_public_key_info.get(2..).is_some_and(|it| it.starts_with(&alg_id::ECDSA_P521))
     };
@@ -160,7 +174,8 @@ fn build_root_store(
     Ok(store)
 }
 
-/// As in Go, a server's certificate needs no issuer if it is itself among the trusted ones.
+/// Verifies the server's certificate, and accepts a certificate without a known issuer if that
+/// certificate is itself trusted. Go has the same rule.
 #[derive(Debug)]
 struct TrustedCertificateVerifier {
     chain_verifier: Arc<WebPkiServerVerifier>,
@@ -186,7 +201,8 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
             );
         }
         match self.chain_verifier.verify_server_cert(certificate, &[], name, ocsp, now) {
-            // webpki looks for an issuer after it has checked dates and purpose. Tests rely on that.
+            // webpki searches for an issuer only after it has checked the dates and the purpose, so
+            // only the name remains to be checked. Tests cover this order.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())

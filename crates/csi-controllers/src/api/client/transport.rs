@@ -1,11 +1,13 @@
-//! Sends requests over connections whose death is noticed within 40 seconds.
+//! Sends requests to the API server, and detects a dead connection within 40 seconds.
 //!
-//! TCP keepalive is not enough, because a load balancer answers it for a server that is gone. Calls
-//! use HTTP/1 and have time limits. Watches are silent for minutes, so they share one connection of
-//! HTTP/2 with pings. If the server has no HTTP/2, it is asked to end each watch early.
+//! TCP keepalive is not enough, because a load balancer acknowledges keepalives for a server that
+//! is gone. Ordinary requests use HTTP/1 and have timeouts. Watches can be idle for minutes, so
+//! they share one HTTP/2 connection with pings. If the server lacks HTTP/2, each watch requests an
+//! early end instead.
 //!
-//! A load balancer keeps a connection on one server, also when that server is sick. So calls get new
-//! connections after a server error or a long wait, and a watch without HTTP/2 always gets a new one.
+//! A load balancer keeps a connection on one server, even if that server is unhealthy. Ordinary
+//! requests therefore get new connections after a server error or a long wait, and a watch without
+//! HTTP/2 always gets a new connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,50 +38,63 @@ use super::{ApiServer, READ_TIMEOUT};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// After this silence comes a ping.
+/// How long an HTTP/2 connection can be idle before the client sends a ping.
 const PING_INTERVAL: Duration = Duration::from_secs(25);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// The server sends a bookmark each minute. A proxy that answers pings may have lost the server.
+/// How long a watch over HTTP/2 can be idle before the client ends the watch.
+///
+/// The server sends a bookmark every minute. Pings are not enough, because a proxy that responds to
+/// pings may have lost the server.
 const HTTP2_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Without pings. The server sends a bookmark shortly before the end.
+/// The query parameter that makes the server end a watch early. HTTP/1 needs this, because it has
+/// no pings. The server sends a bookmark shortly before the end.
 const HTTP1_WATCH_TIMEOUT_PARAMETER: &str = "timeoutSeconds=35";
+/// How long a watch over HTTP/1 can be idle before the client stops waiting.
 const HTTP1_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Calls keep their connections at least so long, because a webhook can cause many server errors.
+/// The shortest time between two replacements of the HTTP/1 connections. The limit exists because a
+/// webhook can cause many server errors.
 const MIN_POOL_LIFETIME: Duration = Duration::from_secs(2);
-/// A call that is given up after this time has waited for the server.
+/// How long a cancelled request must have waited for its response to cause new connections.
 const RECONNECT_AFTER_WAIT: Duration = Duration::from_secs(3);
-/// Bytes of a watch that may wait in memory. hyper's default is 2 MB.
+/// How many bytes of one watch can be buffered in memory. hyper's default is 2 MB.
 const HTTP2_WINDOW_BYTES: u32 = 64 * 1024;
 
-/// To the server or through a proxy, which may have TLS itself.
+/// A connection to the API server or through a proxy. The connection to a proxy can have its own
+/// TLS.
 type ServerOrProxyStream = MaybeHttpsStream<TokioIo<TcpStream>>;
 type BoxedConnector<S = ServerOrProxyStream> = BoxCloneSyncService<Uri, S, BoxError>;
 type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<ServerOrProxyStream>>, Body>;
 
+/// The kind of requests that a client is created for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientPurpose {
+    /// Ordinary requests use HTTP/1, and only watches use the shared HTTP/2 connection.
     Any,
-    /// All requests use the connection of the watches.
+    /// All requests use the shared connection of the watches.
     Watches,
 }
 
+/// The lowest layer of a client, which owns the connections and sends the requests.
 pub(super) struct HttpTransport {
     server: Arc<ApiServer>,
     purpose: ClientPurpose,
+    /// The connection pools, or `None` before the first request.
     pools: Mutex<Option<ConnectionPools>>,
+    /// Whether the server is known to lack HTTP/2.
     lacks_http2: AtomicBool,
 }
 
-/// The connections that were made with one client certificate.
+/// The HTTP/1 and HTTP/2 connections that use one client certificate.
 struct ConnectionPools {
     certificate: Option<Arc<CertifiedKey>>,
     http1: ConnectionPool,
     http2: ConnectionPool,
-    /// When `http1` was new, and the server's count of reconnections at that time.
+    /// The time when `http1` was created, and the server's `reconnect_count` at that time.
     renewed: (Instant, u64),
 }
 
-/// Asks for new connections if a request is dropped after a long wait, as at a timeout.
+/// Makes all clients reconnect if a request is cancelled after a long wait, for example by a
+/// timeout.
 struct ReconnectGuard<'a>(Option<(&'a ApiServer, Instant)>);
 
 impl Drop for ReconnectGuard<'_> {
@@ -98,6 +113,8 @@ impl HttpTransport {
         Self { server, purpose, pools: Mutex::default(), lacks_http2: is_plain.into() }
     }
 
+    /// Adds the credentials to a request, sends the request, and limits the size and idle time of
+    /// the response body.
     pub(super) async fn send(
         self: Arc<Self>,
         mut request: Request<Body>,
@@ -145,12 +162,15 @@ impl HttpTransport {
         Ok(response)
     }
 
+    /// Reads the body of an error response, and replaces the code and the body if they would
+    /// mislead the caller. See [`ErrorResponse`].
     async fn replace_misleading_error(
         &self,
         uri: &Uri,
         response: &mut Response<LimitedBody>,
     ) -> Result<(), ConnectError> {
-        // As the upgrade to a WebSocket, which a user of `connect` may ask for
+        // An informational response is no error. For example, a user of `connect` can request an
+        // upgrade to a WebSocket.
         if response.status().is_informational() {
             return Ok(());
         }
@@ -167,13 +187,16 @@ impl HttpTransport {
         Ok(())
     }
 
+    /// Returns the connection pool for a request. Replaces the pools first if the client
+    /// certificate has changed or a reconnect was requested.
     fn select_pool(
         &self,
         certificate: &Option<Arc<CertifiedKey>>,
         is_http2: bool,
     ) -> ConnectionPool {
         let mut pools = self.pools.lock();
-        // The server checks the certificate of a connection at each request, so a new one needs new pools.
+        // The server checks the certificate of a connection at each request, so a new certificate
+        // needs new connections.
         let chain = certificate.as_ref().map(|it| &it.cert);
         pools.take_if(|it| it.certificate.as_ref().map(|it| &it.cert) != chain);
         let new = || ConnectionPools::new(&self.server, certificate.clone());
@@ -193,6 +216,8 @@ impl HttpTransport {
 }
 
 impl ConnectionPools {
+    /// Creates empty pools whose connections use the server's proxy and the given client
+    /// certificate.
     fn new(server: &ApiServer, certificate: Option<Arc<CertifiedKey>>) -> Self {
         let tls = server.tls.with_client_certificate(certificate.clone());
         let mut tcp = HttpConnector::new();
@@ -221,7 +246,8 @@ impl ConnectionPools {
                 BoxCloneSyncService::new(socks.map_err(move |it| proxy_error(&uri, it.into())))
             }
         };
-        // A handshake goes on in the background if its request has found another connection.
+        // The handshake needs its own timeout, because it continues in the background if its
+        // request gets another connection first.
         let offer = |protocols| {
             BoxCloneSyncService::new(Timeout::new(
                 tls.wrap_connector(connector.clone(), protocols),
@@ -232,7 +258,7 @@ impl ConnectionPools {
         builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
         let http1 = builder.pool_idle_timeout(READ_TIMEOUT).build(offer(&[]));
         let http2 = builder
-            // To the pool, a connection with running watches is idle.
+            // The pool considers a connection idle even while watches run on that connection.
             .pool_idle_timeout(None)
             .http2_keep_alive_interval(PING_INTERVAL)
             .http2_keep_alive_timeout(PING_TIMEOUT)
@@ -244,6 +270,7 @@ impl ConnectionPools {
     }
 }
 
+/// Adds the address of the proxy to a connection error.
 fn proxy_error(proxy: &Uri, error: BoxError) -> BoxError {
     ConnectError(format!("proxy {proxy}: {}", ConnectError::from_error(&*error))).into()
 }
@@ -252,7 +279,8 @@ fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().unwrap_or_default().split('&')
 }
 
-/// The same watch, which the server ends before its silence counts as a failure.
+/// Returns the URI of a watch with a timeout of at most 35 s, so that the server ends the watch
+/// before [`HTTP1_WATCH_IDLE_TIMEOUT`].
 fn with_short_watch_timeout(uri: &Uri) -> Option<Uri> {
     let is_long = |it: &str| {
         it.strip_prefix("timeoutSeconds=").is_some_and(|it| !matches!(it.parse(), Ok(1..=35_u32)))

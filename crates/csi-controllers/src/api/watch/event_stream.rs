@@ -1,4 +1,4 @@
-//! Reads the response to one watch request.
+//! Splits the response to one watch request into events, and parses them.
 
 use std::marker::PhantomData;
 
@@ -14,19 +14,25 @@ use crate::api::managed_fields::WithoutManagedFields;
 use crate::api::objects::ApiObject;
 use crate::api::parse::{self, WatchLine};
 
+/// Reads the events from the response to one watch request.
 pub(crate) struct WatchEventStream<K> {
     pub(super) is_http2: bool,
     body: BodyDataStream<Body>,
-    /// Received bytes. Those before `start` are parsed, and no line ends between `start` and `searched`.
+    /// The bytes that were received from the server.
     buffer: Vec<u8>,
+    /// The index in `buffer` where the first unparsed line starts.
     line_start: usize,
+    /// The index in `buffer` where the search for the end of that line continues.
     search_start: usize,
     kind: PhantomData<fn() -> K>,
 }
 
+/// One parsed line of a watch response.
 pub(crate) struct ParsedWatchEvent<K> {
-    /// None for a bookmark, and for an object that cannot be parsed. A PV takes over 3 kB.
+    /// The change of an object, or `None` for a bookmark or an object that cannot be parsed. The
+    /// event is boxed, because a PV takes over 3 kB.
     pub(crate) event: Option<Box<Event<K>>>,
+    /// The resourceVersion of the object or bookmark.
     pub(super) version: Option<String>,
     pub(super) is_bookmark: bool,
 }
@@ -45,7 +51,7 @@ impl<K: ApiObject> WatchEventStream<K> {
         }
     }
 
-    /// None at the end of the response. It is safe to cancel.
+    /// Returns the next event, or `None` at the end of the response. This method is cancel safe.
     pub(crate) async fn next_event(&mut self) -> kube::Result<Option<ParsedWatchEvent<K>>> {
         loop {
             if let Some(length) =
@@ -59,7 +65,7 @@ impl<K: ApiObject> WatchEventStream<K> {
             self.buffer.drain(..self.line_start);
             (self.line_start, self.search_start) = (0, self.buffer.len());
             if self.buffer.is_empty() {
-                // A quiet watch needs no memory.
+                // The allocation is freed, so that an idle watch needs no memory.
                 self.buffer = Vec::new();
             }
             match self.body.next().await {
@@ -72,9 +78,13 @@ impl<K: ApiObject> WatchEventStream<K> {
 }
 
 impl<K: ApiObject> ParsedWatchEvent<K> {
+    /// Parses one line of a watch response. An `ERROR` event becomes an error.
+    ///
+    /// An object that cannot be parsed is skipped, but its deletion is still reported with a stub
+    /// object.
     fn parse(line: &[u8]) -> kube::Result<Self> {
         let line = str::from_utf8(line).map_err(|_| parse::unexpected_response_error())?;
-        // Most lines need only this one pass.
+        // Most lines are a change of a valid object, and need only this one pass of the parser.
         if let Ok(WatchLine { event_type, object: WithoutManagedFields(object) }) =
             parse::parse_watch_line::<WithoutManagedFields<K>>(line)
             && matches!(&*event_type, "ADDED" | "MODIFIED" | "DELETED")

@@ -1,11 +1,14 @@
-//! The connection that some watches share, and whether those watches are current.
+//! Shares one API server connection between watches, and checks that the connection still delivers
+//! changes.
 //!
-//! An API server that has lost etcd keeps its connections, answers pings and accepts new watches, but
-//! sends no changes. Only a real read over the same connection shows that. If the read fails, all
-//! watches move to a new connection, which a load balancer gives to a healthy server.
+//! An API server that has lost etcd keeps its connections, responds to pings and accepts new
+//! watches, but sends no changes. Only a real read over the same connection detects this state. If
+//! that read fails, all watches move to a new connection, which a load balancer routes to a healthy
+//! server. If the read shows that etcd was restored from a backup, all watches read their objects
+//! again.
 //!
-//! The read does not detect an API server that reaches etcd while its watch cache is stalled. Only the
-//! resync finds the missed work then.
+//! The read does not detect an API server that reaches etcd while its watch cache is stalled. In
+//! that case, only the resync finds the missed work.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -22,30 +25,34 @@ use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
 use crate::api::{objects, parse};
 
+/// The timeout of the read that checks the connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// A resync may cost one page of objects in 10 s, for each resource.
+/// The time that each object adds to the shortest resync period. On average, the resyncs of one
+/// resource therefore read at most one page of objects in 10 s.
 const RESYNC_TIME_PER_OBJECT: Duration = Duration::from_millis(100);
 
-/// How much a session may ask of the API server.
+/// How often a [`WatchSession`] checks its connection and restarts its watches. Longer intervals
+/// cause less load on the API server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WatchIntervals {
     /// The time between two checks of the connection.
     check_interval: Duration,
-    /// The time between two checks while something fails.
+    /// The time between two checks of the connection after a failure.
     recheck_interval: Duration,
-    /// The server ends each watch after this time. A longer silence shows that the watch is broken.
+    /// The time after which the server ends each watch request. A watch that stays open and idle
+    /// for longer is broken.
     pub(super) watch_seconds: u32,
 }
 
 impl WatchIntervals {
-    /// For the one process that works for the whole cluster.
+    /// The short intervals for a single process that manages the whole cluster.
     pub(crate) const CLUSTER: Self = Self {
         check_interval: Duration::from_secs(5),
         recheck_interval: Duration::from_secs(2),
         watch_seconds: 30,
     };
-    /// For one of thousands of nodes.
+    /// The long intervals for a process that runs on each of possibly thousands of nodes.
     pub(crate) const NODE: Self = Self {
         check_interval: Duration::from_secs(60),
         recheck_interval: Duration::from_secs(15),
@@ -53,48 +60,60 @@ impl WatchIntervals {
     };
 }
 
-/// Clones share the connection.
+/// One API server connection that several watches share. Clones use the same connection.
 #[derive(Clone)]
 pub(crate) struct WatchSession(Arc<SessionState>);
 
+/// The state that all clones of a [`WatchSession`] share.
 struct SessionState {
     server: Arc<ApiServer>,
     intervals: WatchIntervals,
+    /// The client with the current connection. When the client is replaced, all watches restart
+    /// their requests.
     connection: watch::Sender<Client>,
+    /// The configured time between two resyncs. See [`WatchSession::resync_period`] for the
+    /// effective time.
     resync_period: Duration,
     min_resync_interval: Mutex<Duration>,
-    /// Changes when all watches have to read their objects again.
+    /// Signals to all watches that they have to read their objects again.
     relist_signal: watch::Sender<()>,
+    /// Wakes the connection check early, after a watch has failed.
     check_requested: Notify,
+    /// The health of each registered watch.
     watch_health: Mutex<Vec<Weak<WatchHealth>>>,
 }
 
-/// The state of one watch, or of the connection. The session knows it until it is dropped.
+/// Records whether one watch, or the connection check, currently works. The session includes this
+/// record in its checks until the record is dropped.
 pub(crate) struct WatchHealth {
-    /// The name of the resource.
+    /// The name of the watched resource, such as `persistentvolumes`, or `connection` for the
+    /// connection check.
     pub(crate) resource: String,
-    /// Whether the controller cannot work without it.
+    /// Whether the controller cannot work without this watch.
     is_essential: bool,
     state: Mutex<WatchHealthState>,
 }
 
 #[derive(Default)]
 struct WatchHealthState {
+    /// The current failure, or `None` while the watch works.
     failure: Option<WatchFailure>,
-    /// The path for a check, once a watch has used the shared connection or has failed to.
+    /// The URL path that a connection check can read for this resource, or `None` before the first
+    /// watch request.
     path: Option<String>,
-    /// Without HTTP/2, each watch gets a new connection after 35 s, which needs no check.
+    /// Whether the latest watch response used HTTP/2. A watch over HTTP/1 needs no connection
+    /// check, because it gets a new connection every 35 s.
     is_http2: bool,
-    /// The latest resource version that the watch has seen.
+    /// The latest resourceVersion that the watch has received.
     version: Option<u64>,
 }
 
-/// Why a watch is not current.
+/// The reason why a watch does not work, and the time when the failure began.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchFailure {
     pub(crate) since: Instant,
     pub(crate) message: String,
-    /// Whether the controller cannot work because of it.
+    /// Whether this failure prevents the controller from working.
     pub(crate) is_blocking: bool,
 }
 
@@ -116,6 +135,7 @@ impl WatchSession {
         }))
     }
 
+    /// Creates the health record for a watch of `resource`, and adds the record to this session.
     pub(crate) fn register_watch(&self, subject: &str, is_essential: bool) -> Arc<WatchHealth> {
         let state = Mutex::default();
         let watch_health =
@@ -124,16 +144,18 @@ impl WatchSession {
         watch_health
     }
 
+    /// Returns the health records of all running watches and of the connection check.
     pub(crate) fn health_of_watches(&self) -> Vec<Arc<WatchHealth>> {
         self.0.watch_health.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Sets the shortest time between two resyncs, whatever their period is.
+    /// Sets the shortest time between two resyncs, which overrides a shorter configured period.
     pub(crate) fn set_min_resync_interval(&self, time: Duration) {
         *self.0.min_resync_interval.lock() = time;
     }
 
-    /// Checks the connection again and again, with each resource in turn.
+    /// Checks the connection periodically, and reconnects if a check fails. The checks rotate
+    /// through the resources of the essential watches.
     ///
     /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> Infallible {
@@ -141,7 +163,7 @@ impl WatchSession {
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut turn = 0;
         loop {
-            // All nodes lose their connections at the same time.
+            // The delay is random, because all nodes lose their connections at the same time.
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
             if own.failure().is_none() {
                 let rest = check_interval.saturating_sub(recheck_interval);
@@ -160,7 +182,8 @@ impl WatchSession {
                     }
                     self.reconnect();
                 }
-                // A refusal says nothing about the connection, and the watch reports it.
+                // A rejected read says nothing about the connection, and the watch itself reports
+                // that error.
                 _ => own.record_success(),
             }
         }
@@ -170,31 +193,35 @@ impl WatchSession {
         self.0.intervals
     }
 
+    /// Returns a receiver for the client with the current connection.
     pub(super) fn subscribe_to_connection(&self) -> watch::Receiver<Client> {
         self.0.connection.subscribe()
     }
 
+    /// Returns a receiver that is notified when all watches have to read their objects again.
     pub(super) fn relist_signal(&self) -> watch::Receiver<()> {
         self.0.relist_signal.subscribe()
     }
 
-    /// Asks for an early check, because a watch has failed.
+    /// Requests an early connection check after a watch has failed, if that watch is essential.
     pub(super) fn request_early_check(&self, watch_health: &WatchHealth) {
         if watch_health.is_essential {
             self.0.check_requested.notify_one();
         }
     }
 
-    /// How long a watch that began with so many objects may run before it reads them all again.
+    /// Returns the time between two resyncs for a watch with this number of objects.
     pub(super) fn resync_period(&self, objects: u32) -> Duration {
         let shortest = *self.0.min_resync_interval.lock();
         self.0.resync_period.max(shortest).max(RESYNC_TIME_PER_OBJECT * objects)
     }
 
-    /// Makes a read that needs etcd, and only the permission to list.
+    /// Checks the connection with a read that needs etcd. The read needs only the RBAC permission
+    /// to list.
     ///
-    /// If etcd is behind the version that a watch has `seen`, it was restored from a backup. The watches
-    /// would then stay silent until etcd reaches that version again.
+    /// If etcd's resourceVersion is below `watch_version`, etcd was restored from a backup. All
+    /// watches then read their objects again, because they would otherwise get no events until etcd
+    /// reaches that resourceVersion again.
     pub(super) async fn check_connection(
         &self,
         client: &Client,
@@ -208,7 +235,7 @@ impl WatchSession {
             .await
             .map_err(|_| ReconcileError::ApiServerUnavailable(late))?
         {
-            // New connections would only add to the server's load.
+            // The server is overloaded, and new connections would only add to its load.
             Err(kube::Error::Api(status)) if status.code == 429 => return Ok(()),
             text => text?,
         };
@@ -221,7 +248,8 @@ impl WatchSession {
         Ok(())
     }
 
-    /// None if no check is needed.
+    /// Selects the resource that the next connection check reads, or returns `None` if no check is
+    /// needed.
     fn select_check_target(&self, turn: usize) -> Option<(String, Option<u64>)> {
         let (mut working, mut failing) = (Vec::new(), Vec::new());
         for watch_health in
@@ -239,6 +267,7 @@ impl WatchSession {
         checks.get(turn.checked_rem(checks.len())?).cloned()
     }
 
+    /// Moves all watches, and the requests of all other clients, to new connections.
     fn reconnect(&self) {
         self.0.server.reconnect();
         self.0.connection.send_replace(self.0.server.new_watch_client());
@@ -246,6 +275,7 @@ impl WatchSession {
 }
 
 impl WatchHealth {
+    /// Returns the current failure, or `None` while the watch works.
     pub(crate) fn failure(&self) -> Option<WatchFailure> {
         self.state.lock().failure.clone()
     }
@@ -254,7 +284,8 @@ impl WatchHealth {
         self.state.lock().failure = None;
     }
 
-    /// Records an attempt that has not shown anything since `start`. Returns whether the error is new.
+    /// Records that the watch has not worked since `start`. Returns whether the error message
+    /// differs from the previous message.
     pub(crate) fn record_failure(&self, start: Instant, error: &ReconcileError) -> bool {
         // Without its API, there are no objects to work on.
         self.set_failure(
@@ -264,7 +295,8 @@ impl WatchHealth {
         )
     }
 
-    /// Like `record_failure`, if the controller can work anyway.
+    /// Records a failure that does not prevent the controller from working. Returns whether the
+    /// error message differs from the previous message.
     pub(super) fn record_non_blocking_failure(
         &self,
         start: Instant,
@@ -273,6 +305,8 @@ impl WatchHealth {
         self.set_failure(start, error, false)
     }
 
+    /// Stores a failure, and returns whether its message is new. A continued failure keeps its
+    /// start time, unless `is_blocking` has changed.
     fn set_failure(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
         let (mut state, message) = (self.state.lock(), error.to_string());
         let old = state.failure.take();
@@ -282,7 +316,8 @@ impl WatchHealth {
         is_new
     }
 
-    /// A list goes on. It may take long, and the controller gets current objects meanwhile.
+    /// Resets the start time of a blocking failure, because a list is making progress. A list can
+    /// take a long time, and the controller already gets current objects during that time.
     pub(super) fn record_list_progress(&self) {
         let mut state = self.state.lock();
         if let Some(failure) = state.failure.as_mut().filter(|failure| failure.is_blocking) {
@@ -290,10 +325,12 @@ impl WatchHealth {
         }
     }
 
+    /// Stores the URL path that connection checks can read for this resource.
     pub(super) fn on_request(&self, path: &str) {
         self.state.lock().path.get_or_insert_with(|| path.to_owned());
     }
 
+    /// Records whether the response to a watch request uses HTTP/2.
     pub(super) fn on_response(&self, is_http2: bool) {
         self.state.lock().is_http2 = is_http2;
     }

@@ -1,24 +1,29 @@
-//! The feature gates of the sidecars.
+//! Parses `--feature-gates`, which accepts the feature gates of the upstream sidecars.
 
 use crate::api::well_known_names::parse_go_bool;
 
-/// All are on by default.
+/// The optional features of the controllers. All features are on by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FeatureGates {
+    /// Whether the provisioner passes topology requirements to the driver.
     pub(crate) topology: bool,
+    /// Whether the controllers support VolumeAttributesClasses.
     pub(crate) attributes_classes: bool,
     pub(crate) group_snapshots: bool,
-    /// Whether a PersistentVolume gets a finalizer until its volume is deleted.
+    /// Whether a PV has a finalizer until its volume is deleted.
     pub(crate) pv_finalizer: bool,
-    /// Whether a PersistentVolume has its old size in an annotation until the kubelet expands it.
+    /// Whether an expanded PV keeps its old size in an annotation until the kubelet has expanded
+    /// the filesystem.
     pub(crate) annotate_resize: bool,
-    /// Whether errors on a VolumeAttachment have their gRPC code.
+    /// Whether an error in the status of a VolumeAttachment includes the gRPC code.
     pub(crate) attachment_error_codes: bool,
+    /// Whether a leader releases its Leases when the process stops, instead of letting them expire.
     pub(crate) release_lease_on_exit: bool,
 }
 
 impl FeatureGates {
-    /// Reads `NAME=BOOL`. Also returns a warning for each gate that is not obeyed.
+    /// Parses a list of `NAME=BOOL` entries. Returns the features, and a warning for each entry
+    /// that is ignored.
     pub(super) fn parse(gates: &[String]) -> (Self, Vec<String>) {
         let mut features = Self {
             topology: true,
@@ -37,6 +42,7 @@ impl FeatureGates {
         (features, warnings)
     }
 
+    /// Applies one `NAME=BOOL` entry, or returns the reason why the entry is ignored.
     fn set(&mut self, gate: &str) -> Result<(), &'static str> {
         let (name, value) = gate.split_once('=').unwrap_or_default();
         let is_on = parse_go_bool(value.trim()).ok_or("expected NAME=true or NAME=false")?;

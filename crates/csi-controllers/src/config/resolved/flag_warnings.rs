@@ -1,9 +1,11 @@
-//! Names the flags that have no effect, and what is dangerous.
+//! Warns about flags that have no effect, and about dangerous combinations of flags.
 
 use super::DeploymentMode;
 use crate::config::tuning_flags::FlagGroup::{Attacher, Capacity, Election, Placement};
 use crate::{Controller, Options, Settings};
 
+/// Returns a warning for each flag that was set but has no effect in this deployment, and for
+/// managing all volumes without leader election.
 pub(super) fn collect_flag_warnings(
     deployment: DeploymentMode,
     options: &Options,

@@ -1,8 +1,9 @@
-//! Decides from the results of calls whether the storage has an outage. No I/O and no clock.
+//! Decides from the results of driver calls whether the storage backend has an outage. This module
+//! does no I/O and reads no clock.
 //!
-//! A method has an outage if at least three objects from at least two namespaces have failed or hung since
-//! its last success. Slow clones, restores and snapshots do not count, nor does a single node that is
-//! missing or full.
+//! A CSI method has an outage if its calls for at least three objects from at least two namespaces
+//! have failed or hung since the method's last success. Slow clones, restores and snapshots do not
+//! count. Neither do the failures of a single node that is missing or full.
 
 use std::collections::BTreeMap;
 
@@ -12,66 +13,82 @@ use tonic::Code;
 use crate::api::error::ReconcileError;
 use crate::api::health_report::Outage;
 
+/// How many objects must have failing calls before an outage is reported.
 const MIN_OBJECTS_FOR_OUTAGE: usize = 3;
-/// How long retries may take to succeed before an outage is reported.
+/// How long calls must keep failing before an outage is reported. Retries can succeed within this
+/// time.
 const MIN_OUTAGE_DURATION: SignedDuration = SignedDuration::from_secs(20);
-/// A call that runs longer hangs. Some charts set a timeout of hours.
+/// How long a call can run before it counts as hanging. The call's own timeout is not enough,
+/// because some Helm charts set a timeout of hours.
 const CALL_HANGS_AFTER: SignedDuration = SignedDuration::from_secs(120);
 
+/// The running and failed driver calls of all objects, and the last success of each CSI method.
 #[derive(Debug, Default)]
 pub(crate) struct CallHistory {
-    /// When each method that was called has last succeeded.
+    /// The time of the last successful call for each method that was ever called, or `None` if no
+    /// call has succeeded.
     pub(crate) last_success: BTreeMap<&'static str, Option<Timestamp>>,
-    /// The objects whose latest call runs or has failed, by the number of their `TrackedObject`.
+    /// The objects whose latest call is running or has failed, by the ID of their `TrackedObject`.
     objects: BTreeMap<u64, ObjectCalls>,
 }
 
-/// What a call is made for.
+/// The namespace, node and kind of a driver call, which decide whether its failure indicates an
+/// outage.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CallContext {
-    /// The namespace of the PVC or VolumeSnapshot, which stands for a team.
+    /// The namespace of the PVC or VolumeSnapshot. Failures in only one namespace are probably a
+    /// user's mistake.
     pub(super) namespace: String,
-    /// The node of an attach or detach.
+    /// The node that a volume is attached to or detached from.
     pub(super) node: Option<String>,
     /// Whether the call copies data, and may therefore take any time.
     pub(super) copies_data: bool,
 }
 
+/// The running call and the earlier failures of one CSI method for one object.
 #[derive(Debug, Default)]
 struct ObjectCalls {
     method: &'static str,
     call_context: CallContext,
+    /// The start time of the running call, or `None` if no call is running.
     running_since: Option<Timestamp>,
     failure: Option<CallFailure>,
 }
 
-/// The failed calls for one object.
+/// A summary of the failed driver calls for one object.
 #[derive(Clone, Debug)]
 struct CallFailure {
-    /// The most informative error.
+    /// The kind of the most informative error so far.
     kind: CallErrorKind,
+    /// The message of the most informative error so far.
     message: String,
-    /// Whether the code is one that CSI has for a missing or full node.
+    /// Whether the error has a gRPC code that CSI uses for a missing or full node.
     may_blame_node: bool,
-    /// Whether a later call has timed out, so that the cause may be another by now.
+    /// Whether a call has timed out after the stored error, so that the cause may have changed
+    /// since.
     later_call_timed_out: bool,
-    /// When the first and the latest of the calls ended.
+    /// The time when the first failed call ended.
     first_time: Timestamp,
+    /// The time when the latest failed call ended.
     latest_time: Timestamp,
 }
 
-/// How much an error says about its cause, the least first.
+/// The kind of a failed call, ordered from the least to the most informative about the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CallErrorKind {
-    /// ABORTED: the driver is still busy with an earlier call.
+    /// The driver has returned ABORTED, because it is still busy with an earlier call.
     Busy,
+    /// The driver has not responded before the timeout.
     NoResponse,
     /// The driver has returned an error at the deadline.
     Timeout,
+    /// The call has failed with any other error.
     Other,
 }
 
 impl CallHistory {
+    /// Records the start of a call. The object's earlier failure is kept only if it belongs to the
+    /// same method.
     pub(super) fn record_start(
         &mut self,
         tracking_id: u64,
@@ -88,6 +105,7 @@ impl CallHistory {
         );
     }
 
+    /// Records a successful call, and forgets the object's failures.
     pub(super) fn record_success(
         &mut self,
         tracking_id: u64,
@@ -98,7 +116,8 @@ impl CallHistory {
         self.forget_object(tracking_id);
     }
 
-    /// Records a failed call. For a timeout, returns the object's earlier error if that says more.
+    /// Records a failed call. If the call has timed out, and an earlier error of the object is more
+    /// informative, returns that earlier message.
     pub(super) fn record_failure(
         &mut self,
         tracking_id: u64,
@@ -141,7 +160,8 @@ impl CallHistory {
         self.objects.remove(&tracking_id);
     }
 
-    /// Returns the outage of a method, without the name of the instance.
+    /// Returns the current outage of a CSI method, if there is one. The caller fills in the
+    /// `instance`.
     pub(crate) fn outage(&self, method: &str, now: Timestamp) -> Option<Outage> {
         let last_success = *self.last_success.get(method)?;
         let objects = self.objects.values().filter(|object| object.method == method);
@@ -187,7 +207,8 @@ impl CallFailure {
 }
 
 impl ObjectCalls {
-    /// Returns the recorded failure. A call that hangs counts as a timeout, from the time when it began.
+    /// Returns the object's failure, if there is one. A hanging call counts as a failure from the
+    /// time when the call began, unless the call copies data.
     fn current_failure(&self, now: Timestamp) -> Option<CallFailure> {
         let began =
             self.running_since.filter(|began| now.duration_since(*began) >= CALL_HANGS_AFTER);
@@ -212,7 +233,8 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// Each ten objects have their own namespace. The objects from 100 on are clones.
+    /// Returns the call context of a test object. Every ten consecutive IDs share a namespace, and
+    /// the IDs from 100 on are clones.
     fn call_context(tracking_id: u64) -> CallContext {
         CallContext {
             namespace: (tracking_id / 10).to_string(),
@@ -221,7 +243,8 @@ mod tests {
         }
     }
 
-    /// One call ends in each second, from second 1 on.
+    /// Returns the history after a series of calls, given as object ID and result. The first call
+    /// ends at second 1, and each further call ends one second later.
     fn history_after_calls(calls: &[(u64, Code)]) -> CallHistory {
         let mut history = CallHistory::default();
         for (second, (tracking_id, code)) in (1..).zip(calls) {
@@ -320,7 +343,7 @@ mod tests {
             "RESOURCE_EXHAUSTED: "
         );
         assert_eq!(history.record_failure(2, &timeout, true, at_second(10)), None);
-        // The driver's own text at the deadline says more than no response.
+        // The driver's own message at the deadline is more informative than a missing response.
         assert_eq!(
             history.record_failure(2, &timeout, false, at_second(11)),
             Some(timeout.to_string())

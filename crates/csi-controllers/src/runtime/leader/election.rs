@@ -1,4 +1,17 @@
-//! What a replica writes to a Lease that it has read. A state machine without I/O.
+//! Decides what a replica writes to a Lease that it has read. This is a state machine without I/O.
+//!
+//! For one replica, the Lease is in one of these states:
+//!
+//! - **Held by another replica**: the replica waits until the holder releases the Lease, or until
+//!   the Lease has not changed for its whole duration. Then the Lease is free.
+//! - **Free**: the replica takes the Lease. If its driver is not ready, or if its controller was
+//!   stuck, the replica first waits for one lease duration, so that other replicas come first.
+//! - **Held by this replica**: the replica renews the Lease.
+//!
+//! A holder whose driver is not ready says so in an annotation. A replica with a ready driver then
+//! names itself as the successor in a second annotation, and the holder hands the Lease over.
+//!
+//! All decisions use the local clock. The timestamps in the Lease are only compared for equality.
 
 use std::time::Duration;
 
@@ -8,38 +21,48 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use tokio::time::Instant;
 
-/// Names the holder while its driver is not ready. It goes on detaching volumes until a replica with
-/// a ready driver names itself as the [`SUCCESSOR_ANNOTATION`].
+/// The Lease annotation that names the holder while the holder's driver is not ready. The holder
+/// keeps detaching volumes until a ready replica sets [`SUCCESSOR_ANNOTATION`].
 const HOLDER_NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
+/// The Lease annotation in which a replica with a ready driver requests the Lease from a holder
+/// that is not ready.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 
-/// The originals never name themselves. So a holder that is not ready lets go of the Lease after so
-/// many of its durations, and leaves it to others for one.
+/// The number of lease durations after which a holder that is not ready releases the Lease even
+/// without a successor.
+///
+/// The upstream sidecars never name themselves as a successor. After the release, they have one
+/// lease duration to take the Lease.
 const MAX_LEASE_DURATIONS_WHILE_NOT_READY: u32 = 4;
 
+/// What one replica remembers about a Lease between two reads.
 pub(super) struct ElectionState {
-    /// Unique for each process.
+    /// The holder identity of this replica, which is unique for each process.
     pub(super) identity: String,
+    /// The lease duration that this replica writes to the Lease.
     duration: Duration,
-    /// The holder and its last renewal, and since when we have seen them.
+    /// The latest renewal of the Lease that this replica has observed.
     observed_renewal: Option<((String, Option<MicroTime>), Instant)>,
-    /// Since when we hold the Lease with a driver that is not ready.
+    /// The time since which this replica has held the Lease with a driver that is not ready.
     not_ready_since: Option<Instant>,
-    /// Whether a Lease that still names us counts as another replica's Lease.
+    /// Whether this replica has given up the Lease. A Lease that still names this replica then
+    /// counts as held by another replica.
     has_resigned: bool,
-    /// Whether others come first, because we could not work the last time.
+    /// Whether this replica waits before it takes a free Lease, because its controller was stuck
+    /// when it last led.
     lets_others_lead_first: bool,
 }
 
+/// What a replica has to do after it has read the Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaseAction {
-    /// Write nothing.
+    /// Leave the Lease unchanged.
     Wait,
-    /// Write the Lease, to ask its holder for it.
+    /// Write the Lease with this replica as the successor, to request a handover from the holder.
     RequestHandover,
-    /// Write the Lease, to take or renew it.
+    /// Write the Lease, to acquire or renew it.
     Hold,
-    /// Renew it, and prepare to release it for another replica.
+    /// Renew the Lease, and prepare to release it to another replica.
     HandOver,
 }
 
@@ -55,16 +78,18 @@ impl ElectionState {
         }
     }
 
-    /// Stops renewing the Lease, whether or not its release arrives.
+    /// Stops renewing the Lease, whether or not the release reaches the API server.
     pub(super) fn resign(&mut self) {
         self.has_resigned = true;
     }
 
+    /// Makes this replica wait for one lease duration before it next takes a free Lease.
     pub(super) fn let_others_lead_first(&mut self) {
         self.lets_others_lead_first = true;
     }
 
-    /// Decides what to do, and changes the Lease for that.
+    /// Decides what to do with a Lease that was just read, and modifies `lease` so that the caller
+    /// can write it. `is_ready` says whether the local driver is ready.
     pub(super) fn decide(
         &mut self,
         lease: &mut Lease,
@@ -128,7 +153,8 @@ impl ElectionState {
         action
     }
 
-    /// Frees a Lease for other replicas. False if it is not ours.
+    /// Modifies `lease` so that it is free for other replicas. Returns whether this replica was the
+    /// holder. If not, the caller must not write the Lease.
     pub(super) fn release(&self, lease: &mut Lease) -> bool {
         let spec = lease.spec.get_or_insert_default();
         spec.lease_duration_seconds = Some(1);
@@ -152,7 +178,7 @@ mod tests {
     fn a_lease_is_taken_after_it_has_not_changed_for_its_whole_duration() {
         let (start, mut election) = (Instant::now(), new_replica("us"));
         for (second, holder, renewed, expected) in [
-            // The clock of the holder may be wrong, so only changes count.
+            // The holder's clock may be wrong, so only changes of the Lease count.
             (0, "other", 0, Wait),
             (19, "other", 0, Wait),
             (20, "other", 0, Hold),
@@ -230,7 +256,8 @@ mod tests {
         );
         assert!(!second.release(&mut lease.clone()) && first.release(lease));
         assert_eq!(first.decide(lease, false, now), Wait);
-        // The successor may have died.
+        // The previous holder takes the Lease back after one duration, because the successor may
+        // have died.
         assert_eq!(first.decide(&mut lease.clone(), false, now + Duration::from_secs(15)), Hold);
         assert_eq!(second.decide(lease, true, now), Hold);
         assert!(lease.annotations().is_empty());

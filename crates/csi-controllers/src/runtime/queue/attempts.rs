@@ -1,4 +1,10 @@
-//! The backoff of one object.
+//! Computes the backoff of one object, and decides which failures the user sees.
+//!
+//! A reconciler divides its work into named steps, such as an expansion. The backoff belongs to one
+//! step with one input, and starts anew when either changes.
+//!
+//! Ordinary failures double the backoff and are reported each time. Conflicts and outages of the
+//! API server are transient: they are retried at a fixed interval, and reported only if they last.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -11,37 +17,48 @@ use crate::api::error::ReconcileError;
 use crate::runtime::call_tracking::TrackedObject;
 
 const RETRY_DELAY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
-/// The other writer may change the object again at once.
+/// The delay before a retry after a conflict. The delay is not zero, because the other writer may
+/// change the object again immediately.
 const RETRY_DELAY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
-/// Conflicts and errors of the API server are mostly brief, but a webhook can cause them for good. The
-/// user sees them when they have lasted this long.
+/// How long conflicts or API server errors must last before the user sees them. These errors are
+/// usually brief, but a webhook can cause them permanently.
 const REPORT_TRANSIENT_ERRORS_AFTER: Duration = Duration::from_secs(18);
+/// How often a lasting conflict or API server error is reported again.
 const TRANSIENT_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
+/// The first and the longest delay of an exponential backoff.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BackoffRange {
     pub(super) first: Duration,
     pub(super) longest: Duration,
 }
 
-/// The failed attempts to do what one object needs.
+/// The current step, the failures and the backoff of one object in a work queue.
 #[derive(Debug)]
 pub(crate) struct RetryState {
+    /// The name of the current step, or an empty string before the first step.
     step: &'static str,
-    /// A hash of what the step was done with.
+    /// A hash of the input with which the current step was begun, such as the requested size.
     input: u64,
     step_began_at: Instant,
+    /// The number of failures in this step, which is the exponent of the backoff.
     failure_count: u32,
-    /// When the current series of transient errors has to be reported.
+    /// The time when the current series of transient errors is next reported, or `None` if there is
+    /// no such series.
     next_transient_report: Option<Instant>,
+    /// An upper limit for the backoff of this step, in addition to the configured limit.
     max_backoff: Duration,
+    /// The earliest time at which the current step may run again.
     next_attempt_at: Instant,
-    /// A hash of the last error, until the next attempt begins.
+    /// A hash of the last error message, which prevents a duplicate report. The hash is cleared
+    /// when the step runs again.
     last_error_hash: Option<u64>,
-    /// The driver's latest error in this step, and its time. Forgotten when a pause is skipped.
+    /// The gRPC code and time of the driver's latest error in this step. The error is forgotten
+    /// when a backoff is skipped.
     driver_error: Option<(Code, Instant)>,
-    /// Keeps the failed calls on record for as long as the object waits.
+    /// The object's entry in the outage detection. Holding the entry keeps the failed calls on
+    /// record while the object waits.
     pub(super) tracked_object: Option<Arc<TrackedObject>>,
 }
 
@@ -64,7 +81,8 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Fails during the backoff after the same step with the same input. Another may begin at once.
+    /// Begins a step, or fails with `NotDue` if the same step with the same input is still in its
+    /// backoff. A different step or input resets the backoff and can begin immediately.
     pub(crate) fn begin_step(
         &mut self,
         step: &'static str,
@@ -86,18 +104,20 @@ impl RetryState {
         !self.step.is_empty()
     }
 
-    /// Returns the driver's latest error in this step, if it is younger than `max_age`.
+    /// Returns the gRPC code of the driver's latest error in this step, if that error is younger
+    /// than `max_age`.
     pub(crate) fn recent_driver_error(&self, max_age: Duration) -> Option<Code> {
         let (code, time) = self.driver_error?;
         (time.elapsed() < max_age).then_some(code)
     }
 
-    /// The time since this step was first begun.
+    /// Returns the time since the current step was first begun.
     pub(crate) fn step_age(&self) -> Duration {
         self.step_began_at.elapsed()
     }
 
-    /// Fails until this step has a certain age.
+    /// Fails with `NotDue` until the current step is at least `age` old, and schedules the next
+    /// attempt for that time.
     pub(crate) fn require_step_age(&mut self, age: Duration) -> Result<(), ReconcileError> {
         if self.step_age() < age {
             Err(self.requeue_after(age.saturating_sub(self.step_age())))
@@ -106,24 +126,25 @@ impl RetryState {
         }
     }
 
-    /// The error with which work ends that has to wait, although nothing is wrong.
+    /// Schedules the next attempt after `delay`, without counting a failure. Returns the `NotDue`
+    /// error with which the reconciler ends the current attempt.
     pub(crate) fn requeue_after(&mut self, time: Duration) -> ReconcileError {
         self.next_transient_report = None;
         self.delay_next_attempt(time);
         ReconcileError::NotDue
     }
 
-    /// Keeps the same step from beginning for at least this time.
+    /// Prevents the current step from running again for at least `delay`.
     pub(crate) fn delay_next_attempt(&mut self, pause: Duration) {
         self.next_attempt_at = self.next_attempt_at.max(Instant::now() + pause);
     }
 
-    /// Stops retrying this step, until somebody edits the object or the driver has restarted.
+    /// Stops retrying the current step until a user edits the object or the driver has restarted.
     pub(crate) fn give_up(&mut self) {
         self.delay_next_attempt(YEAR);
     }
 
-    /// Limits the backoff of this step.
+    /// Sets an upper limit for the backoff of the current step.
     pub(crate) fn limit_backoff(&mut self, max_backoff: Duration) {
         self.max_backoff = max_backoff;
     }
@@ -140,7 +161,8 @@ impl RetryState {
         self.next_attempt_at
     }
 
-    /// Lets the next attempt begin at once, if it waits because of a failure.
+    /// Lets the next attempt begin immediately, if the object waits because of a failure. The next
+    /// failure continues with the longer backoff.
     pub(super) fn skip_current_delay(&mut self) {
         if self.has_failed() {
             self.next_attempt_at = Instant::now();
@@ -148,13 +170,15 @@ impl RetryState {
         }
     }
 
-    /// Like `skip_current_delay`, and the next failure gets the shortest backoff.
+    /// Lets the next attempt after a failure begin immediately, and resets the backoff to its
+    /// shortest delay.
     pub(super) fn end_backoff(&mut self) {
         self.skip_current_delay();
         self.failure_count = 0;
     }
 
-    /// Sets the time of the next attempt. Returns whether the user has to see the error.
+    /// Records the failure of an attempt that started at `began`, and sets the time of the next
+    /// attempt. Returns whether the error should be reported to the user.
     pub(super) fn record_failure(
         &mut self,
         error: &ReconcileError,
@@ -196,6 +220,8 @@ impl RetryState {
         }
     }
 
+    /// Schedules a retry after a fixed delay. Returns whether the transient errors have lasted long
+    /// enough to be reported now.
     fn record_transient_failure(&mut self, began: Instant, pause: Duration) -> bool {
         self.delay_next_attempt(pause);
         let now = Instant::now();
@@ -223,7 +249,8 @@ mod tests {
     const BACKOFF: BackoffRange =
         BackoffRange { first: Duration::from_secs(1), longest: Duration::from_secs(6) };
 
-    /// The seconds after each of 50 failures, and how many were reported.
+    /// Fails a step 50 times with the same error. Returns the distinct successive delays in
+    /// seconds, and the number of reported failures.
     async fn fail_50_times(error: ReconcileError) -> (Vec<u64>, usize) {
         let (mut attempts, mut pauses, mut reports) = (RetryState::default(), Vec::new(), 0);
         for _ in 0..50 {

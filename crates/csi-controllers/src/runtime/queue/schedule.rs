@@ -1,7 +1,11 @@
-//! Which object is next. A state machine without I/O.
+//! Decides which queued object is reconciled next. This is a state machine without I/O.
 //!
-//! An object waits, or a worker runs for it. Objects that have failed wait in a line of their own. If
-//! both lines have an object that is due, they take turns, so that neither can block the other.
+//! A queued object is either `Waiting` for its due time, or `Running` in a worker. When an attempt
+//! ends, the object leaves the queue, or waits again if it has failed or changed in the meantime.
+//!
+//! Each waiting object is in exactly one of two sets: `fresh` for objects that have not failed, and
+//! `retries` for objects that have. If both sets have a due object, the sets alternate, so that
+//! neither set can block the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,39 +16,51 @@ use tokio::time::Instant;
 use super::attempts::RetryState;
 use crate::api::object_id::ObjectId;
 
-/// An edit that follows another edit sooner does not skip the backoff. A webhook that stamps each of
-/// our writes would otherwise cause retries without any pause.
+/// The shortest time between two edits of an object for the second edit to skip the backoff.
+/// Without this limit, a webhook that modifies each of our writes would cause retries without any
+/// delay.
 const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The objects in one work queue, and the order in which they are reconciled.
 pub(super) struct QueueSchedule {
+    /// Whether objects with the same name but different UIDs have separate entries.
     is_keyed_by_uid: bool,
+    /// All waiting and running objects, by the ID with which each object was first added.
     entries: BTreeMap<Arc<ObjectId>, QueueEntry>,
-    /// The waiting entries that have not failed.
+    /// The waiting objects that have not failed.
     fresh: DueTimes,
+    /// The waiting objects that have failed.
     retries: DueTimes,
-    /// Whether the last turn went to `fresh`.
+    /// Whether `retries` goes next if both sets have a due object. This is true after an attempt
+    /// from `fresh`.
     retries_go_next: bool,
 }
 
-/// The keys of entries that wait, in the order of their turns.
+/// The keys of waiting entries, ordered by their due times.
 type DueTimes = BTreeSet<(Instant, Arc<ObjectId>)>;
 
 struct QueueEntry {
-    /// The latest object with this key.
+    /// The ID of the latest object that was added under this entry's key. The UID can differ from
+    /// the key's UID.
     id: Arc<ObjectId>,
     state: QueueEntryState,
-    /// Of its labels and annotations, if a watch has shown them.
+    /// A hash of the object's labels and annotations, or `None` if no watch has reported them.
     fingerprint: Option<u64>,
+    /// The time when the fingerprint last changed.
     last_edit: Option<Instant>,
 }
 
 enum QueueEntryState {
+    /// The object waits for its due time. It has a retry state if its last attempt has not finished
+    /// the work.
     Waiting { due: Instant, attempts: Option<Box<RetryState>> },
+    /// A worker is reconciling the object. The fields record what has to happen when that attempt
+    /// ends.
     Running { has_changed: bool, deferred_shortening: Option<fn(&mut RetryState)> },
 }
 
 impl QueueEntryState {
-    /// Changes the backoff now, or after the running attempt.
+    /// Applies `shorten` to the object's retry state, either now or when the running attempt ends.
     fn shorten_backoff(&mut self, shorten: fn(&mut RetryState)) {
         match self {
             Self::Running { deferred_shortening, .. } => *deferred_shortening = Some(shorten),
@@ -54,12 +70,14 @@ impl QueueEntryState {
 }
 
 impl QueueSchedule {
-    /// Without `by_uid`, objects with the same name count as one.
+    /// Creates an empty schedule. Unless `is_keyed_by_uid` is set, objects with the same name share
+    /// one entry.
     pub(super) fn new(is_keyed_by_uid: bool) -> Self {
         let [fresh, retries] = Default::default();
         Self { is_keyed_by_uid, entries: BTreeMap::new(), fresh, retries, retries_go_next: false }
     }
 
+    /// Adds an object that is due now, or wakes the object if it is already queued.
     pub(super) fn add(&mut self, id: ObjectId, now: Instant) {
         let id = Arc::new(id);
         if let Some((_, entry)) = self.find(&id) {
@@ -72,7 +90,8 @@ impl QueueSchedule {
             .insert(Arc::clone(&id), QueueEntry { id, state, fingerprint: None, last_edit: None });
     }
 
-    /// Like `add`, and another fingerprint than the last skips the current pause.
+    /// Adds an object like [`Self::add`], and skips its current backoff if the fingerprint of its
+    /// labels and annotations has changed.
     pub(super) fn add_from_watch(&mut self, id: ObjectId, fingerprint: u64, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id)
@@ -83,6 +102,8 @@ impl QueueSchedule {
         }
     }
 
+    /// Makes a waiting object due now. If the object is running, it gets another attempt after the
+    /// current attempt.
     pub(super) fn wake(&mut self, id: &ObjectId, now: Instant) {
         let Some((key, entry)) = self.find(id) else { return };
         match &mut entry.state {
@@ -103,7 +124,7 @@ impl QueueSchedule {
         self.ids().iter().for_each(|id| self.wake(id, now));
     }
 
-    /// Like `add`, and the object's backoff ends.
+    /// Adds an object like [`Self::add`], and resets its backoff.
     pub(super) fn end_backoff(&mut self, id: ObjectId, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id) {
@@ -111,7 +132,8 @@ impl QueueSchedule {
         }
     }
 
-    /// Ends the backoff of all objects, because the cause of their failures is gone.
+    /// Resets the backoff of all objects and makes them due now, because the cause of their
+    /// failures is gone.
     pub(super) fn end_all_backoffs(&mut self, now: Instant) {
         self.entries
             .values_mut()
@@ -119,7 +141,8 @@ impl QueueSchedule {
         self.wake_all(now);
     }
 
-    /// The latest version of an object needs no work. Returns whether it was waiting.
+    /// Removes a waiting object that no longer needs work, and returns whether the object was
+    /// waiting. A running object stays in the queue.
     pub(super) fn cancel(&mut self, id: &ObjectId) -> bool {
         let Some((key, entry)) = self.find(id) else { return false };
         let QueueEntryState::Waiting { due, .. } = entry.state else { return false };
@@ -128,13 +151,15 @@ impl QueueSchedule {
         self.fresh.remove(&place) || self.retries.remove(&place)
     }
 
+    /// Returns the earliest due time of the waiting objects. Failed objects count only if
+    /// `may_retry` is set.
     pub(super) fn next_due(&self, may_retry: bool) -> Option<Instant> {
         let retry = if may_retry { self.retries.first() } else { None };
         self.fresh.first().into_iter().chain(retry).map(|(due, _)| *due).min()
     }
 
-    /// Returns the next object whose turn has come, and whether that turn is a retry. The object does not
-    /// come again before [`Self::end`].
+    /// Marks the next due object as running and returns it. Failed objects are started only if
+    /// `may_retry` is set. The object is not returned again before [`Self::finish_attempt`].
     pub(super) fn start_next_attempt(
         &mut self,
         now: Instant,
@@ -158,7 +183,8 @@ impl QueueSchedule {
         Some((Arc::clone(&entry.id), *attempts.unwrap_or_default(), is_retry))
     }
 
-    /// Ends a turn, with the attempts if there is more to do.
+    /// Ends the running attempt of an object. `retry_state` is `Some` if the object needs another
+    /// attempt. The object also stays queued if it has changed during the attempt.
     pub(super) fn finish_attempt(
         &mut self,
         id: &ObjectId,
@@ -191,6 +217,8 @@ impl QueueSchedule {
         self.entries.keys().cloned().collect()
     }
 
+    /// Returns the key and the entry of an object. The UID has to match only if the schedule is
+    /// keyed by UID.
     fn find(&mut self, id: &ObjectId) -> Option<(Arc<ObjectId>, &mut QueueEntry)> {
         let first = ObjectId { key: id.key.clone(), uid: None };
         let mut same_name = self.entries.range_mut(first..).take_while(|(it, _)| it.key == id.key);
@@ -208,6 +236,8 @@ mod tests {
         ObjectId { uid: Some(uid.to_owned()), ..ObjectId::from_name(name) }
     }
 
+    /// Starts the attempts of all due objects, and returns their IDs in the order in which they
+    /// started.
     fn start_all_due_attempts(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
         std::iter::from_fn(|| Some(ObjectId::clone(&schedule.start_next_attempt(now, true)?.0)))
             .collect()

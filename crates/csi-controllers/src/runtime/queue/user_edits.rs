@@ -1,4 +1,5 @@
-//! Tells an operator's edit of an object from other changes. An edit ends the object's backoff.
+//! Distinguishes a user's edit of an object from other changes. An edit skips the object's current
+//! backoff.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -6,7 +7,8 @@ use kube::ResourceExt;
 
 use crate::api::well_known_names::{NODE_ID_ANNOTATION, OWN_KEY_PREFIX, SELECTED_NODE_ANNOTATION};
 
-/// Changes when somebody else edits the labels or annotations of an object.
+/// Returns a hash of an object's labels and annotations, without the keys that the controllers
+/// write themselves.
 pub(super) fn metadata_fingerprint(object: &impl ResourceExt) -> u64 {
     let mut hasher = DefaultHasher::new();
     let entries = object.labels().iter().chain(object.annotations());
@@ -16,7 +18,8 @@ pub(super) fn metadata_fingerprint(object: &impl ResourceExt) -> u64 {
     hasher.finish()
 }
 
-/// Whether an attempt can write this key. If that ended the backoff, there would be none.
+/// Whether the controllers can write this label or annotation during an attempt. If such a write
+/// counted as an edit, each attempt would skip its own backoff.
 fn is_written_by_controllers(key: &str) -> bool {
     key.starts_with(OWN_KEY_PREFIX)
         || key.ends_with("snapshot-being-created")

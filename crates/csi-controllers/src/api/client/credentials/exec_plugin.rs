@@ -1,6 +1,7 @@
-//! Runs the `exec` plugin of a kubeconfig.
+//! Runs the login plugin (`exec`) of a kubeconfig.
 //!
-//! kube can do that too, but it blocks a thread without a limit, and runs the plugin for each client.
+//! kube can run the plugin too, but kube blocks a thread without a timeout, and runs the plugin
+//! again for each client.
 
 use std::io::{self, ErrorKind, IsTerminal};
 use std::process::{Output, Stdio};
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 use super::MAX_CONFIG_FILE_MIB;
 use crate::api::client::error::ConnectError;
 
-/// The status of an ExecCredential.
+/// The credentials that a login plugin prints, in the `status` of an ExecCredential.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ExecCredentialStatus {
@@ -29,13 +30,17 @@ pub(super) struct ExecCredentialStatus {
 }
 
 impl ExecCredentialStatus {
+    /// Returns the time until the credentials expire, or `None` if they have no expiry.
     pub(super) fn lifetime(&self) -> Option<Duration> {
         let rest = self.expiration_timestamp.as_ref()?.0.duration_since(Timestamp::now());
         Some(rest.try_into().unwrap_or_default())
     }
 
+    /// Parses the output of a login plugin, which is JSON or YAML. Returns `None` if the output is
+    /// invalid.
     fn parse(output: &[u8]) -> Option<Self> {
-        // client-go also takes YAML. kube's parser keeps the fields that a kubeconfig does not have.
+        // client-go also takes YAML. kube's parser keeps the fields that a kubeconfig does not
+        // have.
         let yaml =
             || Kubeconfig::from_yaml(str::from_utf8(output).ok()?).ok()?.other.remove("status");
         let status = match serde_json::from_slice::<Value>(output) {
@@ -46,7 +51,10 @@ impl ExecCredentialStatus {
     }
 }
 
-/// The plugin is killed at the limit. Errors have neither its arguments nor its output, which are secret.
+/// Runs a login plugin and returns the credentials that the plugin prints. The plugin is killed
+/// after `plugin_timeout`.
+///
+/// Errors never contain the plugin's arguments or output, because both can be secret.
 pub(super) async fn run_login_plugin(
     exec: &ExecConfig,
     limit: Duration,
@@ -100,6 +108,8 @@ pub(super) async fn run_login_plugin(
     }))
 }
 
+/// Runs a command and collects its stdout. Fails with `FileTooLarge` if the output exceeds
+/// [`MAX_CONFIG_FILE_MIB`].
 async fn run_with_output_limit(mut command: Command) -> io::Result<Output> {
     let limit = u64::from(MAX_CONFIG_FILE_MIB) << 20;
     let mut child = command.spawn()?;
