@@ -82,11 +82,11 @@ impl Controllers {
     /// for the settings to take effect.
     #[doc(hidden)]
     pub fn update(&self, settings: &Settings) -> bool {
-        fn set<T: PartialEq>(setting: &watch::Sender<T>, new: T) {
+        fn set_if_changed<T: PartialEq>(setting: &watch::Sender<T>, new: T) {
             setting.send_if_modified(|old| std::mem::replace(old, new) != *old);
         }
-        set(&self.config.gate_on_readiness, settings.gate_on_readiness);
-        set(&self.config.identity_options, settings.identity.clone());
+        set_if_changed(&self.config.gate_on_readiness, settings.gate_on_readiness);
+        set_if_changed(&self.config.identity_options, settings.identity.clone());
         self.thread.is_some()
     }
 
@@ -164,28 +164,14 @@ pub async fn start_with(
         Err(error) if has_controllers => return Err(error.into()),
         Err(error) => tracing::warn!("cannot log in, retrying: {}", format_with_causes(&error)),
     }
-    let (plugin, metrics, stopped) =
-        (plugin.clone(), ControllerMetrics::new(&monitor.metrics()), stop.clone());
-    let shared = Arc::clone(&config);
+    let plugin = plugin.clone();
+    let metrics = ControllerMetrics::new(&monitor.metrics());
+    let thread_stop = stop.clone();
+    let thread_config = Arc::clone(&config);
     let thread = thread::Builder::new().name("controllers".to_owned()).spawn(move || {
-        let run = || {
-            let runtime = Builder::new_current_thread().enable_all().build()?;
-            let stop = stopped.subscribe();
-            runtime.block_on(run_until_stopped(&config, &server, &monitor, &metrics, &plugin, stop))
-        };
-        while !*stopped.borrow() {
-            let reason = match catch_unwind(AssertUnwindSafe(run)) {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => format!("controllers failed: {}", format_with_causes(&error)),
-                Err(_) => "controllers panicked".to_owned(),
-            };
-            tracing::error!("{reason}; restarting them");
-            config.controllers.iter().for_each(|it| metrics.set_stuck(it.name(), true));
-            monitor.set_controller_problem(Some(reason));
-            thread::sleep(RESTART_DELAY);
-        }
+        run_with_restarts(&thread_config, &server, &monitor, &metrics, &plugin, &thread_stop);
     })?;
-    Ok(Controllers { stop, config: shared, thread: Some(thread) })
+    Ok(Controllers { stop, config, thread: Some(thread) })
 }
 
 /// Runs the controllers with the default [`Settings`], until the future is dropped.
@@ -230,8 +216,9 @@ pub async fn run_with(
     }
     let server = new_api_server(&config)?;
     server.check_credentials().await?;
-    let (metrics, never) = (ControllerMetrics::new(&monitor.metrics()), watch::Sender::new(false));
-    run_until_stopped(&config, &server, &monitor, &metrics, plugin, never.subscribe()).await?;
+    let metrics = ControllerMetrics::new(&monitor.metrics());
+    let never_stop = watch::Sender::new(false);
+    run_until_stopped(&config, &server, &monitor, &metrics, plugin, never_stop.subscribe()).await?;
     pending().await
 }
 
@@ -252,12 +239,43 @@ fn resolve_and_validate_config(
         if config.runs_controller(Controller::Attacher) {
             return Err(StartError::AttacherOnNode);
         }
-        let needs_dir = config.runs_controller(Controller::Provisioner) && !config.node_deployment;
-        if needs_dir && config.state_dir.is_none() {
+        let needs_state_dir =
+            config.runs_controller(Controller::Provisioner) && !config.node_deployment;
+        if needs_state_dir && config.state_dir.is_none() {
             return Err(StartError::NoStateDir);
         }
     }
     Ok(Arc::new(config))
+}
+
+/// Runs the controllers on the current thread until `stop` is set, and restarts them in a new Tokio
+/// runtime after each panic or error.
+fn run_with_restarts(
+    config: &Arc<ResolvedConfig>,
+    server: &Arc<ApiServer>,
+    monitor: &Monitor,
+    metrics: &ControllerMetrics,
+    plugin: &csi_identity::Options,
+    stop: &watch::Sender<bool>,
+) {
+    let run_once = || {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let stop = stop.subscribe();
+        runtime.block_on(run_until_stopped(config, server, monitor, metrics, plugin, stop))
+    };
+    while !*stop.borrow() {
+        let reason = match catch_unwind(AssertUnwindSafe(run_once)) {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => format!("controllers failed: {}", format_with_causes(&error)),
+            Err(_) => "controllers panicked".to_owned(),
+        };
+        tracing::error!("{reason}; restarting them");
+        for controller in &config.controllers {
+            metrics.set_stuck(controller.name(), true);
+        }
+        monitor.set_controller_problem(Some(reason));
+        thread::sleep(RESTART_DELAY);
+    }
 }
 
 /// Runs the controllers, the node status and the periodic Probe calls, as far as they are
@@ -271,7 +289,7 @@ async fn run_until_stopped(
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
     monitor.allow_slow_probes(config.startup_timeout());
-    let identity = run_node_status_until_stopped(config, server, monitor, plugin, stop.clone());
+    let node_status = run_node_status_until_stopped(config, server, monitor, plugin, stop.clone());
     let controllers = async {
         if config.controllers.is_empty() {
             return Ok(());
@@ -280,19 +298,19 @@ async fn run_until_stopped(
     };
     tokio::select! {
         never = keep_probing(config, monitor) => match never {},
-        result = try_join(Box::pin(identity), Box::pin(controllers)) => result.map(drop),
+        result = try_join(Box::pin(node_status), Box::pin(controllers)) => result.map(drop),
     }
 }
 
 /// Calls Probe periodically while a setting needs its result.
 async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible {
-    let mut gate = config.gate_on_readiness.subscribe();
-    let mut identity = config.identity_options.subscribe();
+    let mut gate_changes = config.gate_on_readiness.subscribe();
+    let mut identity_changes = config.identity_options.subscribe();
     loop {
         tokio::select! {
             never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
-            _ = gate.changed() => {}
-            _ = identity.changed() => {}
+            _ = gate_changes.changed() => {}
+            _ = identity_changes.changed() => {}
         }
     }
 }
@@ -306,31 +324,38 @@ async fn run_node_status_until_stopped(
     plugin: &csi_identity::Options,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let mut changes = config.identity_options.subscribe();
+    let mut option_changes = config.identity_options.subscribe();
     while !*stop.borrow() {
-        let options = changes.borrow_and_update().clone();
-        let (end, has_ended) = watch::channel(false);
+        let options = option_changes.borrow_and_update().clone();
+        let (stop_sender, stop_receiver) = watch::channel(false);
         let run = async {
             if !options.is_idle() {
                 // The node status has its own client, so that the report of an outage does not
                 // queue behind the controllers' requests.
                 let client = server.new_client(FEW_CONCURRENT_REQUESTS, None)?;
-                let (node, pod) = (config.node_name.as_deref(), config.pod_name.as_deref());
+                let node = config.node_name.as_deref();
+                let pod = config.pod_name.as_deref();
                 node_status::run_node_status(
-                    &options, node, pod, client, monitor, plugin, has_ended,
+                    &options,
+                    node,
+                    pod,
+                    client,
+                    monitor,
+                    plugin,
+                    stop_receiver,
                 )
                 .await;
             }
             Ok::<_, StartError>(())
         };
-        let wait = async {
+        let wait_for_stop_or_change = async {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => {}
-                _ = changes.changed() => {}
+                _ = option_changes.changed() => {}
             }
-            Ok(end.send_replace(true))
+            Ok(stop_sender.send_replace(true))
         };
-        try_join(run, wait).await?;
+        try_join(run, wait_for_stop_or_change).await?;
     }
     Ok(())
 }
@@ -345,33 +370,34 @@ async fn run_controllers(
     plugin: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) -> Result<(), StartError> {
-    let at_once = if config.deployment == DeploymentMode::PerNode {
+    let max_concurrent_requests = if config.deployment == DeploymentMode::PerNode {
         FEW_CONCURRENT_REQUESTS
     } else {
         MANY_CONCURRENT_REQUESTS
     };
-    let throttle = RateLimiter::new(config.kube_api_qps, config.kube_api_burst);
-    let connect = || server.new_client(at_once, throttle.clone());
+    let rate_limiter = RateLimiter::new(config.kube_api_qps, config.kube_api_burst);
+    let new_client = || server.new_client(max_concurrent_requests, rate_limiter.clone());
     let capacity_client = match config.kube_api_capacity_qps {
-        None => connect()?,
-        rate => {
-            server.new_client(at_once, RateLimiter::new(rate, config.kube_api_capacity_burst))?
-        }
+        None => new_client()?,
+        rate => server.new_client(
+            max_concurrent_requests,
+            RateLimiter::new(rate, config.kube_api_capacity_burst),
+        )?,
     };
-    let plugin =
+    let driver_client =
         DriverClient::new(plugin.endpoint.clone(), config.startup_timeout(), monitor.metrics());
-    let (driver_watch, follow) = DriverWatch::start(&plugin, config, monitor);
+    let (driver_watch, track_driver) = DriverWatch::start(&driver_client, config, monitor);
     let provisioner = Provisioner::open(config, capacity_client)?;
     let stuck_detector = StuckDetector::new(monitor.clone(), metrics.clone(), Arc::clone(server));
     stuck_detector.set_stuck_reason(&config.controllers, None);
-    let replica = ControllerSupervisor {
+    let supervisor = ControllerSupervisor {
         config: Arc::clone(config),
         api_server: Arc::clone(server),
         stuck_detector,
-        shared_client: connect()?,
-        controller_clients: [connect()?, connect()?, connect()?, connect()?],
-        lease_client: server.new_client(at_once, None)?,
-        driver_client: plugin.clone(),
+        shared_client: new_client()?,
+        controller_clients: [new_client()?, new_client()?, new_client()?, new_client()?],
+        lease_client: server.new_client(max_concurrent_requests, None)?,
+        driver_client: driver_client.clone(),
         driver_watch,
         metrics: metrics.clone(),
         provisioner,
@@ -384,20 +410,23 @@ async fn run_controllers(
     let reporter = HealthReporter {
         client,
         config,
-        driver_client: &plugin,
-        driver_watch: &replica.driver_watch,
+        driver_client: &driver_client,
+        driver_watch: &supervisor.driver_watch,
         metrics,
     };
     tokio::select! {
-        never = follow => match never {},
-        () = reporter.run_during(Box::pin(replica.run())) => Ok(()),
+        never = track_driver => match never {},
+        () = reporter.run_during(Box::pin(supervisor.run())) => Ok(()),
     }
 }
 
 /// Prepares the connection settings for the configured API server, or for the pod's own cluster if
 /// none is configured.
 fn new_api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError> {
-    let config = config.api_server.clone().map_or_else(kube::Config::incluster, Ok)?;
+    let config = match &config.api_server {
+        Some(config) => config.clone(),
+        None => kube::Config::incluster()?,
+    };
     if config.accept_invalid_certs {
         tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
     }

@@ -106,28 +106,33 @@ impl<R: VolumeScope> Args<R> {
         }
         let controllers =
             start_with(plugin.monitor(), &self.plugin, self.controllers, self.settings).await?;
-        let ended = plugin.run(self.plugin).await;
+        let result = plugin.run(self.plugin).await;
         controllers.stop().await;
-        Ok(ended?)
+        Ok(result?)
     }
 
     /// Returns the error message if a flag or the plugin contradicts [`Local`] or [`Shared`].
     fn find_contradiction(&self, plugin: &Plugin) -> Option<&'static str> {
         let Options { controllers, state_dir, cluster, .. } = &self.controllers;
-        let local = [
-            (
-                controllers.contains(&Controller::Attacher),
-                "local volumes are not attached; remove attacher from --controllers",
-            ),
-            (cluster.is_some(), "local volumes are managed on their node; leave `cluster` unset"),
-        ];
-        let shared = [
-            (state_dir.is_some(), "shared volumes need no state directory; remove --state-dir"),
-            (self.settings.node_deployment, "volumes are shared; remove --node-deployment"),
-            (plugin.has_local_volumes(), "the driver has local volumes; use Args<Local>"),
-        ];
-        let all = if R::IS_LOCAL { &local[..] } else { &shared };
-        all.iter().find(|(is_there, _)| *is_there).map(|(_, text)| *text)
+        if R::IS_LOCAL {
+            if controllers.contains(&Controller::Attacher) {
+                return Some("local volumes are not attached; remove attacher from --controllers");
+            }
+            if cluster.is_some() {
+                return Some("local volumes are managed on their node; leave `cluster` unset");
+            }
+            return None;
+        }
+        if state_dir.is_some() {
+            return Some("shared volumes need no state directory; remove --state-dir");
+        }
+        if self.settings.node_deployment {
+            return Some("volumes are shared; remove --node-deployment");
+        }
+        if plugin.has_local_volumes() {
+            return Some("the driver has local volumes; use Args<Local>");
+        }
+        None
     }
 }
 
@@ -139,21 +144,22 @@ impl<R: VolumeScope> clap::Args for Args<R> {
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
             .help("Use this kubeconfig [default: the pod's service account]");
-        let controllers = |part: Command| {
-            let part = part.next_help_heading(FlagGroup::General.help_heading());
-            part.args(selection_flags::general_flags(binary))
+        let add_controller_flags = |command: Command| {
+            let command = command.next_help_heading(FlagGroup::General.help_heading());
+            command
+                .args(selection_flags::general_flags(binary))
                 .args(selection_flags::cluster_flags(binary))
                 .arg(kubeconfig)
         };
-        let settings = if R::IS_LOCAL {
+        let add_setting_flags = if R::IS_LOCAL {
             VolumeScopeFlags::<true>::augment_args
         } else {
             VolumeScopeFlags::<false>::augment_args
         };
         command
             .args(flags_without_groups(csi_identity::Options::augment_args))
-            .args(flags_without_groups(controllers))
-            .args(flags_without_groups(settings))
+            .args(flags_without_groups(add_controller_flags))
+            .args(flags_without_groups(add_setting_flags))
             .args(flags_without_groups(IdentityOptions::augment_args))
     }
 
@@ -180,7 +186,8 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|args| *self = args)
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
     }
 }
 
@@ -220,9 +227,9 @@ mod tests {
     #[test]
     fn help_shows_only_the_flags_that_apply_to_local_or_shared_volumes() {
         let [local, shared] = [DriverArgs::<Local>::command(), DriverArgs::<Shared>::command()]
-            .map(|mut it| {
-                it.clone().debug_assert();
-                it.render_long_help().to_string()
+            .map(|mut command| {
+                command.clone().debug_assert();
+                command.render_long_help().to_string()
             });
         for (text, expected) in [
             ("--state-dir", [true, false]),
@@ -241,14 +248,18 @@ mod tests {
 
     #[test]
     fn extra_create_metadata_and_default_fstype_work_for_local_and_shared_volumes() {
-        fn read<R: VolumeScope>() -> (bool, String, usize) {
+        fn resolve<R: VolumeScope>() -> (bool, String, usize) {
             let flags = "--controllers=provisioner --extra-create-metadata --default-fstype=xfs";
             let args = parse::<R>(flags);
             let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
-            let unused = config.warnings.iter().filter(|it| it.contains("no effect")).count();
-            (config.extra_create_metadata, config.default_fstype, unused)
+            let no_effect_warnings =
+                config.warnings.iter().filter(|warning| warning.contains("no effect")).count();
+            (config.extra_create_metadata, config.default_fstype, no_effect_warnings)
         }
-        assert_eq!([read::<Local>(), read::<Shared>()], [(); 2].map(|()| (true, "xfs".into(), 0)));
+        assert_eq!(
+            [resolve::<Local>(), resolve::<Shared>()],
+            [(); 2].map(|()| (true, "xfs".into(), 0))
+        );
     }
 
     #[test]
@@ -262,7 +273,7 @@ mod tests {
 
     #[tokio::test]
     async fn serve_rejects_contradictory_flags_and_says_what_to_change() {
-        for (ended, expected) in [
+        for (result, expected) in [
             (parse::<Local>("--controllers=attacher").serve(plugin()).await, "remove attacher"),
             (parse::<Local>("--controllers=provisioner").serve(plugin()).await, "set --state-dir"),
             (parse::<Local>("--node-id=").serve(plugin()).await, "invalid node ID"),
@@ -273,7 +284,7 @@ mod tests {
             ),
             (parse::<Shared>("").serve(plugin().local_volumes()).await, "Args<Local>"),
         ] {
-            let error = ended.unwrap_err().to_string();
+            let error = result.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -34,11 +34,15 @@ pub struct ClusterObject {
 ///
 /// Fails if a request fails or an object cannot be parsed. Missing snapshot CRDs are not an error.
 pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) -> kube::Result<()> {
-    let volumes = Api::<PersistentVolume>::all(client.clone());
-    let add = |volume| from_pv(volume).into_iter().for_each(&mut handle);
-    for_each_or_fail(&volumes, add).await?;
+    let pvs = Api::<PersistentVolume>::all(client.clone());
+    let handle_pv = |pv| {
+        if let Some(object) = from_pv(pv) {
+            handle(object);
+        }
+    };
+    for_each_or_fail(&pvs, handle_pv).await?;
     let contents = Api::<SnapshotContent>::all_with(client, &SnapshotKind::Single);
-    match for_each_or_fail(&contents, |it| handle(from_snapshot_content(it))).await {
+    match for_each_or_fail(&contents, |content| handle(from_snapshot_content(content))).await {
         // The CRDs are not installed.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => result,
@@ -53,8 +57,8 @@ async fn for_each_or_fail<K: ApiObject>(
 ) -> kube::Result<()> {
     let mut pages = PaginatedList::new(objects, ListParams::default());
     while let Some(mut page) = pages.next_page().await? {
-        if let Some(unreadable) = page.unparsable.pop() {
-            return Err(unreadable.into());
+        if let Some(unparsable) = page.unparsable.pop() {
+            return Err(unparsable.into());
         }
         page.items.into_iter().for_each(&mut handle);
     }
@@ -62,11 +66,12 @@ async fn for_each_or_fail<K: ApiObject>(
 }
 
 /// Converts a PV, or returns `None` if the PV is not a CSI volume.
-fn from_pv(volume: PersistentVolume) -> Option<ClusterObject> {
-    let name = volume.name_any();
-    let is_bound = volume.status.is_some_and(|it| it.phase.as_deref() == Some("Bound"));
-    let spec = volume.spec?;
-    let (csi, user) = (spec.csi?, spec.claim_ref.filter(|_| is_bound).and_then(namespaced_name));
+fn from_pv(pv: PersistentVolume) -> Option<ClusterObject> {
+    let name = pv.name_any();
+    let is_bound = pv.status.is_some_and(|status| status.phase.as_deref() == Some("Bound"));
+    let spec = pv.spec?;
+    let csi = spec.csi?;
+    let user = if is_bound { spec.claim_ref.and_then(namespaced_name) } else { None };
     Some(ClusterObject {
         driver: csi.driver,
         handle: csi.volume_handle,
@@ -79,7 +84,7 @@ fn from_pv(volume: PersistentVolume) -> Option<ClusterObject> {
 fn from_snapshot_content(
     SnapshotContent { metadata, spec, status }: SnapshotContent,
 ) -> ClusterObject {
-    let handle = status.and_then(|it| it.snapshot_handle).or(spec.source.snapshot_handle);
+    let handle = status.and_then(|status| status.snapshot_handle).or(spec.source.snapshot_handle);
     ClusterObject {
         driver: spec.driver,
         handle: handle.unwrap_or_default(),

@@ -57,7 +57,7 @@ pub(crate) async fn run_node_status(
     pod_name: Option<&str>,
     client: Client,
     monitor: &Monitor,
-    plugin: &csi_identity::Options,
+    plugin_options: &csi_identity::Options,
     stop: watch::Receiver<bool>,
 ) {
     let stopped = async || _ = stop.clone().wait_for(|stop| *stop).await;
@@ -66,7 +66,7 @@ pub(crate) async fn run_node_status(
     let find_node = async {
         match own_pod.find_node_name(&client).await {
             Some(name) => name,
-            None => observer::wait_for_node_id(plugin).await,
+            None => observer::wait_for_node_id(plugin_options).await,
         }
     };
     let node = match node_name {
@@ -89,14 +89,16 @@ pub(crate) async fn run_node_status(
         let (sender, observed) = watch::channel(None);
         let mut publisher = IdentityPublisher::new(csi_node(), observed);
         tokio::select! {
-            never = observer::observe_identity(monitor, plugin, pod.as_deref(), sender) => match never {},
+            never = observer::observe_identity(monitor, plugin_options, pod.as_deref(), sender) => match never {},
             never = publisher.run() => match never {},
             () = stopped() => publisher.remove_annotation().await,
         }
     };
     let remove_taint = async {
         let Some(key) = &options.startup_taint else { return };
-        if !plugin.agent.register && plugin.agent.kubelet_registration_path.is_none() {
+        if !plugin_options.agent.register
+            && plugin_options.agent.kubelet_registration_path.is_none()
+        {
             return tracing::warn!(key, "the taint stays: --startup-taint needs --register");
         }
         let node = NodeObjectClient::new::<Node>(&client, &node);
@@ -125,8 +127,8 @@ mod tests {
 
     #[test]
     fn a_taint_key_is_rejected_if_it_is_invalid_or_managed_by_kubernetes() {
-        let of_autoscaler = "startup-taint.cluster-autoscaler.kubernetes.io/disk";
-        for key in ["starting", "disk.acme.io/not-ready", of_autoscaler] {
+        let autoscaler_key = "startup-taint.cluster-autoscaler.kubernetes.io/disk";
+        for key in ["starting", "disk.acme.io/not-ready", autoscaler_key] {
             assert_eq!(parse_taint_key(key).as_deref(), Ok(key));
         }
         for key in ["", "a:NoSchedule", "a=b", "a/b/c", "node.kubernetes.io/unschedulable"] {

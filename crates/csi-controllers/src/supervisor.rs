@@ -52,7 +52,27 @@ use crate::{Controller, attacher, resizer, snapshotter};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping leader tries to release a Lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-const IS_STUCK: &str = "the controller is stuck";
+
+/// The reason why a leader stops its controller and releases the Lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReleaseReason {
+    Stopping,
+    DriverUnreachable,
+    DriverNotReady,
+    ControllerStuck,
+}
+
+impl ReleaseReason {
+    /// Returns the reason as text for the log.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Stopping => "stopping",
+            Self::DriverUnreachable => "the driver is unreachable",
+            Self::DriverNotReady => "the driver is not ready",
+            Self::ControllerStuck => "the controller is stuck",
+        }
+    }
+}
 
 /// Starts and stops the controllers. The supervisor holds the state that survives restarts of the
 /// driver and changes of the leader.
@@ -83,10 +103,10 @@ impl ControllerSupervisor {
         let controllers = &self.config.controllers;
         if self.config.deployment == DeploymentMode::LeaderElected {
             let identity = unique_holder_identity(&self.config);
-            let leads = controllers
+            let elections = controllers
                 .iter()
                 .map(|controller| self.run_with_leader_election(controller, &identity));
-            join_all(leads).await;
+            join_all(elections).await;
             return;
         }
         // Nothing waits for this notification, because without a Lease no other replica can take
@@ -123,28 +143,29 @@ impl ControllerSupervisor {
             }
 
             self.metrics.set_leader(&lease, true);
-            let (in_flight, successor, is_stuck) =
-                (InFlightWork::default(), Notify::new(), Notify::new());
+            let in_flight = InFlightWork::default();
+            let handover_wanted = Notify::new();
+            let is_stuck = Notify::new();
             let drained = async {
                 let reason = tokio::select! {
-                    () = self.wait_for_stop() => "stopping",
-                    () = driver_watch.wait_until_gone(&driver.name) => "the driver is unreachable",
-                    () = self.wait_for_handover(&successor, &in_flight) => "the driver is not ready",
-                    () = is_stuck.notified() => IS_STUCK,
+                    () = self.wait_for_stop() => ReleaseReason::Stopping,
+                    () = driver_watch.wait_until_gone(&driver.name) => ReleaseReason::DriverUnreachable,
+                    () = self.wait_for_handover(&handover_wanted, &in_flight) => ReleaseReason::DriverNotReady,
+                    () = is_stuck.notified() => ReleaseReason::ControllerStuck,
                 };
                 in_flight.drain().await;
                 reason
             };
-            let too_late = async {
+            let drain_timed_out = async {
                 self.wait_for_stop().await;
                 sleep(DRAIN_TIMEOUT).await;
                 tracing::warn!(?controller, "calls are still running; letting the Lease expire");
             };
             let reason = tokio::select! {
                 biased;
-                () = candidate.keep_renewing(&successor) => None,
+                () = candidate.keep_renewing(&handover_wanted) => None,
                 reason = drained => Some(reason),
-                () = too_late => return,
+                () = drain_timed_out => return,
                 never = self.run_controllers(controllers, in_flight.clone(), &is_stuck) => match never {},
             };
             self.metrics.set_leader(&lease, false);
@@ -153,27 +174,27 @@ impl ControllerSupervisor {
             }
             // Without a reason, the Lease was lost and cannot be released.
             let Some(reason) = reason else { continue };
-            if reason == IS_STUCK {
+            if reason == ReleaseReason::ControllerStuck {
                 candidate.let_others_lead_first();
             }
-            let limit = config.leader_election_renew_deadline;
+            let release_timeout = config.leader_election_renew_deadline;
             if !*self.stop.borrow() {
                 tokio::select! {
-                    () = candidate.release(reason, limit) => continue,
+                    () = candidate.release(reason.as_str(), release_timeout) => continue,
                     () = self.wait_for_stop() => {}
                 }
             }
             if config.features.release_lease_on_exit {
-                candidate.release(reason, limit.min(RELEASE_TIMEOUT)).await;
+                candidate.release(reason.as_str(), release_timeout.min(RELEASE_TIMEOUT)).await;
             }
         }
     }
 
     /// Waits until a handover to another replica is wanted, the running attempts have ended, and
     /// the local driver is still not ready.
-    async fn wait_for_handover(&self, successor: &Notify, in_flight: &InFlightWork) {
+    async fn wait_for_handover(&self, handover_wanted: &Notify, in_flight: &InFlightWork) {
         loop {
-            successor.notified().await;
+            handover_wanted.notified().await;
             in_flight.drain().await;
             if self.driver_watch.check_ready().is_err() {
                 return;
@@ -204,10 +225,11 @@ impl ControllerSupervisor {
             let driver = driver_watch.wait_for_matching_driver(|_| true).await;
             let node = driver.local_node().map(|node| &node.name);
             tracing::info!(?controllers, driver = driver.name, node, "controllers started");
-            if let Some(Err(limit)) = driver.in_tree_plugin().map(InTreePlugin::check_supported)
+            if let Some(Err(limitation)) =
+                driver.in_tree_plugin().map(InTreePlugin::check_supported)
                 && controllers != [Controller::Snapshotter]
             {
-                tracing::warn!("{limit}");
+                tracing::warn!("{limitation}");
             }
             if driver.has_capability(ControllerCapability::GetNodeInfo) {
                 tracing::warn!(
@@ -226,14 +248,14 @@ impl ControllerSupervisor {
                     Controller::Snapshotter => snapshotter::start(context, &mut watches),
                 }
             }
-            let changed = async {
-                driver_watch.wait_for_matching_driver(|new| *new != *driver).await;
+            let driver_changed = async {
+                driver_watch.wait_for_matching_driver(|new_driver| *new_driver != *driver).await;
                 in_flight.drain().await;
             };
             tokio::select! {
                 never = watches.run() => match never {},
                 never = stuck_detector.monitor_watches(controllers, &session, is_stuck) => match never {},
-                () = changed => tracing::info!("the driver has changed"),
+                () = driver_changed => tracing::info!("the driver has changed"),
             }
         }
     }

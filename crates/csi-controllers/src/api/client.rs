@@ -63,7 +63,8 @@ pub(crate) const MANY_CONCURRENT_REQUESTS: usize = 16;
 /// How often a request is retried after HTTP 429, 503 or 504.
 const MAX_RETRIES: u32 = 5;
 /// The backoff before the first retry of a request. The server can request a longer delay.
-const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
+const FIRST_RETRY_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Creates a client for the API server, of the same kind that the controllers use.
 ///
@@ -86,9 +87,9 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 /// # Errors
 ///
 /// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
-pub async fn log_in(config: Config, limit: Duration) -> Result<Client, ConnectError> {
+pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, ConnectError> {
     let server = ApiServer::new(config)?;
-    server.credentials_provider.credentials(Some(limit)).await?;
+    server.credentials_provider.credentials(Some(timeout)).await?;
     server
         .new_client(FEW_CONCURRENT_REQUESTS, None)
         .map_err(|error| ConnectError::from_error(&error))
@@ -124,15 +125,16 @@ impl ApiServer {
             CredentialsProvider::new(config.auth_info.clone(), tls.crypto_provider())?;
         // kube still handles passwords and `auth-provider`.
         let user = &mut config.auth_info;
-        (user.token, user.token_file, user.exec) = (None, None, None);
-        let (reconnect_count, has_responded) = Default::default();
+        user.token = None;
+        user.token_file = None;
+        user.exec = None;
         Ok(Arc::new(Self {
             config,
             tls,
             proxy,
             credentials_provider,
-            reconnect_count,
-            has_responded,
+            reconnect_count: AtomicU64::default(),
+            has_responded: AtomicBool::default(),
         }))
     }
 
@@ -146,10 +148,10 @@ impl ApiServer {
     /// Creates a client with its own connections and its own limit of concurrent requests.
     pub(crate) fn new_client(
         self: &Arc<Self>,
-        at_once: usize,
-        throttle: Option<RateLimiter>,
+        max_concurrent_requests: usize,
+        rate_limiter: Option<RateLimiter>,
     ) -> kube::Result<Client> {
-        self.build_client(ClientPurpose::Any, at_once, throttle)
+        self.build_client(ClientPurpose::Any, max_concurrent_requests, rate_limiter)
     }
 
     /// Creates a client that sends its watches and all other requests over one shared connection.
@@ -173,29 +175,31 @@ impl ApiServer {
     fn build_client(
         self: &Arc<Self>,
         purpose: ClientPurpose,
-        at_once: usize,
-        throttle: Option<RateLimiter>,
+        max_concurrent_requests: usize,
+        rate_limiter: Option<RateLimiter>,
     ) -> kube::Result<Client> {
-        let (config, transport) =
-            (&self.config, Arc::new(HttpTransport::new(Arc::clone(self), purpose)));
-        let [first, longest] = RETRY_AFTER;
-        // A watch has its own backoff, and a check must not take a busy server for a sick one.
-        let retries = if purpose == ClientPurpose::Watches { 0 } else { MAX_RETRIES };
-        let retries = RetryPolicy::new(first, longest, retries, true)
-            .map_err(|it| kube::Error::Service(it.into()))?;
+        let config = &self.config;
+        let transport = Arc::new(HttpTransport::new(Arc::clone(self), purpose));
+        // A watch has its own backoff, and a connection check must not mistake a busy server for a
+        // broken server.
+        let max_retries = if purpose == ClientPurpose::Watches { 0 } else { MAX_RETRIES };
+        let retry_policy =
+            RetryPolicy::new(FIRST_RETRY_BACKOFF, MAX_RETRY_BACKOFF, max_retries, true)
+                .map_err(|error| kube::Error::Service(error.into()))?;
         let service = ServiceBuilder::new()
             .layer(config.base_uri_layer())
             .layer(config.extra_headers_layer()?)
-            .layer(RetryLayer::new(retries))
+            .layer(RetryLayer::new(retry_policy))
             .option_layer(config.auth_layer()?)
             .map_err(BoxError::from)
             .service_fn(move |request| Arc::clone(&transport).send(request));
-        let slots = Arc::new(ConcurrencyLimiter::new(at_once, throttle));
+        let limiter = Arc::new(ConcurrencyLimiter::new(max_concurrent_requests, rate_limiter));
         let service = service_fn(move |request: Request<Body>| {
-            let limit = if request.method().is_safe() { READ_TIMEOUT } else { WRITE_TIMEOUT };
-            let (slots, service) = (Arc::clone(&slots), Timeout::new(service.clone(), limit));
+            let timeout = if request.method().is_safe() { READ_TIMEOUT } else { WRITE_TIMEOUT };
+            let limiter = Arc::clone(&limiter);
+            let service = Timeout::new(service.clone(), timeout);
             let response: BoxFuture<'static, _> = Box::pin(service.oneshot(request));
-            async move { slots.run(response).await }
+            async move { limiter.run(response).await }
         });
         Ok(Client::new(service, &config.default_namespace))
     }

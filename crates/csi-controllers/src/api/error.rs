@@ -120,15 +120,17 @@ pub(crate) fn format_with_causes(error: &(dyn StdError + 'static)) -> String {
             // These variants only add the name of a type in front of their cause.
             Some(Auth(_) | HttpError(_) | HyperError(_) | RustlsTls(_) | Service(_)) => continue,
             Some(ReadEvents(error)) => {
-                parts.push(
-                    error.get_ref().map_or_else(|| error.to_string(), |it| format_with_causes(it)),
-                );
+                let text = match error.get_ref() {
+                    Some(inner) => format_with_causes(inner),
+                    None => error.to_string(),
+                };
+                parts.push(text);
                 break;
             }
             _ => error.to_string(),
         };
         // Many errors already contain their cause.
-        if !parts.iter().any(|it| it.contains(&text)) {
+        if !parts.iter().any(|part| part.contains(&text)) {
             parts.push(text);
         }
     }

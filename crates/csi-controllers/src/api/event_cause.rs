@@ -28,8 +28,8 @@ impl FailureCause {
     }
 
     /// Parses the value of the annotation. An unknown value becomes `Other`.
-    pub(crate) fn from_annotation_value(name: &str) -> Self {
+    pub(crate) fn from_annotation_value(value: &str) -> Self {
         let known = [Self::DependencyMissing, Self::SnapshotNotReady];
-        known.into_iter().find(|cause| cause.annotation_value() == name).unwrap_or(Self::Other)
+        known.into_iter().find(|cause| cause.annotation_value() == value).unwrap_or(Self::Other)
     }
 }

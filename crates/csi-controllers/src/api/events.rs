@@ -90,8 +90,8 @@ impl EventRecorder {
             instance: instance.to_owned(),
             forbidden_warning: Once::new(),
         };
-        let (normal_events, notes) = mpsc::channel(MAX_QUEUED_NORMAL_EVENTS);
-        tokio::spawn(writer(client).write_normal_events(notes));
+        let (normal_events, receiver) = mpsc::channel(MAX_QUEUED_NORMAL_EVENTS);
+        tokio::spawn(writer(client).write_normal_events(receiver));
         let (warning_keys, keys) = mpsc::unbounded_channel();
         let warnings = QueuedWarnings::default();
         tokio::spawn(writer(warning_client).write_warnings(keys, Arc::clone(&warnings)));
@@ -118,10 +118,9 @@ impl EventRecorder {
         reason: &'static str,
         error: &ReconcileError,
     ) {
-        let cause = if let ReconcileError::Blocked(cause, _) = error {
-            *cause
-        } else {
-            FailureCause::Other
+        let cause = match error {
+            ReconcileError::Blocked(cause, _) => *cause,
+            _ => FailureCause::Other,
         };
         let key = hash((&involved_object.uid, &involved_object.name, reason));
         self.queue_warning(
@@ -163,10 +162,14 @@ impl EventRecorder {
 
     /// Queues a warning, and replaces a queued warning with the same key. The retries of one object
     /// therefore cannot displace the warnings of other objects.
-    fn queue_warning(&self, key: u64, note: QueuedEvent) {
+    fn queue_warning(&self, key: u64, queued_event: QueuedEvent) {
         let mut warnings = self.warnings.lock();
         let has_space = warnings.len() < MAX_QUEUED_WARNINGS || warnings.contains_key(&key);
-        if has_space && warnings.insert(key, Box::new(note)).is_none() {
+        if !has_space {
+            return;
+        }
+        let is_new_key = warnings.insert(key, Box::new(queued_event)).is_none();
+        if is_new_key {
             _ = self.warning_keys.send(key);
         }
     }
@@ -201,31 +204,35 @@ struct EventWriter {
 }
 
 impl EventWriter {
-    async fn write_normal_events(self, mut notes: mpsc::Receiver<QueuedEvent>) {
-        while let Some(note) = notes.recv().await {
-            Box::pin(self.write(note, 0)).await;
+    async fn write_normal_events(self, mut receiver: mpsc::Receiver<QueuedEvent>) {
+        while let Some(queued_event) = receiver.recv().await {
+            Box::pin(self.write(queued_event, 0)).await;
         }
     }
 
+    /// Writes the queued warnings in the order of `keys`, until the recorder is dropped.
     async fn write_warnings(
         self,
         mut keys: mpsc::UnboundedReceiver<u64>,
         warnings: QueuedWarnings,
     ) {
         while let Some(key) = keys.recv().await {
-            let Some(note) = warnings.lock().remove(&key) else { continue };
-            Box::pin(self.write(*note, WARNING_RETRIES)).await;
+            let Some(queued_event) = warnings.lock().remove(&key) else { continue };
+            Box::pin(self.write(*queued_event, WARNING_RETRIES)).await;
         }
     }
 
     /// Writes one event, and retries up to `retries` times while the API server is unavailable. If
     /// an identical Event exists, its count is increased instead.
-    async fn write(&self, note: QueuedEvent, mut retries: u32) {
-        let event = self.build_event(note);
+    async fn write(&self, queued_event: QueuedEvent, mut retries: u32) {
+        let event = self.build_event(queued_event);
         while let Err(error) = create_or_count_event(self.client.clone(), &event).await {
             // A webhook that fails the events of one namespace must not delay all other warnings.
-            let may_retry = retries > 0
-                && !matches!(&error, kube::Error::Api(status) if !OUTAGE_CODES.contains(&status.code));
+            let is_outage = match &error {
+                kube::Error::Api(status) => OUTAGE_CODES.contains(&status.code),
+                _ => true,
+            };
+            let may_retry = retries > 0 && is_outage;
             match ReconcileError::from(error) {
                 ReconcileError::ApiServerUnavailable(_) if may_retry => retries -= 1,
                 // A namespace that is being deleted also rejects events, but no permission is
@@ -243,20 +250,25 @@ impl EventWriter {
 
     /// Builds the Event object. Identical events always get the same name, so that a repeated event
     /// is detected without any state in this process.
-    fn build_event(&self, note: QueuedEvent) -> Event {
-        let QueuedEvent { involved_object, event_type, cause, reason, message, time: now } = note;
+    fn build_event(&self, queued_event: QueuedEvent) -> Event {
+        let QueuedEvent { involved_object, event_type, cause, reason, message, time: now } =
+            queued_event;
         let suffix = hash((&involved_object.uid, event_type, reason, &message, &self.instance));
-        let object = involved_object.name.as_deref().unwrap_or_default();
-        let object = &object[..object.len().min(MAX_EVENT_NAME_BYTES - 17)];
+        let object_name = involved_object.name.as_deref().unwrap_or_default();
+        // The dot and the suffix take 17 bytes.
+        let name_prefix = &object_name[..object_name.len().min(MAX_EVENT_NAME_BYTES - 17)];
         Event {
             metadata: ObjectMeta {
-                name: Some(format!("{}.{suffix:016x}", object.trim_end_matches(['-', '.']))),
+                name: Some(format!("{}.{suffix:016x}", name_prefix.trim_end_matches(['-', '.']))),
                 namespace: Some(
                     involved_object.namespace.clone().unwrap_or_else(|| "default".to_owned()),
                 ),
-                annotations: cause.map(|it| {
-                    [(event_cause::CAUSE_ANNOTATION.to_owned(), it.annotation_value().to_owned())]
-                        .into()
+                annotations: cause.map(|cause| {
+                    [(
+                        event_cause::CAUSE_ANNOTATION.to_owned(),
+                        cause.annotation_value().to_owned(),
+                    )]
+                    .into()
                 }),
                 ..ObjectMeta::default()
             },
@@ -287,9 +299,9 @@ async fn create_or_count_event(client: Client, event: &Event) -> kube::Result<()
         result => return result,
     }
     let query = ListParams::default().fields(&format!("metadata.name={name}"));
-    let mut all = events.list(&query).await?.items.into_iter();
-    let old = all.find(|it| it.metadata.name.as_deref() == Some(name));
-    let count = old.and_then(|event| event.count).unwrap_or(1) + 1;
+    let mut listed = events.list(&query).await?.items.into_iter();
+    let existing = listed.find(|event| event.metadata.name.as_deref() == Some(name));
+    let count = existing.and_then(|event| event.count).unwrap_or(1) + 1;
     let patch = json!({"count": count, "lastTimestamp": Time(Timestamp::now())});
     let patch = Patch::Merge(patch);
     events.patch(name, &patch).await.map(drop)

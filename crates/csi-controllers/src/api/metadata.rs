@@ -23,14 +23,15 @@ pub(crate) async fn merge_finalizer<K>(
 where
     K: ApiObject<DynamicType = ()>,
 {
-    if object.finalizers().iter().any(|it| it == finalizer) == is_wanted {
+    let has_finalizer = object.finalizers().iter().any(|name| name == finalizer);
+    if has_finalizer == is_wanted {
         return Ok(());
     }
     let field = if is_wanted { "finalizers" } else { "$deleteFromPrimitiveList/finalizers" };
     let patch = Patch::Strategic(json!({"metadata": {"uid": object.uid(), field: [finalizer]}}));
     let objects = Api::<PartialObjectMeta<K>>::all(client.clone());
-    match objects.patch(&object.name_any(), &patch).await.map_err(ReconcileError::from_write_error)
-    {
+    let result = objects.patch(&object.name_any(), &patch).await;
+    match result.map_err(ReconcileError::from_write_error) {
         Err(ReconcileError::ObjectDeleted) if is_wanted => Err(ReconcileError::Conflict),
         Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(()),
         Err(error) => Err(error),
@@ -103,13 +104,16 @@ pub(crate) fn change_finalizer(
     is_wanted: bool,
 ) -> bool {
     let finalizers = metadata.finalizers.get_or_insert_default();
-    let is_there = finalizers.iter().any(|it| it == finalizer);
-    if is_wanted {
-        finalizers.extend((!is_there).then(|| finalizer.to_owned()));
-    } else {
-        finalizers.retain(|it| it != finalizer);
+    let has_finalizer = finalizers.iter().any(|name| name == finalizer);
+    if has_finalizer == is_wanted {
+        return false;
     }
-    is_there != is_wanted
+    if is_wanted {
+        finalizers.push(finalizer.to_owned());
+    } else {
+        finalizers.retain(|name| name != finalizer);
+    }
+    true
 }
 
 /// Returns `true` if a write has succeeded or the object was deleted, and `false` if the write has

@@ -34,10 +34,10 @@ pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> 
     if !is_unknown_api_response(body, group) {
         return None;
     }
-    let advice = match MIN_KUBERNETES_VERSIONS
+    let known_version = MIN_KUBERNETES_VERSIONS
         .iter()
-        .find(|known| (known.0, known.1) == (api.as_str(), plural))
-    {
+        .find(|(known_api, known_plural, _)| *known_api == api && *known_plural == plural);
+    let advice = match known_version {
         Some((.., version)) => format!("; this API needs Kubernetes {version} or later"),
         None if SNAPSHOT_GROUPS.contains(&group) => {
             format!("; install the CRD {plural}.{group} from a current external-snapshotter")

@@ -66,7 +66,7 @@ impl ObjectId {
         ObjectReference {
             api_version: Some(K::api_version(kind).into()),
             kind: Some(K::kind(kind).into()),
-            namespace: Some(self.key.namespace.clone()).filter(|it| !it.is_empty()),
+            namespace: Some(self.key.namespace.clone()).filter(|namespace| !namespace.is_empty()),
             name: Some(self.key.name.clone()),
             uid: self.uid.clone(),
             ..ObjectReference::default()
@@ -76,8 +76,8 @@ impl ObjectId {
 
 impl From<&ObjectReference> for ObjectId {
     fn from(reference: &ObjectReference) -> Self {
-        let [namespace, name] =
-            [&reference.namespace, &reference.name].map(|it| it.clone().unwrap_or_default());
+        let namespace = reference.namespace.clone().unwrap_or_default();
+        let name = reference.name.clone().unwrap_or_default();
         Self { key: ObjectKey { namespace, name }, uid: reference.uid.clone() }
     }
 }

@@ -43,8 +43,12 @@ pub(crate) struct Api<K> {
 
 impl<K> Clone for Api<K> {
     fn clone(&self) -> Self {
-        let (client, requests) = (self.client.clone(), self.requests.clone());
-        Self { client, requests, single_key_path: self.single_key_path.clone(), kind: PhantomData }
+        Self {
+            client: self.client.clone(),
+            requests: self.requests.clone(),
+            single_key_path: self.single_key_path.clone(),
+            kind: PhantomData,
+        }
     }
 }
 
@@ -92,9 +96,8 @@ impl<K: ApiObject> Api<K> {
 
     pub(crate) async fn get(&self, name: &str) -> kube::Result<K> {
         let build = if K::metadata_api() { Request::get_metadata } else { Request::get };
-        parse::parse_object(
-            &send_request(&self.client, build(&self.requests, name, &GetParams::default())).await?,
-        )
+        let request = build(&self.requests, name, &GetParams::default());
+        parse::parse_object(&send_request(&self.client, request).await?)
     }
 
     /// Reads an object, or returns `None` if the object does not exist. A missing API is an error.
@@ -120,13 +123,13 @@ impl<K: ApiObject> Api<K> {
         client: &Client,
         query: WatchParams,
         version: &str,
-        seconds: u32,
+        timeout_seconds: u32,
     ) -> kube::Result<Response<Body>> {
         let request = self.requests.watch(&WatchParams { timeout: None, ..query }, version);
         let mut request = request.map_err(kube::Error::BuildRequest)?;
         // kube rejects a timeout of more than 294 s, so its default is replaced in the finished
         // URI.
-        let timeout = format!("timeoutSeconds={seconds}");
+        let timeout = format!("timeoutSeconds={timeout_seconds}");
         let uri = request.uri().to_string().replacen("timeoutSeconds=290", &timeout, 1);
         *request.uri_mut() =
             uri.try_into().map_err(http::Error::from).map_err(kube::Error::HttpError)?;
@@ -135,8 +138,10 @@ impl<K: ApiObject> Api<K> {
             return Ok(response);
         }
         let body = response.into_body().collect_bytes().await?;
-        Err(serde_json::from_slice(&body)
-            .map_or_else(|_| parse::unexpected_response_error(), kube::Error::Api))
+        match serde_json::from_slice(&body) {
+            Ok(status) => Err(kube::Error::Api(status)),
+            Err(_) => Err(parse::unexpected_response_error()),
+        }
     }
 
     pub(crate) async fn patch(&self, name: &str, patch: &Patch<Value>) -> kube::Result<K> {
@@ -167,7 +172,10 @@ impl<K: ApiObject + Serialize> Api<K> {
     /// If `object` is passed by value, its memory is freed before the request waits to be sent.
     pub(crate) async fn create_without_parsing(&self, object: impl Borrow<K>) -> kube::Result<()> {
         let saved = parse::parse_minimal_metadata(&self.post(object).await?);
-        saved.resource_version.map(drop).ok_or_else(parse::unexpected_response_error)
+        match saved.resource_version {
+            Some(_) => Ok(()),
+            None => Err(parse::unexpected_response_error()),
+        }
     }
 
     /// Replaces a whole object. `object` has no `managedFields`, so the API server keeps the

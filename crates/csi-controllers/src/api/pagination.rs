@@ -35,8 +35,8 @@ impl<'a, K: ApiObject> PaginatedList<'a, K> {
                 (page, _) => break page?,
             }
         };
-        for unreadable in &page.unparsable {
-            tracing::warn!("skipping one of the {}: {unreadable}", self.objects.plural());
+        for unparsable in &page.unparsable {
+            tracing::warn!("skipping one of the {}: {unparsable}", self.objects.plural());
         }
         let token = page.metadata.continue_.as_deref().filter(|token| !token.is_empty());
         self.query = token.map(|token| query.continue_token(token));
@@ -50,11 +50,11 @@ pub(crate) async fn for_each_object<K: ApiObject>(
     query: ListParams,
     mut handle: impl FnMut(K),
 ) -> kube::Result<()> {
-    let never = |object| {
+    let handle_and_continue = |object| {
         handle(object);
         false
     };
-    any_object(objects, query, never).await.map(drop)
+    any_object(objects, query, handle_and_continue).await.map(drop)
 }
 
 /// Returns whether `is_wanted` is true for any object that matches `query`. Reading stops at the
@@ -97,9 +97,9 @@ mod tests {
             };
             http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
         });
-        let volumes = Api::<PersistentVolume>::all(Client::new(server, "default"));
-        let mut seen = 0;
-        let result = for_each_object(&volumes, ListParams::default(), |_| seen += 1).await;
-        assert_eq!((seen, result.is_err()), (1, true));
+        let pvs = Api::<PersistentVolume>::all(Client::new(server, "default"));
+        let mut object_count = 0;
+        let result = for_each_object(&pvs, ListParams::default(), |_| object_count += 1).await;
+        assert_eq!((object_count, result.is_err()), (1, true));
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct WatchLine<'a, T> {
 pub(crate) fn parse_object<K: Resource + DeserializeOwned>(text: &str) -> kube::Result<K> {
     match parse_item::<K>(text) {
         Ok(object) if object.meta().name.is_some() => Ok(object),
-        Err(unreadable) if !unreadable.metadata.name.is_empty() => Err(unreadable.into()),
+        Err(unparsable) if !unparsable.metadata.name.is_empty() => Err(unparsable.into()),
         _ => Err(unexpected_response_error()),
     }
 }
@@ -73,7 +73,7 @@ pub(crate) fn parse_list_page<K: DeserializeOwned>(text: &str) -> kube::Result<L
     for text in list.items.unwrap_or_default() {
         match parse_item(text.get()) {
             Ok(object) => page.items.push(object),
-            Err(unreadable) => page.unparsable.push(unreadable),
+            Err(unparsable) => page.unparsable.push(unparsable),
         }
     }
     Ok(page)
@@ -87,13 +87,14 @@ pub(crate) fn parse_watch_line<'a, T: Deserialize<'a>>(
 
 /// Parses one object from a list or a watch, without its `managedFields`.
 pub(crate) fn parse_item<K: DeserializeOwned>(text: &str) -> Result<K, UnparsableObject> {
-    // serde's message can quote a value.
-    serde_json::from_str(text).map(|WithoutManagedFields(object)| object).map_err(|error| {
-        UnparsableObject {
+    match serde_json::from_str(text) {
+        Ok(WithoutManagedFields(object)) => Ok(object),
+        // serde's own message is dropped, because it can quote a value.
+        Err(error) => Err(UnparsableObject {
             metadata: parse_minimal_metadata(text),
             field: field_before_error(text, &error),
-        }
-    })
+        }),
+    }
 }
 
 /// Parses only the name, namespace, UID and resourceVersion of an object. All fields are empty if
@@ -123,25 +124,30 @@ impl UnparsableObject {
     /// Returns `namespace/name`, or only the name for a cluster-scoped object.
     fn full_name(&self) -> String {
         let MinimalMetadata { namespace, name, .. } = &self.metadata;
-        namespace.iter().chain([name]).map(String::as_str).collect::<Vec<_>>().join("/")
+        match namespace {
+            Some(namespace) => format!("{namespace}/{name}"),
+            None => name.clone(),
+        }
     }
 }
 
 impl From<UnparsableObject> for kube::Error {
-    fn from(unreadable: UnparsableObject) -> Self {
-        Self::SerdeError(serde_json::Error::custom(unreadable))
+    fn from(unparsable: UnparsableObject) -> Self {
+        Self::SerdeError(serde_json::Error::custom(unparsable))
     }
 }
 
 /// Returns the name of the last JSON field before a parse error. Returns `metadata` if that name
 /// does not look like a field of the Kubernetes API, because the name could then be a user's data.
 fn field_before_error(text: &str, error: &serde_json::Error) -> String {
-    let lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
-    let position = lines.map(str::len).sum::<usize>() + error.column();
-    let before = text[..text.floor_char_boundary(position)].rsplit_once("\":");
-    let field = before.and_then(|(before, _)| before.rsplit('"').next());
-    let is_plain = |field: &&str| field.len() < 64 && field.chars().all(char::is_alphanumeric);
-    field.filter(is_plain).unwrap_or("metadata").to_owned()
+    let earlier_lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
+    let position = earlier_lines.map(str::len).sum::<usize>() + error.column();
+    let text_before_error = &text[..text.floor_char_boundary(position)];
+    let field = text_before_error
+        .rsplit_once("\":")
+        .and_then(|(up_to_key, _)| up_to_key.rsplit('"').next());
+    let is_api_field = |field: &&str| field.len() < 64 && field.chars().all(char::is_alphanumeric);
+    field.filter(is_api_field).unwrap_or("metadata").to_owned()
 }
 
 #[cfg(test)]

@@ -16,14 +16,16 @@ pub(crate) struct PvcCondition<'a> {
 /// An unchanged condition keeps its transition time, so that writing it again does not change the
 /// PVC.
 pub(crate) fn replace_conditions<'a>(
-    claim: &PersistentVolumeClaim,
+    pvc: &PersistentVolumeClaim,
     types: &[&str],
     new: impl IntoIterator<Item = PvcCondition<'a>>,
 ) -> Vec<PersistentVolumeClaimCondition> {
-    let old = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let old = pvc.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let new = new.into_iter().map(|PvcCondition { type_, reason, message }| {
-        let is_same = |it: &&PersistentVolumeClaimCondition| {
-            it.type_ == type_ && it.reason.as_deref() == reason && it.message.as_deref() == message
+        let is_same = |condition: &&PersistentVolumeClaimCondition| {
+            condition.type_ == type_
+                && condition.reason.as_deref() == reason
+                && condition.message.as_deref() == message
         };
         old.clone().find(is_same).cloned().unwrap_or_else(|| PersistentVolumeClaimCondition {
             type_: type_.to_owned(),
@@ -34,15 +36,15 @@ pub(crate) fn replace_conditions<'a>(
             ..PersistentVolumeClaimCondition::default()
         })
     });
-    let others = old.clone().filter(|it| !types.contains(&&*it.type_)).cloned();
+    let others = old.clone().filter(|condition| !types.contains(&&*condition.type_)).cloned();
     others.chain(new).collect()
 }
 
 /// Returns the PVC's condition of this type, if the status of that condition is `True`.
 pub(crate) fn find_true_condition<'a>(
-    claim: &'a PersistentVolumeClaim,
+    pvc: &'a PersistentVolumeClaim,
     type_: &str,
 ) -> Option<&'a PersistentVolumeClaimCondition> {
-    let mut all = claim.status.as_ref()?.conditions.iter().flatten();
-    all.find(|it| it.type_ == type_ && it.status == "True")
+    let mut conditions = pvc.status.as_ref()?.conditions.iter().flatten();
+    conditions.find(|condition| condition.type_ == type_ && condition.status == "True")
 }

@@ -23,18 +23,21 @@ const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
 /// too large.
 pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
     let text = &*quantity.0;
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, suffix) = text.split_at(end);
+    let number_end = text
+        .find(|character: char| !character.is_ascii_digit() && character != '.')
+        .unwrap_or(text.len());
+    let (number, suffix) = text.split_at(number_end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: i128 = format!("{whole}{fraction}").parse().ok()?;
     let mut exponent = -i32::try_from(fraction.len()).ok()?;
     let mut factor = 1_i128;
-    if let Some(power) = BINARY_SUFFIXES.iter().position(|it| *it == suffix) {
+    if let Some(power) = BINARY_SUFFIXES.iter().position(|known| *known == suffix) {
         factor = 1 << (10 * power);
-    } else if let Some(power) = suffix.strip_prefix(['e', 'E']).and_then(|it| it.parse().ok()) {
+    } else if let Some(power) = suffix.strip_prefix(['e', 'E']).and_then(|power| power.parse().ok())
+    {
         exponent = exponent.checked_add(power)?;
     } else {
-        exponent += DECIMAL_SUFFIXES.iter().find(|(it, _)| *it == suffix)?.1;
+        exponent += DECIMAL_SUFFIXES.iter().find(|(known, _)| *known == suffix)?.1;
     }
     let scale = 10_i128.checked_pow(exponent.unsigned_abs())?;
     let bytes = digits.checked_mul(factor)?;
@@ -46,7 +49,8 @@ pub(crate) fn quantity_to_bytes(quantity: &Quantity) -> Option<i64> {
 /// Converts bytes to a quantity with the largest binary suffix that keeps the value exact, as the
 /// API server does.
 pub(crate) fn bytes_to_quantity(bytes: i64) -> Quantity {
-    let (mut rest, mut power) = (bytes, 0);
+    let mut rest = bytes;
+    let mut power = 0;
     while rest != 0 && rest % 1024 == 0 && power + 1 < BINARY_SUFFIXES.len() {
         rest /= 1024;
         power += 1;

@@ -21,8 +21,9 @@ pub(crate) fn to_single_line(text: &str) -> String {
         return line;
     }
     let half = (MAX_BYTES - OMISSION_MARK.len()) / 2;
-    let (head, tail) = (line.floor_char_boundary(half), line.ceil_char_boundary(line.len() - half));
-    [&line[..head], OMISSION_MARK, &line[tail..]].concat()
+    let head_end = line.floor_char_boundary(half);
+    let tail_start = line.ceil_char_boundary(line.len() - half);
+    [&line[..head_end], OMISSION_MARK, &line[tail_start..]].concat()
 }
 
 #[cfg(test)]

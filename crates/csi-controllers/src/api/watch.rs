@@ -157,9 +157,9 @@ impl<K: ApiObject> RunningWatch<K> {
                 if self.watch.initial_sync == InitialSync::List =>
             {
                 self.set_version(None);
-                let is_new =
+                let is_new_error =
                     self.watch_health.record_non_blocking_failure(self.last_activity, &error);
-                self.back_off(is_new, &error).await;
+                self.back_off(is_new_error, &error).await;
             }
             Err(error) => self.record_failure_and_back_off(error).await,
         }
@@ -169,15 +169,20 @@ impl<K: ApiObject> RunningWatch<K> {
     async fn list(&mut self) -> kube::Result<()> {
         let WatchSpec { objects, label_selector, initial_sync, .. } = &self.watch;
         let query = ListParams { label_selector: label_selector.clone(), ..ListParams::default() };
-        let (mut pages, mut version) = (PaginatedList::new(objects, query), None);
+        let mut pages = PaginatedList::new(objects, query);
+        let mut is_first_page = true;
+        let mut version = None;
         let is_list = *initial_sync == InitialSync::List;
         self.object_count = 0;
         while let Some(page) = pages.next_page().await? {
             self.last_activity = Instant::now();
-            // Listeners forget what they know at `Init`, so it comes only when the list works.
-            if version.replace(page.metadata.resource_version).is_none() && is_list {
+            version = page.metadata.resource_version;
+            // Listeners discard their state at `Init`, so `Init` is sent only after the first page
+            // has arrived.
+            if is_first_page && is_list {
                 (self.listener)(&Event::Init);
             }
+            is_first_page = false;
             for object in page.items {
                 self.object_count = self.object_count.saturating_add(1);
                 let event = if is_list { Event::InitApply(object) } else { Event::Apply(object) };
@@ -192,8 +197,10 @@ impl<K: ApiObject> RunningWatch<K> {
         if is_list {
             (self.listener)(&Event::InitDone);
         }
-        (self.last_sync, self.max_listed_objects, self.stream_refusals) = (Instant::now(), 0, 0);
-        self.set_version(version.flatten());
+        self.last_sync = Instant::now();
+        self.max_listed_objects = 0;
+        self.stream_refusals = 0;
+        self.set_version(version);
         Ok(())
     }
 
@@ -208,40 +215,43 @@ impl<K: ApiObject> RunningWatch<K> {
             self.session.check_connection(client, path, self.watch_health.version()).await?;
         }
         let is_streaming = self.version.is_none();
-        let seconds = if has_failed {
+        let timeout_seconds = if has_failed {
             WATCH_SECONDS_AFTER_FAILURE
         } else {
             self.session.intervals().watch_seconds
         };
-        let (start, silence) =
-            (Instant::now(), Duration::from_secs(seconds.into()) + WATCH_END_GRACE_PERIOD);
-        let from = self.version.as_deref().unwrap_or("0");
+        let start = Instant::now();
+        let max_idle_time = Duration::from_secs(timeout_seconds.into()) + WATCH_END_GRACE_PERIOD;
+        let start_version = self.version.as_deref().unwrap_or("0");
         let query =
             WatchParams { label_selector: self.watch.label_selector.clone(), ..Default::default() };
-        let mut changes = match self.watch.objects.watch(client, query, from, seconds).await {
-            Ok(response) => WatchEventStream::new(response),
-            Err(error) => return self.handle_watch_error(error),
-        };
-        self.watch_health.on_response(changes.is_http2);
+        let mut event_stream =
+            match self.watch.objects.watch(client, query, start_version, timeout_seconds).await {
+                Ok(response) => WatchEventStream::new(response),
+                Err(error) => return self.handle_watch_error(error),
+            };
+        self.watch_health.on_response(event_stream.is_http2);
         if is_streaming {
-            (self.last_sync, self.object_count) = (start, 0);
+            self.last_sync = start;
+            self.object_count = 0;
         }
         loop {
-            let resync = Some(self.time_to_resync()).filter(|time| *time < silence);
-            let change = match timeout(resync.unwrap_or(silence), changes.next_event()).await {
-                Ok(Ok(Some(change))) => change,
-                Ok(Ok(None)) => break,
-                Ok(Err(error)) => return self.handle_watch_error(error),
-                Err(_) if resync.is_some() => return Ok(()),
-                Err(_) => {
-                    // An idle watch is normal, so the failure counts from when the watch should
-                    // have ended.
-                    self.last_activity = Instant::now() - WATCH_END_GRACE_PERIOD;
-                    return Err(ReconcileError::ApiServerUnavailable(
-                        "the watch did not end in time".to_owned(),
-                    ));
-                }
-            };
+            let time_to_resync = self.time_to_resync();
+            let change =
+                match timeout(time_to_resync.min(max_idle_time), event_stream.next_event()).await {
+                    Ok(Ok(Some(change))) => change,
+                    Ok(Ok(None)) => break,
+                    Ok(Err(error)) => return self.handle_watch_error(error),
+                    Err(_) if time_to_resync < max_idle_time => return Ok(()),
+                    Err(_) => {
+                        // An idle watch is normal, so the failure counts from when the watch should
+                        // have ended.
+                        self.last_activity = Instant::now() - WATCH_END_GRACE_PERIOD;
+                        return Err(ReconcileError::ApiServerUnavailable(
+                            "the watch did not end in time".to_owned(),
+                        ));
+                    }
+                };
             self.record_success();
             // The existing objects arrive in any order before the first bookmark, so the watch
             // cannot resume at their resourceVersions.
@@ -250,8 +260,10 @@ impl<K: ApiObject> RunningWatch<K> {
             } else {
                 self.object_count = self.object_count.saturating_add(1);
             }
-            change.event.as_deref().inspect(|event| (self.listener)(event));
-            if resync.is_some_and(|time| time.is_zero()) {
+            if let Some(event) = &change.event {
+                (self.listener)(event);
+            }
+            if time_to_resync.is_zero() {
                 return Ok(());
             }
         }
@@ -313,8 +325,9 @@ impl<K: ApiObject> RunningWatch<K> {
 
     /// Records that the watch works, and resets the backoff.
     fn record_success(&mut self) {
-        (self.last_activity, self.backoff, self.stream_refusals) =
-            (Instant::now(), FIRST_BACKOFF, 0);
+        self.last_activity = Instant::now();
+        self.backoff = FIRST_BACKOFF;
+        self.stream_refusals = 0;
         self.watch_health.record_success();
     }
 
@@ -322,19 +335,20 @@ impl<K: ApiObject> RunningWatch<K> {
         if matches!(error, ReconcileError::ApiServerUnavailable(_)) {
             self.session.request_early_check(&self.watch_health);
         }
-        let is_new = self.watch_health.record_failure(self.last_activity, &error);
-        self.back_off(is_new, &error).await;
+        let is_new_error = self.watch_health.record_failure(self.last_activity, &error);
+        self.back_off(is_new_error, &error).await;
     }
 
     /// Logs the error if it is new, sleeps for the backoff, and doubles the backoff.
-    async fn back_off(&mut self, is_new: bool, error: &ReconcileError) {
-        if is_new {
+    async fn back_off(&mut self, is_new_error: bool, error: &ReconcileError) {
+        if is_new_error {
             tracing::warn!("cannot watch {}, retrying: {error}", self.watch_health.resource);
         }
-        self.backoff = self.backoff.min(match error {
+        let max_backoff = match error {
             ReconcileError::MissingApi(_) => MAX_BACKOFF_WITHOUT_API,
             _ => MAX_BACKOFF,
-        });
+        };
+        self.backoff = self.backoff.min(max_backoff);
         // The delay is random, because all nodes lose their watches at the same time.
         sleep(self.backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         self.backoff *= 2;

@@ -68,12 +68,9 @@ impl<V: Clone> WatchIndex<V> {
 
     /// Returns the name of any object whose value satisfies `matches`.
     pub(crate) fn find_name(&self, matches: impl Fn(&V) -> bool) -> Option<String> {
-        self.0
-            .lock()
-            .values
-            .iter()
-            .find(|(_, value)| matches(value))
-            .map(|(name, _)| name.to_string())
+        let state = self.0.lock();
+        let (name, _) = state.values.iter().find(|(_, value)| matches(value))?;
+        Some(name.to_string())
     }
 
     /// Removes an object whose deletion the watch has not reported.

@@ -7,7 +7,8 @@ pub(crate) fn name_from_uid(prefix: &str, uid: &str, digits: Option<usize>) -> S
     match digits {
         None => format!("{prefix}-{uid}"),
         Some(digits) => {
-            let uid: String = uid.chars().filter(|it| *it != '-').take(digits).collect();
+            let uid: String =
+                uid.chars().filter(|character| *character != '-').take(digits).collect();
             format!("{prefix}-{uid}")
         }
     }

@@ -169,9 +169,9 @@ impl Controller {
             "default_fstype" => &[Provisioner, Attacher],
             "extra_create_metadata" => &[Provisioner, Snapshotter],
             id => {
-                return FlagGroup::from_field_name(id)
-                    .and_then(FlagGroup::controller)
-                    .is_none_or(|own| own == self);
+                let flag_controller =
+                    FlagGroup::from_field_name(id).and_then(FlagGroup::controller);
+                return flag_controller.is_none_or(|controller| controller == self);
             }
         };
         controllers.contains(&self)

@@ -62,7 +62,7 @@ pub(crate) struct ResolvedConfig {
     timeout: Option<Duration>,
     worker_threads: Option<NonZeroUsize>,
     /// The timeout and worker count that flags have set for each single controller.
-    controller_limits: [(Controller, Option<Duration>, Option<NonZeroUsize>); 4],
+    controller_limits: [ControllerLimits; 4],
 
     pub(crate) leader_election_namespace: Option<String>,
     pub(crate) leader_election_lease_duration: Duration,
@@ -128,6 +128,14 @@ pub(crate) struct NameFormat {
     pub(crate) uid_digits: Option<usize>,
 }
 
+/// The values of the flags that apply to only one controller, such as `--attach-timeout`.
+#[derive(Debug)]
+struct ControllerLimits {
+    controller: Controller,
+    timeout: Option<Duration>,
+    workers: Option<NonZeroUsize>,
+}
+
 impl ResolvedConfig {
     /// Combines the options and settings with the defaults, and collects warnings about flags that
     /// are ignored or corrected.
@@ -152,14 +160,17 @@ impl ResolvedConfig {
         // Duplicates are removed, because two controllers of the same kind would both hold the same
         // Lease.
         let mut controllers = options.controllers;
-        controllers.sort_by_key(|it| *it as u8);
+        controllers.sort_by_key(|controller| *controller as u8);
         controllers.dedup();
-        let enable_capacity = options.cluster.as_ref().map(|it| it.enable_capacity);
+        let enable_capacity = options.cluster.as_ref().map(|cluster| cluster.enable_capacity);
         let cluster = options.cluster.unwrap_or_default();
-        let is_default = agent.timeout == AgentOptions::default().timeout;
+        let is_default_timeout = agent.timeout == AgentOptions::default().timeout;
         let owner_level = settings.capacity_ownerref_level;
-        let digits = |length: i64| length.try_into().ok();
-        let given = |text: Option<String>| text.filter(|it| !it.is_empty());
+        // A negative level means that the CSIStorageCapacity objects have no owner.
+        let pod_uid =
+            if owner_level.is_some_and(|level| level < 0) { None } else { options.pod_uid };
+        let to_digit_count = |length: i64| length.try_into().ok();
+        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         let resync_period = Some(settings.resync_period).filter(|period| !period.is_zero());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut config = Self {
@@ -169,9 +180,9 @@ impl ResolvedConfig {
             features,
             identity_options: watch::Sender::new(settings.identity),
             state_dir: options.state_dir,
-            node_name: given(options.node_name),
-            pod_name: given(options.pod_name),
-            pod_uid: options.pod_uid.filter(|_| owner_level.is_none_or(|level| level >= 0)),
+            node_name: non_empty(options.node_name),
+            pod_name: non_empty(options.pod_name),
+            pod_uid,
             process_id: format!("{}-{}", now.as_millis(), now.subsec_nanos() % 10_000),
             warnings,
 
@@ -190,14 +201,30 @@ impl ResolvedConfig {
             }),
             gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
             probe_interval: settings.probe_interval,
-            timeout: settings.timeout.or((!is_default).then_some(agent.timeout)),
+            timeout: settings.timeout.or((!is_default_timeout).then_some(agent.timeout)),
             worker_threads: settings.worker_threads,
             controller_limits: [
-                (Controller::Provisioner, settings.provision_timeout, settings.provision_workers),
-                (Controller::Attacher, settings.attach_timeout, settings.attach_workers),
-                // It has a limit for each of its two calls.
-                (Controller::Resizer, None, settings.resize_workers),
-                (Controller::Snapshotter, settings.snapshot_timeout, settings.snapshot_workers),
+                ControllerLimits {
+                    controller: Controller::Provisioner,
+                    timeout: settings.provision_timeout,
+                    workers: settings.provision_workers,
+                },
+                ControllerLimits {
+                    controller: Controller::Attacher,
+                    timeout: settings.attach_timeout,
+                    workers: settings.attach_workers,
+                },
+                // The resizer has a separate timeout for each of its two CSI methods.
+                ControllerLimits {
+                    controller: Controller::Resizer,
+                    timeout: None,
+                    workers: settings.resize_workers,
+                },
+                ControllerLimits {
+                    controller: Controller::Snapshotter,
+                    timeout: settings.snapshot_timeout,
+                    workers: settings.snapshot_workers,
+                },
             ],
 
             leader_election_namespace: cluster.leader_election_namespace,
@@ -210,7 +237,7 @@ impl ResolvedConfig {
                 prefix: settings
                     .volume_name_prefix
                     .unwrap_or_else(|| DEFAULT_VOLUME_NAME_PREFIX.to_owned()),
-                uid_digits: settings.volume_name_uuid_length.and_then(digits),
+                uid_digits: settings.volume_name_uuid_length.and_then(to_digit_count),
             },
             default_fstype: settings.default_fstype,
             extra_create_metadata: settings.extra_create_metadata,
@@ -246,11 +273,11 @@ impl ResolvedConfig {
                 prefix: settings
                     .snapshot_name_prefix
                     .unwrap_or_else(|| DEFAULT_SNAPSHOT_NAME_PREFIX.to_owned()),
-                uid_digits: settings.snapshot_name_uuid_length.and_then(digits),
+                uid_digits: settings.snapshot_name_uuid_length.and_then(to_digit_count),
             },
             group_snapshot_name_format: NameFormat {
                 prefix: settings.groupsnapshot_name_prefix,
-                uid_digits: digits(settings.groupsnapshot_name_uuid_length),
+                uid_digits: to_digit_count(settings.groupsnapshot_name_uuid_length),
             },
         };
         config.correct_invalid_durations();
@@ -264,34 +291,27 @@ impl ResolvedConfig {
     /// Returns the timeout of a controller's driver calls. The defaults are the same as in the
     /// upstream sidecars.
     pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
-        let own = self
-            .controller_limits
-            .iter()
-            .find_map(|(of, limit, _)| limit.filter(|_| *of == controller));
-        own.or(self.timeout).filter(|it| !it.is_zero()).unwrap_or(Duration::from_secs(
-            match controller {
-                Controller::Provisioner | Controller::Resizer => 10,
-                Controller::Attacher => 15,
-                Controller::Snapshotter => 60,
-            },
-        ))
+        let default = Duration::from_secs(match controller {
+            Controller::Provisioner | Controller::Resizer => 10,
+            Controller::Attacher => 15,
+            Controller::Snapshotter => 60,
+        });
+        let own_timeout = self.limits_of(controller).and_then(|limits| limits.timeout);
+        own_timeout.or(self.timeout).filter(|timeout| !timeout.is_zero()).unwrap_or(default)
     }
 
     /// Returns the timeout of the calls that query the driver's name and capabilities. The timeouts
     /// of single controllers do not apply, because they may be hours, and all controllers wait for
     /// these calls.
     pub(crate) fn startup_timeout(&self) -> Duration {
-        self.timeout.filter(|it| !it.is_zero()).unwrap_or(AgentOptions::default().timeout)
+        self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(AgentOptions::default().timeout)
     }
 
     /// Returns how many objects of one kind a controller reconciles at the same time.
     pub(crate) fn worker_count(&self, controller: Controller) -> usize {
         let default = if controller == Controller::Provisioner { 100 } else { 10 };
-        let own = self
-            .controller_limits
-            .iter()
-            .find_map(|(of, _, count)| count.filter(|_| *of == controller));
-        own.or(self.worker_threads).map_or(default, NonZeroUsize::get)
+        let own_workers = self.limits_of(controller).and_then(|limits| limits.workers);
+        own_workers.or(self.worker_threads).map_or(default, NonZeroUsize::get)
     }
 
     /// Whether a setting needs periodic Probe calls, even if no health check causes them.
@@ -301,8 +321,12 @@ impl ResolvedConfig {
 
     /// Returns the name of the pod, or the host name if the pod's name is unknown.
     pub(crate) fn replica_name(&self) -> String {
-        let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        self.pod_name.clone().unwrap_or_else(host)
+        let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+        self.pod_name.clone().unwrap_or_else(host_name)
+    }
+
+    fn limits_of(&self, controller: Controller) -> Option<&ControllerLimits> {
+        self.controller_limits.iter().find(|limits| limits.controller == controller)
     }
 
     /// Replaces durations that cannot work, and adds a warning for each.
@@ -316,18 +340,25 @@ impl ResolvedConfig {
             self.reconcile_sync = ClusterOptions::default().reconcile_sync;
             warnings.push("--reconcile-sync must be more than 0; using the default".to_owned());
         }
-        let mut limit = |flag: &str, time: &mut Duration, longer: &str, limit: Duration| {
-            if *time >= limit {
-                *time = limit / 2;
-                warnings.push(format!(
-                    "--leader-election-{flag} must be shorter than the {longer}; using {time:?}"
-                ));
-            }
-        };
+        let mut shorten_below =
+            |flag: &str, duration: &mut Duration, bound_name: &str, bound: Duration| {
+                if *duration >= bound {
+                    *duration = bound / 2;
+                    warnings.push(format!(
+                        "--leader-election-{flag} must be shorter than the {bound_name}; \
+                         using {duration:?}"
+                    ));
+                }
+            };
         let deadline = &mut self.leader_election_renew_deadline;
-        limit("renew-deadline", deadline, "lease duration", self.leader_election_lease_duration);
+        shorten_below(
+            "renew-deadline",
+            deadline,
+            "lease duration",
+            self.leader_election_lease_duration,
+        );
         if let Some(period) = &mut self.leader_election_retry_period {
-            limit("retry-period", period, "renew deadline", *deadline);
+            shorten_below("retry-period", period, "renew deadline", *deadline);
         }
     }
 }
@@ -379,7 +410,9 @@ mod tests {
             ),
         ] {
             let config = config_from_flags(flags);
-            let limits = |it| (config.call_timeout(it).as_secs(), config.worker_count(it));
+            let limits = |controller| {
+                (config.call_timeout(controller).as_secs(), config.worker_count(controller))
+            };
             assert_eq!([Provisioner, Attacher, Resizer, Snapshotter].map(limits), expected);
         }
     }

@@ -72,16 +72,16 @@ pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
 /// Returns the flags that set the fields of [`ClusterOptions`]. A driver with local volumes gets
 /// only `--default-fstype` and `--extra-create-metadata`.
 pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
-    let election = |is_required: bool| is_required.then_some("leader_election");
-    let is_optional = matches!(binary, BinaryKind::Agent | BinaryKind::Custom);
+    let leader_election_if = |is_required: bool| is_required.then_some("leader_election");
+    let election_is_optional = matches!(binary, BinaryKind::Agent | BinaryKind::Custom);
     let default_fstype = flag_with_value("default_fstype", "default-fstype", "TYPE")
         .help("Use this filesystem if the StorageClass sets none")
         .default_value("")
         .hide_default_value(true)
-        .requires_all(election(binary == BinaryKind::Custom));
+        .requires_all(leader_election_if(binary == BinaryKind::Custom));
     let extra_create_metadata = bool_flag("extra_create_metadata", "extra-create-metadata")
         .help("Pass the names of PVCs, PVs and snapshots to the driver")
-        .requires_all(election(binary == BinaryKind::Custom));
+        .requires_all(leader_election_if(binary == BinaryKind::Custom));
     if binary == BinaryKind::Local {
         return vec![default_fstype, extra_create_metadata];
     }
@@ -91,31 +91,31 @@ pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
             .help_heading(FlagGroup::Election.help_heading())
             // A state directory is unsafe with leader election, because another replica may have
             // finished the recorded volumes long ago.
-            .conflicts_with_all(is_optional.then_some("state_dir"))
+            .conflicts_with_all(election_is_optional.then_some("state_dir"))
             .hide(binary == BinaryKind::Shared),
         flag_with_value("leader_election_namespace", "leader-election-namespace", "NAME")
             .help("Keep the Leases in this namespace [default: the pod's namespace]")
             .help_heading(FlagGroup::Election.help_heading())
-            .requires_all(election(is_optional)),
+            .requires_all(leader_election_if(election_is_optional)),
         bool_flag("strict_topology", "strict-topology")
             .help("Create a volume only in the topology of the selected node")
-            .requires_all(election(is_optional)),
+            .requires_all(leader_election_if(election_is_optional)),
         default_fstype,
         bool_flag("enable_capacity", "enable-capacity")
             .help("Publish the free capacity of each topology segment")
-            .requires_all(election(is_optional)),
+            .requires_all(leader_election_if(election_is_optional)),
         bool_flag("controller_publish_readonly", "controller-publish-readonly")
             .help("Mark a PV as read-only if the only access mode of its PVC is ReadOnlyMany")
-            .requires_all(election(is_optional)),
+            .requires_all(leader_election_if(election_is_optional)),
         extra_create_metadata,
         bool_flag("extra_modify_metadata", "extra-modify-metadata")
             .help("Pass the names of the PVC and the PV to ControllerModifyVolume")
-            .requires_all(election(is_optional)),
+            .requires_all(leader_election_if(election_is_optional)),
         flag_with_value("reconcile_sync", "reconcile-sync", "TIME")
             .help("Compare the VolumeAttachments with the driver's list of volumes this often")
             .default_value("1m")
             .value_parser(parse_duration)
-            .requires_all(election(is_optional)),
+            .requires_all(leader_election_if(election_is_optional)),
     ]
 }
 
@@ -191,11 +191,8 @@ impl FromArgMatches for ClusterOptions {
 
 impl<const IS_SIDECAR: bool> clap::Args for ClusterFlags<IS_SIDECAR> {
     fn augment_args(command: Command) -> Command {
-        command.args(cluster_flags(if IS_SIDECAR {
-            BinaryKind::Sidecar
-        } else {
-            BinaryKind::Agent
-        }))
+        let binary = if IS_SIDECAR { BinaryKind::Sidecar } else { BinaryKind::Agent };
+        command.args(cluster_flags(binary))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

@@ -18,7 +18,7 @@ pub(crate) const DEFAULT_SNAPSHOT_NAME_PREFIX: &str = "snapshot";
 /// Generates [`Settings`], [`VolumeScopeFlags`] and the [`FlagGroup`] of each flag from the table
 /// of flags.
 macro_rules! settings {
-    ($($topic:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {
+    ($($group:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {
         /// The limits, intervals and feature gates of the controllers. This is the `settings` field
         /// of [`Args`](crate::Args), and the fields are named after the flags of the upstream
         /// sidecars.
@@ -37,7 +37,7 @@ macro_rules! settings {
         pub struct Settings {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = FlagGroup::$topic.help_heading())]
+                #[arg(help_heading = FlagGroup::$group.help_heading())]
                 pub $field: $type,
             )*)*
 
@@ -77,13 +77,13 @@ macro_rules! settings {
         pub(crate) struct VolumeScopeFlags<const IS_LOCAL: bool> {
             $($(
                 $(#[$attribute])*
-                #[arg(help_heading = FlagGroup::$topic.help_heading(), hide = !FlagGroup::$topic.applies_to_scope(IS_LOCAL))]
+                #[arg(help_heading = FlagGroup::$group.help_heading(), hide = !FlagGroup::$group.applies_to_scope(IS_LOCAL))]
                 $field: $type,
             )*)*
         }
 
         /// The name of each field of [`Settings`] that has a flag, with the flag's group.
-        const FLAG_GROUPS: &[(&str, FlagGroup)] = &[$($((stringify!($field), FlagGroup::$topic),)*)*];
+        const FLAG_GROUPS: &[(&str, FlagGroup)] = &[$($((stringify!($field), FlagGroup::$group),)*)*];
 
         impl Settings {
             /// Returns the name and group of each flag that differs from its default value.
@@ -91,7 +91,7 @@ macro_rules! settings {
                 let default = Self::default();
                 let differences = [$($(self.$field != default.$field,)*)*];
                 let changed = FLAG_GROUPS.iter().zip(differences).filter(|(_, differs)| *differs);
-                changed.map(|((field, topic), _)| (field.replace('_', "-"), *topic)).collect()
+                changed.map(|((field, group), _)| (field.replace('_', "-"), *group)).collect()
             }
         }
     };
@@ -289,7 +289,7 @@ impl FlagGroup {
     /// Returns the group of the flag for this field of [`Settings`], or `None` if there is no such
     /// flag.
     pub(crate) fn from_field_name(field: &str) -> Option<Self> {
-        FLAG_GROUPS.iter().find(|(name, _)| *name == field).map(|(_, topic)| *topic)
+        FLAG_GROUPS.iter().find(|(name, _)| *name == field).map(|(_, group)| *group)
     }
 
     /// Whether the flags of this group apply to local volumes (if `is_local` is true) or to shared
@@ -325,9 +325,11 @@ fn parse_bounded_duration(text: &str) -> Result<Duration, String> {
 }
 
 fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
-    Some(parse_bounded_duration(text)?)
-        .filter(|it| !it.is_zero())
-        .ok_or_else(|| "expected more than 0".to_owned())
+    let duration = parse_bounded_duration(text)?;
+    if duration.is_zero() {
+        return Err("expected more than 0".to_owned());
+    }
+    Ok(duration)
 }
 
 /// Parses and validates a Kubernetes label in the form `KEY:VALUE`.

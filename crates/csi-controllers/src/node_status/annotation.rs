@@ -75,21 +75,28 @@ impl Identity {
     }
 
     pub(crate) fn has_registration_state(&self, state: State) -> bool {
-        self.registration.as_ref().is_some_and(|it| it.state == state.as_str())
+        self.registration.as_ref().is_some_and(|registration| registration.state == state.as_str())
     }
 
     /// Returns the time of the latest change of the readiness or the registration. The driver is
     /// known to have run at that time.
     pub(crate) fn last_change_time(&self) -> Timestamp {
-        self.registration.iter().map(|it| it.since).fold(self.readiness.since, Ord::max)
+        match &self.registration {
+            Some(registration) => registration.since.max(self.readiness.since),
+            None => self.readiness.since,
+        }
     }
 
     /// Returns this identity with all explanatory texts cleared, so that only the states are
     /// compared.
     pub(crate) fn without_reasons(mut self) -> Self {
         self.readiness.reason.clear();
-        self.faults.iter_mut().for_each(String::clear);
-        self.registration.iter_mut().for_each(|it| it.reason.clear());
+        if let Some(faults) = &mut self.faults {
+            faults.clear();
+        }
+        if let Some(registration) = &mut self.registration {
+            registration.reason.clear();
+        }
         self
     }
 }
@@ -103,13 +110,21 @@ impl Condition {
 
     /// Converts the result of a Probe into a condition. If the state is the same as in `previous`,
     /// the condition keeps the previous start time.
-    pub(crate) fn from_probe(readiness: &Readiness, last: Option<&Self>, now: Timestamp) -> Self {
+    pub(crate) fn from_probe(
+        readiness: &Readiness,
+        previous: Option<&Self>,
+        now: Timestamp,
+    ) -> Self {
         let (state, reason) = match readiness.reason() {
             None => (READY_STATE, ""),
             Some(reason) if readiness.is_broken() => ("broken", reason),
             Some(reason) => (NOT_READY_STATE, reason),
         };
-        Self::new(state, last.filter(|it| it.state == state).map_or(now, |it| it.since), reason)
+        let since = match previous {
+            Some(previous) if previous.state == state => previous.since,
+            _ => now,
+        };
+        Self::new(state, since, reason)
     }
 
     fn write(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
@@ -121,10 +136,10 @@ impl Condition {
     /// Parses `STATE since TIME`, optionally followed by `: REASON`.
     fn parse(text: &str) -> Result<Self, String> {
         let (head, reason) = text.split_once(": ").unwrap_or((text, ""));
-        let parts = head.split_once(" since ");
-        let parsed =
-            parts.and_then(|(state, time)| Some(Self::new(state, time.parse().ok()?, reason)));
-        parsed.ok_or_else(|| format!("expected STATE since TIME, got {head:?}"))
+        let invalid = || format!("expected STATE since TIME, got {head:?}");
+        let (state, time) = head.split_once(" since ").ok_or_else(invalid)?;
+        let since = time.parse().map_err(|_| invalid())?;
+        Ok(Self::new(state, since, reason))
     }
 }
 
@@ -137,9 +152,16 @@ impl fmt::Display for Identity {
             None => {}
         }
         self.readiness.write(f, "readiness")?;
-        self.faults.iter().try_for_each(|faults| write_field(f, "faults", faults))?;
-        self.registration.iter().try_for_each(|it| it.write(f, "registration"))?;
-        self.pod.iter().try_for_each(|pod| write_field(f, "pod", pod))
+        if let Some(faults) = &self.faults {
+            write_field(f, "faults", faults)?;
+        }
+        if let Some(registration) = &self.registration {
+            registration.write(f, "registration")?;
+        }
+        if let Some(pod) = &self.pod {
+            write_field(f, "pod", pod)?;
+        }
+        Ok(())
     }
 }
 
@@ -148,14 +170,15 @@ impl FromStr for Identity {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.replace("\n  ", " ");
-        let fields: BTreeMap<_, _> = text.lines().filter_map(|it| it.split_once(':')).collect();
+        let fields: BTreeMap<_, _> = text.lines().filter_map(|line| line.split_once(':')).collect();
         let optional = |name| fields.get(name).map(|value| value.trim());
         let required = |name| optional(name).ok_or_else(|| format!("{name} is missing"));
-        let names =
-            |list: &str| list.split(", ").filter(|it| *it != "none").map(sanitize_text).collect();
+        let parse_capabilities = |list: &str| {
+            list.split(", ").filter(|name| *name != "none").map(sanitize_text).collect()
+        };
         Ok(Self {
             version: sanitize_text(required("version")?),
-            capabilities: optional("capabilities").map(names),
+            capabilities: optional("capabilities").map(parse_capabilities),
             readiness: Condition::parse(required("readiness")?)?,
             faults: optional("faults").map(sanitize_text),
             registration: optional("registration").map(Condition::parse).transpose()?,
@@ -166,7 +189,7 @@ impl FromStr for Identity {
 
 /// Turns text from a driver into one line of limited length, without control characters.
 pub(crate) fn sanitize_text(text: &str) -> String {
-    let words = text.split(|it: char| it.is_whitespace() || it.is_control());
+    let words = text.split(|character: char| character.is_whitespace() || character.is_control());
     let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
     line[..line.floor_char_boundary(MAX_TEXT_BYTES)].trim_end().to_owned()
 }
@@ -223,7 +246,8 @@ pod: kube-system/disk-x7k2p
 
     #[test]
     fn the_readiness_time_changes_with_the_state_but_not_with_the_reason() {
-        let (early, late) = (Timestamp::UNIX_EPOCH, Timestamp::from_second(9).unwrap());
+        let early = Timestamp::UNIX_EPOCH;
+        let late = Timestamp::from_second(9).unwrap();
         let last = Condition::from_probe(&Readiness::waiting("a"), None, early);
         let since = |readiness| Condition::from_probe(&readiness, Some(&last), late).since;
         assert_eq!(since(Readiness::waiting("b")), early);
@@ -246,18 +270,22 @@ pod: kube-system/disk-x7k2p
             seconds in 0..4_000_000_000_i64,
         ) {
             let readiness = Condition::new("broken", Timestamp::from_second(seconds)?, &reason);
-            let (version, registration) = (sanitize_text(&version), Some(readiness.clone()));
-            let (faults, pod) = (Some(sanitize_text(&reason)), None);
-            let identity = Identity { version, capabilities, readiness, faults, registration, pod };
+            let version = sanitize_text(&version);
+            let registration = Some(readiness.clone());
+            let faults = Some(sanitize_text(&reason));
+            let identity = Identity { version, capabilities, readiness, faults, registration, pod: None };
             let text = identity.to_string();
-            prop_assert!(!text.contains(|it: char| it.is_control() && it != '\n'), "{text:?}");
-            prop_assert!(text.lines().all(|it| it.len() <= MAX_LINE_WIDTH || !it.trim().contains(' ')));
+            let is_forbidden = |character: char| character.is_control() && character != '\n';
+            prop_assert!(!text.contains(is_forbidden), "{text:?}");
+            let is_wrapped = |line: &str| line.len() <= MAX_LINE_WIDTH || !line.trim().contains(' ');
+            prop_assert!(text.lines().all(is_wrapped));
             prop_assert_eq!(text.parse(), Ok(identity));
         }
 
         #[test]
-        fn parsing_a_damaged_annotation_does_not_panic(at in 0..EXAMPLE_ANNOTATION.len(), damage in ANY_TEXT_PATTERN) {
-            let _ = format!("{}{damage}{}", &EXAMPLE_ANNOTATION[..at], &EXAMPLE_ANNOTATION[at..]).parse::<Identity>();
+        fn parsing_a_damaged_annotation_does_not_panic(position in 0..EXAMPLE_ANNOTATION.len(), damage in ANY_TEXT_PATTERN) {
+            let (before, after) = EXAMPLE_ANNOTATION.split_at(position);
+            let _ = format!("{before}{damage}{after}").parse::<Identity>();
         }
     }
 }

@@ -50,19 +50,25 @@ impl NodeObjectClient {
         let query = WatchParams::default().fields(&fields);
         let response =
             self.objects.watch(&self.client, query, &version, WATCH_TIMEOUT_SECONDS).await?;
-        let changes = stream::try_unfold(WatchEventStream::new(response), |mut changes| async {
-            match changes.next_event().await {
-                Ok(change) => Ok(change.map(|change| (change.event, changes))),
-                // Usually the version is too old, and a new list helps.
-                Err(kube::Error::Api(_)) => Err(ReconcileError::Conflict),
-                Err(error) => Err(error.into()),
-            }
+        let events =
+            stream::try_unfold(WatchEventStream::new(response), |mut event_stream| async {
+                match event_stream.next_event().await {
+                    Ok(Some(parsed)) => Ok(Some((parsed.event, event_stream))),
+                    Ok(None) => Ok(None),
+                    // Usually the resourceVersion is too old. `Conflict` makes the caller list the
+                    // object again without a warning.
+                    Err(kube::Error::Api(_)) => Err(ReconcileError::Conflict),
+                    Err(error) => Err(error.into()),
+                }
+            });
+        let changes = events.try_filter_map(|event| async {
+            // Bookmarks and objects that cannot be parsed have no event, and are skipped.
+            let Some(event) = event else { return Ok(None) };
+            let object = if let Event::Apply(object) = *event { Some(object) } else { None };
+            Ok(Some(object))
         });
-        let changes = changes.try_filter_map(|event| async {
-            Ok(event
-                .map(|event| if let Event::Apply(object) = *event { Some(object) } else { None }))
-        });
-        Ok(stream::iter([Ok(list.items.pop())]).chain(changes).boxed())
+        let current = list.items.pop();
+        Ok(stream::iter([Ok(current)]).chain(changes).boxed())
     }
 
     /// Applies a JSON merge patch to the object.

@@ -39,48 +39,57 @@ struct PluginDescription {
 /// reported its name. A driver that is down keeps its last known version.
 pub(super) async fn observe_identity(
     monitor: &Monitor,
-    plugin: &Options,
+    plugin_options: &Options,
     pod: Option<&str>,
     observed: watch::Sender<Option<ObservedIdentity>>,
 ) -> Infallible {
-    let (sender, mut answers) = watch::channel(None);
-    let mut asking = Box::pin(keep_describing_plugin(monitor, plugin, sender));
-    let (mut probes, mut status) = (monitor.readiness(), monitor.registration());
-    let (mut latest_faults, mut readiness) = (monitor.faults(), None);
+    let (sender, mut description) = watch::channel(None);
+    let mut describing = Box::pin(keep_describing_plugin(monitor, plugin_options, sender));
+    let mut probe_results = monitor.readiness();
+    let mut registration_status = monitor.registration();
+    let mut latest_faults = monitor.faults();
+    let mut readiness = None;
     loop {
-        let probe = probes.borrow_and_update().clone();
+        let probe = probe_results.borrow_and_update().clone();
         readiness =
-            probe.map(|it| Condition::from_probe(&it, readiness.as_ref(), Timestamp::now()));
-        let registration = status.borrow_and_update().as_ref().map(|it| {
-            // The steps of a normal registration are not worth a write each.
-            let is_routine = it.state == State::WaitingForKubelet && !it.problem;
-            let reason = if is_routine { "" } else { &it.reason };
-            Condition::new(it.state.as_str(), it.since.try_into().unwrap_or_default(), reason)
+            probe.map(|probe| Condition::from_probe(&probe, readiness.as_ref(), Timestamp::now()));
+        let registration = registration_status.borrow_and_update().as_ref().map(|status| {
+            // The reason is omitted during a normal registration, so that its steps do not each
+            // cause a write.
+            let is_routine = status.state == State::WaitingForKubelet && !status.problem;
+            let reason = if is_routine { "" } else { &status.reason };
+            Condition::new(
+                status.state.as_str(),
+                status.since.try_into().unwrap_or_default(),
+                reason,
+            )
         });
         let faults = latest_faults.borrow_and_update().as_deref().map(sanitize_text);
-        let known = answers.borrow_and_update().clone().zip(readiness.clone());
-        if let Some((PluginDescription { name, version, capabilities }, readiness)) = known {
+        let current_description = description.borrow_and_update().clone();
+        if let Some(PluginDescription { name, version, capabilities }) = current_description
+            && let Some(readiness) = readiness.clone()
+        {
             let pod = pod.map(sanitize_text);
             let identity = Identity { version, capabilities, readiness, faults, registration, pod };
             let new = ObservedIdentity { driver: name.to_string(), identity };
             observed.send_if_modified(|old| old.replace(new.clone()) != Some(new));
         }
         tokio::select! {
-            never = &mut asking => return never,
-            Ok(()) = answers.changed() => {}
-            Ok(()) = probes.changed() => {}
+            never = &mut describing => return never,
+            Ok(()) = description.changed() => {}
+            Ok(()) = probe_results.changed() => {}
             Ok(()) = latest_faults.changed() => {}
-            Ok(()) = status.changed() => {}
+            Ok(()) = registration_status.changed() => {}
         }
     }
 }
 
 /// Calls NodeGetInfo until the call succeeds, and returns the driver's node ID.
-pub(super) async fn wait_for_node_id(plugin: &Options) -> String {
+pub(super) async fn wait_for_node_id(plugin_options: &Options) -> String {
     let mut has_warned = false;
-    let mut backoff = Backoff::new(plugin.endpoint.clone());
+    let mut backoff = Backoff::new(plugin_options.endpoint.clone());
     loop {
-        match Client::new(plugin.endpoint.clone(), NODE_INFO_TIMEOUT).node_info().await {
+        match Client::new(plugin_options.endpoint.clone(), NODE_INFO_TIMEOUT).node_info().await {
             Ok(node) => return node.node_id,
             Err(error @ CallError::Status(_)) if !has_warned => {
                 tracing::warn!(%error, "NodeGetInfo failed, so the node is unknown; set --node-name");
@@ -96,17 +105,18 @@ pub(super) async fn wait_for_node_id(plugin: &Options) -> String {
 /// lost connection, because the next driver process may be another version.
 async fn keep_describing_plugin(
     monitor: &Monitor,
-    plugin: &Options,
+    plugin_options: &Options,
     sender: watch::Sender<Option<PluginDescription>>,
 ) -> Infallible {
-    let mut backoff = Backoff::new(plugin.endpoint.clone());
+    let mut backoff = Backoff::new(plugin_options.endpoint.clone());
     loop {
-        let channel = Channel::new(plugin.endpoint.clone(), &ConnectOptions::default());
-        let client = Client::with_channel(channel.clone(), plugin.agent.timeout);
-        let answers = describe_plugin(&client.count_in(&monitor.metrics())).await;
-        let is_complete = answers.as_ref().is_some_and(|it| it.capabilities.is_some());
-        if answers.is_some() {
-            sender.send_replace(answers);
+        let channel = Channel::new(plugin_options.endpoint.clone(), &ConnectOptions::default());
+        let client = Client::with_channel(channel.clone(), plugin_options.agent.timeout);
+        let description = describe_plugin(&client.count_in(&monitor.metrics())).await;
+        let is_complete =
+            description.as_ref().is_some_and(|description| description.capabilities.is_some());
+        if description.is_some() {
+            sender.send_replace(description);
         }
         // The backoff also applies after a success, because some drivers close the connection after
         // each call.
@@ -123,28 +133,31 @@ async fn keep_describing_plugin(
 /// Errors are not logged here, because the registration and the health checks already report them.
 async fn describe_plugin(client: &Client) -> Option<PluginDescription> {
     let info = client.plugin_info().await.ok()?;
-    let capabilities = client.capabilities().await.ok().map(|answer| {
-        let mut names: Vec<_> = answer.capabilities.iter().filter_map(capability_name).collect();
+    let capabilities = client.capabilities().await.ok().map(|response| {
+        let mut names: Vec<_> = response.capabilities.iter().filter_map(capability_name).collect();
         // A driver that keeps its capabilities in a map returns them in any order.
         names.sort();
         names.dedup();
         names.truncate(MAX_CAPABILITIES);
         names
     });
-    let (name, version) = (info.name.parse().ok()?, sanitize_text(&info.vendor_version));
+    let name = info.name.parse().ok()?;
+    let version = sanitize_text(&info.vendor_version);
     Some(PluginDescription { name, version, capabilities })
 }
 
 /// Returns the name of a plugin capability in the annotation, such as `CONTROLLER_SERVICE`.
 fn capability_name(capability: &PluginCapability) -> Option<String> {
     Some(match capability.r#type? {
-        Type::Service(it) => match service::Type::try_from(it.r#type) {
+        Type::Service(service) => match service::Type::try_from(service.r#type) {
             Ok(known) => known.as_str_name().to_owned(),
-            Err(_) => format!("UNKNOWN({})", it.r#type),
+            Err(_) => format!("UNKNOWN({})", service.r#type),
         },
-        Type::VolumeExpansion(it) => match volume_expansion::Type::try_from(it.r#type) {
-            Ok(known) => format!("VOLUME_EXPANSION_{}", known.as_str_name()),
-            Err(_) => format!("VOLUME_EXPANSION_UNKNOWN({})", it.r#type),
-        },
+        Type::VolumeExpansion(expansion) => {
+            match volume_expansion::Type::try_from(expansion.r#type) {
+                Ok(known) => format!("VOLUME_EXPANSION_{}", known.as_str_name()),
+                Err(_) => format!("VOLUME_EXPANSION_UNKNOWN({})", expansion.r#type),
+            }
+        }
     })
 }

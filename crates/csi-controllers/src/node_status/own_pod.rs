@@ -60,8 +60,9 @@ impl OwnPod {
     /// Reads the names from the payload of a JSON Web Token, without verifying the signature.
     fn from_token(token: &str) -> Option<Self> {
         let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-        let claims: Value = serde_json::from_slice(&payload).ok()?;
-        let name = |kind: &str| claims["kubernetes.io"][kind]["name"].as_str().map(str::to_owned);
+        let jwt_claims: Value = serde_json::from_slice(&payload).ok()?;
+        let name =
+            |kind: &str| jwt_claims["kubernetes.io"][kind]["name"].as_str().map(str::to_owned);
         Some(Self { name: name("pod"), node: name("node") })
     }
 }
@@ -72,12 +73,12 @@ mod tests {
 
     #[test]
     fn pod_and_node_are_read_from_a_token_if_its_kubernetes_version_includes_them() {
-        for (claims, pod, node) in [
+        for (jwt_claims, pod, node) in [
             (r#"{"kubernetes.io":{"pod":{"name":"a"},"node":{"name":"b"}}}"#, Some("a"), Some("b")),
             (r#"{"kubernetes.io":{"pod":{"name":"a"}}}"#, Some("a"), None),
             (r#"{"kubernetes.io/serviceaccount/namespace":"default"}"#, None, None),
         ] {
-            let token = format!("header.{}.signature\n", URL_SAFE_NO_PAD.encode(claims));
+            let token = format!("header.{}.signature\n", URL_SAFE_NO_PAD.encode(jwt_claims));
             let expected = OwnPod { name: pod.map(Into::into), node: node.map(Into::into) };
             assert_eq!(OwnPod::from_token(&token), Some(expected));
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use kube::ResourceExt;
+use kube::api::DynamicObject;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,8 +43,8 @@ impl IdentityPublisher {
         csi_node: NodeObjectClient,
         observed: watch::Receiver<Option<ObservedIdentity>>,
     ) -> Self {
-        let (schedule, retry) =
-            (WriteSchedule::new(Instant::now()), RetryBackoff::new("publish the identity"));
+        let schedule = WriteSchedule::new(Instant::now());
+        let retry = RetryBackoff::new("publish the identity");
         Self { csi_node, observed, driver: String::new(), schedule, last_sent: None, retry }
     }
 
@@ -52,8 +53,10 @@ impl IdentityPublisher {
     pub(super) async fn run(&mut self) -> Infallible {
         loop {
             let observed = self.observed.wait_for(Option::is_some).await.ok();
-            let driver = observed.and_then(|it| Some(it.as_ref()?.driver.clone()));
-            if let Some(driver) = driver.filter(|it| *it != self.driver) {
+            let driver = observed.and_then(|observed| Some(observed.as_ref()?.driver.clone()));
+            if let Some(driver) = driver
+                && driver != self.driver
+            {
                 self.remove_annotation().await;
                 self.driver = driver;
             }
@@ -86,7 +89,9 @@ impl IdentityPublisher {
     async fn try_remove_annotation(&self, last_sent: &str) -> Result<(), ReconcileError> {
         let Some(object) = self.csi_node.get().await? else { return Ok(()) };
         let stored = object.annotations().get(&self.annotation_key());
-        if !stored.is_some_and(|it| it == last_sent || self.schedule.has_written(it)) {
+        let is_own_value =
+            stored.is_some_and(|stored| stored == last_sent || self.schedule.has_written(stored));
+        if !is_own_value {
             return Ok(());
         }
         let version = object.resource_version();
@@ -102,35 +107,43 @@ impl IdentityPublisher {
         loop {
             let observed = self.observed.borrow_and_update().clone();
             let Some(ObservedIdentity { identity, .. }) =
-                observed.filter(|it| it.driver == self.driver)
+                observed.filter(|observed| observed.driver == self.driver)
             else {
                 return Ok(());
             };
             let delay = self.schedule.delay(&identity, Instant::now());
             tokio::select! {
                 biased;
-                change = changes.next() => match change.transpose()? {
-                    Some(Some(object)) => {
-                        let stored = object.annotations().get(&self.annotation_key());
-                        self.schedule.on_object(stored.map(String::as_str), Instant::now());
-                        if stored == Some(&identity.to_string()) {
-                            self.retry.on_success();
-                        }
-                    }
-                    Some(None) => {
-                        self.schedule.on_missing_object();
-                        if self.last_sent.is_none() {
-                            self.retry.warn_missing_object("CSINode", &self.csi_node.name);
-                        }
-                    }
-                    None => return Ok(()),
-                },
-                () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.write_annotation(identity).await?,
+                change = changes.next() => {
+                    let Some(csi_node) = change.transpose()? else { return Ok(()) };
+                    self.on_csi_node(csi_node.as_ref(), &identity);
+                }
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {
+                    self.write_annotation(identity).await?;
+                }
                 Ok(()) = self.observed.changed() => {}
             }
         }
     }
 
+    /// Tells the schedule what the watched CSINode now contains. `csi_node` is `None` if the
+    /// CSINode does not exist.
+    fn on_csi_node(&mut self, csi_node: Option<&DynamicObject>, identity: &Identity) {
+        let Some(csi_node) = csi_node else {
+            self.schedule.on_missing_object();
+            if self.last_sent.is_none() {
+                self.retry.warn_missing_object("CSINode", &self.csi_node.name);
+            }
+            return;
+        };
+        let stored = csi_node.annotations().get(&self.annotation_key());
+        self.schedule.on_object(stored.map(String::as_str), Instant::now());
+        if stored == Some(&identity.to_string()) {
+            self.retry.on_success();
+        }
+    }
+
+    /// Patches the annotation on the CSINode, and records the write in the schedule.
     async fn write_annotation(&mut self, identity: Identity) -> Result<(), ReconcileError> {
         self.last_sent = Some(identity.to_string());
         self.csi_node
@@ -140,7 +153,7 @@ impl IdentityPublisher {
             driver = self.driver,
             version = identity.version,
             readiness = identity.readiness.state,
-            registration = identity.registration.as_ref().map(|it| &it.state),
+            registration = identity.registration.as_ref().map(|registration| &registration.state),
             "identity published"
         );
         self.schedule.on_written(identity, Instant::now());

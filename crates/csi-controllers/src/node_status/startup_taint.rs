@@ -7,7 +7,6 @@
 //! and some autoscalers add their taints after the kubelet has registered the Node.
 
 use std::convert::Infallible;
-use std::mem::replace;
 use std::time::Duration;
 
 use csi_identity::{Monitor, Readiness, State};
@@ -36,13 +35,18 @@ pub(super) struct StartupTaintRemover<'a> {
     pub(super) monitor: &'a Monitor,
 }
 
+/// A period in which the driver is ready, and only the CSINode prevents the removal of the taint.
+struct CsiNodeWait {
+    since: Instant,
+    has_warned: bool,
+}
+
 impl StartupTaintRemover<'_> {
     pub(super) async fn run(self) -> Infallible {
         let mut retry = RetryBackoff::new("remove the startup taint");
-        // Since when only the CSINode is in the way, and whether the log says so
-        let mut blocked = None;
+        let mut csi_node_wait = None;
         loop {
-            let result = self.remove_taint_until_watch_ends(&mut retry, &mut blocked).await;
+            let result = self.remove_taint_until_watch_ends(&mut retry, &mut csi_node_wait).await;
             retry.wait(result).await;
         }
     }
@@ -52,40 +56,44 @@ impl StartupTaintRemover<'_> {
     async fn remove_taint_until_watch_ends(
         &self,
         retry: &mut RetryBackoff,
-        blocked: &mut Option<(Instant, bool)>,
+        csi_node_wait: &mut Option<CsiNodeWait>,
     ) -> Result<(), ReconcileError> {
-        let (mut probes, mut status) = (self.monitor.readiness(), self.monitor.registration());
+        let mut probe_results = self.monitor.readiness();
+        let mut registration = self.monitor.registration();
         let mut changes = self.node.watch().await?;
-        let mut tainted = None;
+        let mut tainted_node = None;
         loop {
             tokio::select! {
                 change = changes.next() => {
                     let Some(node) = change.transpose()? else { return Ok(()) };
-                    tainted = None;
+                    tainted_node = None;
                     match node {
-                        Some(node) if taints(&node).any(|it| it["key"] == self.key) => {
-                            tainted = Some(node);
+                        Some(node) if taints(&node).any(|taint| taint["key"] == self.key) => {
+                            tainted_node = Some(node);
                         }
                         Some(_) => retry.on_success(),
                         None => retry.warn_missing_object("Node", &self.node.name),
                     }
                 }
-                Ok(()) = probes.changed() => {}
-                Ok(()) = status.changed() => {}
-                () = sleep(CSI_NODE_POLL_INTERVAL), if tainted.is_some() => {}
+                Ok(()) = probe_results.changed() => {}
+                Ok(()) = registration.changed() => {}
+                () = sleep(CSI_NODE_POLL_INTERVAL), if tainted_node.is_some() => {}
             }
-            let (Some(node), Some(driver)) = (&tainted, self.ready_driver_name()) else {
-                *blocked = None;
+            let ready_driver = self.ready_driver_name();
+            let Some((node, driver)) = tainted_node.as_ref().zip(ready_driver) else {
+                *csi_node_wait = None;
                 continue;
             };
             if let Some(reason) = self.csi_node_problem(node, &driver).await? {
-                let (since, has_warned) = blocked.get_or_insert((Instant::now(), false));
-                if since.elapsed() >= CSI_NODE_GRACE_PERIOD && !replace(has_warned, true) {
+                let wait = csi_node_wait
+                    .get_or_insert(CsiNodeWait { since: Instant::now(), has_warned: false });
+                if wait.since.elapsed() >= CSI_NODE_GRACE_PERIOD && !wait.has_warned {
+                    wait.has_warned = true;
                     tracing::warn!(node = self.node.name, "the startup taint stays: {reason}");
                 }
             } else if self.ready_driver_name() == Some(driver) {
                 self.remove_taint(node).await?;
-                tainted = None;
+                tainted_node = None;
             }
         }
     }
@@ -103,30 +111,34 @@ impl StartupTaintRemover<'_> {
         let Some(csi_node) = self.csi_node.get().await? else {
             return Ok(Some("the node has no CSINode"));
         };
-        let mut owners = csi_node.owner_references().iter().filter(|it| it.kind == "Node");
-        let mut drivers = csi_node.data["spec"]["drivers"].as_array().into_iter().flatten();
-        Ok(if owners.any(|owner| Some(&owner.uid) != node.metadata.uid.as_ref()) {
-            Some("the CSINode belongs to an earlier Node of this name; restart the kubelet")
-        } else {
-            (!drivers.any(|it| it["name"] == driver))
-                .then_some("the CSINode does not list the driver")
-        })
+        let mut owners = csi_node.owner_references().iter().filter(|owner| owner.kind == "Node");
+        if owners.any(|owner| Some(&owner.uid) != node.metadata.uid.as_ref()) {
+            return Ok(Some(
+                "the CSINode belongs to an earlier Node of this name; restart the kubelet",
+            ));
+        }
+        let mut entries = csi_node.data["spec"]["drivers"].as_array().into_iter().flatten();
+        if !entries.any(|entry| entry["name"] == driver) {
+            return Ok(Some("the CSINode does not list the driver"));
+        }
+        Ok(None)
     }
 
     /// Returns the name of the driver if it is registered and ready.
     fn ready_driver_name(&self) -> Option<String> {
         let status = self.monitor.registration().borrow().clone()?;
         let is_ready = *self.monitor.readiness().borrow() == Some(Readiness::Ready);
-        status.driver.filter(|_| is_ready && status.state == State::Registered && !status.problem)
+        let is_registered = status.state == State::Registered && !status.problem;
+        if is_ready && is_registered { status.driver } else { None }
     }
 
     /// Removes the startup taint from `node`, and keeps all other taints.
     async fn remove_taint(&self, node: &DynamicObject) -> Result<(), ReconcileError> {
-        let others: Vec<_> = taints(node).filter(|it| it["key"] != self.key).collect();
+        let other_taints: Vec<_> = taints(node).filter(|taint| taint["key"] != self.key).collect();
         // A merge patch replaces the whole list. The resourceVersion makes the patch fail if
         // another taint was added in the meantime.
         let metadata = json!({"resourceVersion": node.resource_version()});
-        self.node.patch(json!({"metadata": metadata, "spec": {"taints": others}})).await?;
+        self.node.patch(json!({"metadata": metadata, "spec": {"taints": other_taints}})).await?;
         tracing::info!(node = self.node.name, key = self.key, "startup taint removed");
         Ok(())
     }

@@ -58,7 +58,9 @@ impl WriteSchedule {
         self.stored = match (annotation, self.stored) {
             (None, _) => StoredAnnotation::NoAnnotation,
             (Some(text), _) if self.has_written(text) => StoredAnnotation::FromThisProcess,
-            (_, foreign @ StoredAnnotation::FromOtherProcess { .. }) => foreign,
+            (_, from_other_process @ StoredAnnotation::FromOtherProcess { .. }) => {
+                from_other_process
+            }
             _ => StoredAnnotation::FromOtherProcess { since: now },
         };
     }
@@ -72,12 +74,12 @@ impl WriteSchedule {
 
     /// Whether `text` is the annotation value that this process last wrote.
     pub(super) fn has_written(&self, text: &str) -> bool {
-        self.last_written.as_ref().is_some_and(|it| it.to_string() == text)
+        self.last_written.as_ref().is_some_and(|identity| identity.to_string() == text)
     }
 
     /// Returns how long to wait before `wanted` is written, or `None` if nothing has to be written.
     pub(super) fn delay(&self, wanted: &Identity, now: Instant) -> Option<Duration> {
-        let until_tokens = |tokens: u32| {
+        let time_until_tokens = |tokens: u32| {
             let until_full = self.full_at.saturating_duration_since(now);
             until_full.saturating_sub(TOKEN_INTERVAL * (BUCKET_SIZE - tokens))
         };
@@ -89,25 +91,25 @@ impl WriteSchedule {
             {
                 None
             }
-            (StoredAnnotation::FromOtherProcess { since }, Some(old)) if old == wanted => {
-                Some((since + OVERWRITE_DELAY).saturating_duration_since(now).max(until_tokens(2)))
-            }
+            (StoredAnnotation::FromOtherProcess { since }, Some(old)) if old == wanted => Some(
+                (since + OVERWRITE_DELAY).saturating_duration_since(now).max(time_until_tokens(2)),
+            ),
             (StoredAnnotation::FromThisProcess, Some(old)) if old == wanted => None,
             // The last token is reserved for this change, so that a flapping driver stays at "not
             // ready" when the bucket is empty.
             (StoredAnnotation::FromThisProcess, Some(old))
                 if old.is_ready() && !wanted.is_ready() =>
             {
-                Some(until_tokens(1))
+                Some(time_until_tokens(1))
             }
             // If only a reason has changed, the write leaves half of the tokens. Otherwise a reason
             // that contains a time or a counter would delay the change to "ready".
             (StoredAnnotation::FromThisProcess, Some(old))
                 if old.clone().without_reasons() == wanted.clone().without_reasons() =>
             {
-                Some(until_tokens(BUCKET_SIZE / 2))
+                Some(time_until_tokens(BUCKET_SIZE / 2))
             }
-            _ => Some(until_tokens(2)),
+            _ => Some(time_until_tokens(2)),
         }
     }
 }
@@ -119,8 +121,10 @@ mod tests {
     const NO_DELAY: Option<Duration> = Some(Duration::ZERO);
 
     /// Parses an identity with this readiness state. `suffix` is appended to the annotation's text.
-    fn identity(state: &str, rest: &str) -> Identity {
-        format!("version: 1\nreadiness: {state} since 2026-01-02T03:04:05Z{rest}").parse().unwrap()
+    fn identity(state: &str, suffix: &str) -> Identity {
+        format!("version: 1\nreadiness: {state} since 2026-01-02T03:04:05Z{suffix}")
+            .parse()
+            .unwrap()
     }
 
     /// Simulates one hour in which the wanted identity is offered every second, and returns the
@@ -129,7 +133,8 @@ mod tests {
         wanted: impl Fn(u64) -> Identity,
         check: impl Fn(&WriteSchedule, u64, Instant),
     ) -> u32 {
-        let (start, mut writes) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut writes = 0;
         let mut schedule = WriteSchedule::new(start);
         schedule.on_object(None, start);
         for second in 0..3600 {
@@ -171,7 +176,8 @@ mod tests {
 
     #[test]
     fn an_old_annotation_is_overwritten_immediately_but_a_competing_writer_only_after_a_delay() {
-        let (now, ready) = (Instant::now(), identity("ready", ""));
+        let now = Instant::now();
+        let ready = identity("ready", "");
         let blocked = identity("ready", "\nregistration: blocked since 2026-01-02T03:04:05Z");
         let mut schedule = WriteSchedule::new(now);
         assert_eq!(schedule.delay(&ready, now), None);

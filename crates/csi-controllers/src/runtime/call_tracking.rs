@@ -104,48 +104,49 @@ impl Drop for TrackedObject {
 /// Attributes the current object's calls to a namespace. A cluster-scoped object uses the namespace
 /// of its PVC or VolumeSnapshot.
 pub(crate) fn set_call_namespace(namespace: &str) {
-    _ = CURRENT_OBJECT.try_with(|subject| {
-        namespace.clone_into(&mut subject.state.lock().call_context.namespace);
-        subject.tracker.history().set_namespace(subject.tracking_id, namespace);
+    _ = CURRENT_OBJECT.try_with(|object| {
+        namespace.clone_into(&mut object.state.lock().call_context.namespace);
+        object.tracker.history().set_namespace(object.tracking_id, namespace);
     });
 }
 
 /// Whether the current object has a namespace, either its own or from [`set_call_namespace`].
 pub(crate) fn has_call_namespace() -> bool {
     CURRENT_OBJECT
-        .try_with(|subject| !subject.state.lock().call_context.namespace.is_empty())
+        .try_with(|object| !object.state.lock().call_context.namespace.is_empty())
         .unwrap_or(false)
 }
 
 /// Sets the node that the current object's next calls attach a volume to or detach a volume from.
 pub(crate) fn set_call_node(node: &str) {
     _ = CURRENT_OBJECT
-        .try_with(|subject| subject.state.lock().call_context.node = Some(node.to_owned()));
+        .try_with(|object| object.state.lock().call_context.node = Some(node.to_owned()));
 }
 
 /// Sets whether the current object's next calls copy data, as a clone, restore or snapshot does.
 /// Such calls do not count as failed when they are slow.
-pub(crate) fn set_call_copies_data(is_copy: bool) {
-    _ = CURRENT_OBJECT.try_with(|subject| subject.state.lock().call_context.copies_data = is_copy);
+pub(crate) fn set_call_copies_data(copies_data: bool) {
+    _ = CURRENT_OBJECT
+        .try_with(|object| object.state.lock().call_context.copies_data = copies_data);
 }
 
 /// Forgets the current object's failed calls, and ignores all failures of the current attempt.
 pub(crate) fn ignore_call_failures() {
-    _ = CURRENT_OBJECT.try_with(|subject| {
-        subject.state.lock().ignores_failures = true;
-        subject.tracker.history().forget_object(subject.tracking_id);
+    _ = CURRENT_OBJECT.try_with(|object| {
+        object.state.lock().ignores_failures = true;
+        object.tracker.history().forget_object(object.tracking_id);
     });
 }
 
 /// Records that a driver call for the current object has started.
 pub(crate) fn record_call_start(method: &'static str) {
-    _ = CURRENT_OBJECT.try_with(|subject| {
-        let mut state = subject.state.lock();
+    _ = CURRENT_OBJECT.try_with(|object| {
+        let mut state = object.state.lock();
         state.has_called_driver = true;
         if !state.ignores_failures {
             let call_context = state.call_context.clone();
-            subject.tracker.history().record_start(
-                subject.tracking_id,
+            object.tracker.history().record_start(
+                object.tracking_id,
                 method,
                 call_context,
                 Timestamp::now(),
@@ -155,17 +156,17 @@ pub(crate) fn record_call_start(method: &'static str) {
 }
 
 pub(crate) fn record_call_success(method: &'static str) {
-    _ = CURRENT_OBJECT.try_with(|subject| {
-        subject.tracker.history().record_success(subject.tracking_id, method, Timestamp::now());
+    _ = CURRENT_OBJECT.try_with(|object| {
+        object.tracker.history().record_success(object.tracking_id, method, Timestamp::now());
     });
 }
 
 /// Records that the current object's driver call has failed. If the call has timed out, and an
 /// earlier error of the object is more informative, returns that earlier message.
 pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) -> Option<String> {
-    let record = |subject: &Arc<TrackedObject>| {
-        subject.tracker.history().record_failure(
-            subject.tracking_id,
+    let record = |object: &Arc<TrackedObject>| {
+        object.tracker.history().record_failure(
+            object.tracking_id,
             error,
             has_response,
             Timestamp::now(),

@@ -115,8 +115,15 @@ impl DriverClient {
     /// Creates a client that connects at the first call. Each call may take up to `call_timeout`.
     pub(crate) fn new(endpoint: Endpoint, call_timeout: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
-        let (slow_call, socket_id, name, abort_calls) = Default::default();
-        Self { channel, slow_call, socket_id, name, abort_calls, metrics, call_timeout }
+        Self {
+            channel,
+            slow_call: Arc::default(),
+            socket_id: Arc::default(),
+            name: Arc::default(),
+            abort_calls: Arc::default(),
+            metrics,
+            call_timeout,
+        }
     }
 
     /// Returns a client that shares this connection, but has another call timeout.
@@ -166,7 +173,8 @@ impl DriverClient {
 
     /// Waits until the current connection is closed or replaced.
     pub(crate) async fn wait_until_disconnected(&self) {
-        let (mut replaced, channel) = (self.channel.subscribe(), self.channel());
+        let mut replaced = self.channel.subscribe();
+        let channel = self.channel();
         tokio::select! {
             () = channel.closed() => {}
             _ = replaced.changed() => {}
@@ -180,31 +188,32 @@ impl DriverClient {
     /// merely have reached its limit of streams. HTTP/2 pings would be simpler, but drivers in Go
     /// close a connection that sends pings.
     pub(crate) async fn keep_connected(&self) -> Infallible {
-        let ask = async |channel: &Channel| {
+        let get_plugin_info = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
             timeout(CONNECTION_CHECK_TIMEOUT, identity.get_plugin_info(GetPluginInfoRequest {}))
                 .await
         };
         loop {
             self.slow_call.notified().await;
-            let old = self.channel();
-            let new = Channel::new(old.endpoint().clone(), &ConnectOptions::default());
+            let old_channel = self.channel();
+            let new_channel =
+                Channel::new(old_channel.endpoint().clone(), &ConnectOptions::default());
             // The old connection is tried again, because the driver may only have been busy during
             // the first request.
-            if ask(&old).await.is_err()
-                && matches!(ask(&new).await, Ok(Ok(_)))
-                && ask(&old).await.is_err()
+            if get_plugin_info(&old_channel).await.is_err()
+                && matches!(get_plugin_info(&new_channel).await, Ok(Ok(_)))
+                && get_plugin_info(&old_channel).await.is_err()
             {
                 tracing::warn!("the connection to the driver does not respond; reconnecting");
-                if self
+                let is_new_socket = self
                     .socket_id
                     .lock()
                     .take()
-                    .is_some_and(|it| self.current_socket_id() != Some(it))
-                {
+                    .is_some_and(|old_id| self.current_socket_id() != Some(old_id));
+                if is_new_socket {
                     self.abort_calls.notify_waiters();
                 }
-                self.channel.send_replace(new);
+                self.channel.send_replace(new_channel);
             }
         }
     }
@@ -213,58 +222,57 @@ impl DriverClient {
     /// detection. Every error is a [`ReconcileError::Driver`].
     pub(crate) async fn call<T>(
         &self,
-        answer: impl Future<Output = Result<Response<T>, Status>>,
+        grpc_call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, ReconcileError> {
-        let response = type_name::<T>().rsplit(':').next().unwrap_or_default();
-        let method = response.trim_end_matches("Response");
+        // The response type of each CSI method is named after the method.
+        let response_type = type_name::<T>().rsplit(':').next().unwrap_or_default();
+        let method = response_type.trim_end_matches("Response");
         call_tracking::record_call_start(method);
-        let failed = |code, message: String, has_response| {
-            let error = ReconcileError::Driver(code, message.clone());
-            Err(match call_tracking::record_call_failure(&error, has_response) {
-                Some(earlier) => {
-                    ReconcileError::Driver(code, format!("{message}; the last error was {earlier}"))
-                }
-                None => error,
-            })
-        };
-        let (start, limit) = (Instant::now(), self.call_timeout);
-        // tonic panics if the details of an error are not what they should be.
-        let mut answer =
-            pin!(timeout(limit + DEADLINE_GRACE_PERIOD, AssertUnwindSafe(answer).catch_unwind()));
-        let mut abort_calls = pin!(self.abort_calls.notified());
-        let answer = loop {
+        let start = Instant::now();
+        let call_timeout = self.call_timeout;
+        // tonic panics if the details of an error are malformed.
+        let mut grpc_call = pin!(timeout(
+            call_timeout + DEADLINE_GRACE_PERIOD,
+            AssertUnwindSafe(grpc_call).catch_unwind()
+        ));
+        let mut aborted = pin!(self.abort_calls.notified());
+        let result = loop {
             tokio::select! {
                 biased;
-                answer = &mut answer => break answer,
-                () = &mut abort_calls => {
+                result = &mut grpc_call => break result,
+                () = &mut aborted => {
                     let message = "no response, and another process now owns the socket";
-                    return failed(Code::Unavailable, message.to_owned(), false);
+                    return Err(record_failed_call(Code::Unavailable, message.to_owned(), false));
                 }
-                () = sleep(CONNECTION_CHECK_TIMEOUT.min(limit)) => self.slow_call.notify_one(),
+                () = sleep(CONNECTION_CHECK_TIMEOUT.min(call_timeout)) => self.slow_call.notify_one(),
             }
         };
-        let has_response = matches!(&answer, Ok(Ok(Err(status))) if status.source().is_none());
-        let (code, message) = match answer {
-            Ok(Ok(Ok(answer))) => {
+        // From the outside in, the three results come from the timeout, `catch_unwind` and the
+        // call. Only errors of the transport have a source.
+        let has_response = matches!(&result, Ok(Ok(Err(status))) if status.source().is_none());
+        let (code, message) = match result {
+            Ok(Ok(Ok(response))) => {
                 tracing::debug!(method, took = ?start.elapsed(), "driver responded");
                 call_tracking::record_call_success(method);
-                return Ok(answer.into_inner());
+                return Ok(response.into_inner());
             }
-            // At the deadline, grpc-go resets the stream. Only such errors of the transport have a
-            // source.
-            Ok(Ok(Err(status))) if start.elapsed() >= limit && status.source().is_some() => {
-                (Code::DeadlineExceeded, format!("no response within {limit:?}"))
+            // At the deadline, grpc-go resets the stream, which is an error of the transport.
+            Ok(Ok(Err(status))) if start.elapsed() >= call_timeout && status.source().is_some() => {
+                (Code::DeadlineExceeded, format!("no response within {call_timeout:?}"))
             }
-            // Many drivers answer INTERNAL when their deadline passes, while their storage goes on.
-            Ok(Ok(Err(status))) if start.elapsed() >= limit => (
+            // Many drivers return INTERNAL when their deadline passes, although the storage backend
+            // continues the operation.
+            Ok(Ok(Err(status))) if start.elapsed() >= call_timeout => (
                 Code::DeadlineExceeded,
-                format!("no result within {limit:?}: {}", status.message()),
+                format!("no result within {call_timeout:?}: {}", status.message()),
             ),
             Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),
-            Ok(Err(_)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
-            Err(_) => (Code::DeadlineExceeded, format!("no response within {limit:?}")),
+            Ok(Err(_panic)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
+            Err(_elapsed) => {
+                (Code::DeadlineExceeded, format!("no response within {call_timeout:?}"))
+            }
         };
-        failed(code, message, has_response)
+        Err(record_failed_call(code, message, has_response))
     }
 
     /// Calls GetCapacity for a StorageClass in a topology segment.
@@ -289,17 +297,18 @@ impl DriverClient {
             accessible_topology: segment.cloned(),
             ..GetCapacityRequest::default()
         };
-        let (mut controller, mut refusal) = (self.controller(), None);
-        let answer = async {
-            let answer = controller.get_capacity(request).await?;
-            refusal = answer.metadata().get_bin(NO_CAPACITY).and_then(|it| it.to_bytes().ok());
-            Ok(answer)
+        let mut controller = self.controller();
+        let mut reason_bytes = None;
+        let grpc_call = async {
+            let response = controller.get_capacity(request).await?;
+            reason_bytes =
+                response.metadata().get_bin(NO_CAPACITY).and_then(|value| value.to_bytes().ok());
+            Ok(response)
         };
-        let response = self.call(answer).await?;
-        Ok(CapacityReport {
-            response,
-            no_capacity_reason: refusal.map(|it| String::from_utf8_lossy(&it).into_owned()),
-        })
+        let response = self.call(grpc_call).await?;
+        let no_capacity_reason =
+            reason_bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        Ok(CapacityReport { response, no_capacity_reason })
     }
 
     /// Queries the driver's name, capabilities and node.
@@ -315,22 +324,29 @@ impl DriverClient {
         *self.socket_id.lock() = self.current_socket_id();
         self.metrics.set_plugin(&info);
         let name = self.name.lock().insert(info.name).clone();
-        let has_gate = *config.gate_on_readiness.borrow();
-        if !has_gate && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false) {
+        let gates_on_readiness = *config.gate_on_readiness.borrow();
+        if !gates_on_readiness
+            && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false)
+        {
             return Err(ReconcileError::Pending("Probe returned ready=false"));
         }
 
         let request = GetPluginCapabilitiesRequest {};
-        let answer = self.call(identity.get_plugin_capabilities(request)).await?;
-        let mut services = answer.capabilities.iter().map(|capability| capability.r#type);
-        let has_topology = services.any(|it| matches!(it, Some(PluginType::Service(it)) if it.r#type() == Service::VolumeAccessibilityConstraints));
+        let response = self.call(identity.get_plugin_capabilities(request)).await?;
+        let has_topology = response.capabilities.iter().any(|capability| match capability.r#type {
+            Some(PluginType::Service(service)) => {
+                service.r#type() == Service::VolumeAccessibilityConstraints
+            }
+            _ => false,
+        });
         let request = ControllerGetCapabilitiesRequest {};
-        let answer = match self.call(self.controller().controller_get_capabilities(request)).await {
-            // It has no Controller service, and volumes that need none.
+        let response = match self.call(self.controller().controller_get_capabilities(request)).await
+        {
+            // The driver has no Controller service, because its volumes need none.
             Err(ReconcileError::Driver(Code::Unimplemented, _)) => Default::default(),
-            answer => answer?,
+            result => result?,
         };
-        let capabilities = answer.capabilities.into_iter().filter_map(|capability| {
+        let capabilities = response.capabilities.into_iter().filter_map(|capability| {
             let ControllerType::Rpc(rpc) = capability.r#type?;
             Some(rpc.r#type())
         });
@@ -339,24 +355,18 @@ impl DriverClient {
         // driver.
         capabilities.sort();
 
-        let mut identity = format!("{}-{name}", config.process_id);
+        let mut provisioner_identity = format!("{}-{name}", config.process_id);
         let scope = if config.deployment == DeploymentMode::PerNode {
             let node = self.describe_node(config, has_topology).await?;
-            identity = format!("{identity}-{}", node.name);
+            provisioner_identity = format!("{provisioner_identity}-{}", node.name);
             ManagedScope::Node(node)
         } else {
             ManagedScope::Cluster { has_topology: has_topology && !config.ignore_topology }
         };
-        let wants_groups =
+        let wants_group_snapshots =
             config.runs_controller(Controller::Snapshotter) && config.features.group_snapshots;
-        let has_group_snapshots = wants_groups && self.supports_group_snapshots().await?;
-        Ok(DriverInfo {
-            name,
-            scope,
-            capabilities,
-            has_group_snapshots,
-            provisioner_identity: identity,
-        })
+        let has_group_snapshots = wants_group_snapshots && self.supports_group_snapshots().await?;
+        Ok(DriverInfo { name, scope, capabilities, has_group_snapshots, provisioner_identity })
     }
 
     /// Returns whether the driver supports group snapshots.
@@ -366,19 +376,21 @@ impl DriverClient {
     async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
         use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
         let request = GroupControllerGetCapabilitiesRequest {};
-        let answer = match self
-            .call(self.group_controller().group_controller_get_capabilities(request))
-            .await
-        {
+        let result =
+            self.call(self.group_controller().group_controller_get_capabilities(request)).await;
+        let response = match result {
             // After any final error except UNIMPLEMENTED, support is assumed. The first call for a
             // group snapshot then shows whether the service works.
             Err(ReconcileError::Driver(code, _)) if !UNKNOWN_OUTCOME_CODES.contains(&code) => {
                 return Ok(code != Code::Unimplemented);
             }
-            answer => answer?,
+            result => result?,
         };
-        let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
-        Ok(all.any(|Type::Rpc(it)| it.r#type() == rpc::Type::CreateDeleteGetVolumeGroupSnapshot))
+        let mut capabilities =
+            response.capabilities.iter().filter_map(|capability| capability.r#type);
+        Ok(capabilities.any(|Type::Rpc(capability)| {
+            capability.r#type() == rpc::Type::CreateDeleteGetVolumeGroupSnapshot
+        }))
     }
 
     /// Queries the name and topology of the local node, for a driver with local volumes. Fails if
@@ -400,12 +412,27 @@ impl DriverClient {
         let hint = "to manage the volumes of all nodes, set --leader-election";
         let info = self.call(self.node().node_get_info(NodeGetInfoRequest::default())).await;
         let info = info.map_err(|error| format!("NodeGetInfo: {error}; {hint}"))?;
-        match info.accessible_topology.filter(|it| has_topology && !it.segments.is_empty()) {
+        match info
+            .accessible_topology
+            .filter(|topology| has_topology && !topology.segments.is_empty())
+        {
             Some(topology) => Ok(LocalNode { name: name.unwrap_or(info.node_id), topology }),
             // Without a topology, pods could use a volume on other nodes too, and no node would
             // delete the volume.
             None => Err(format!("volumes on a node need a topology; {hint}").into()),
         }
+    }
+}
+
+/// Records a failed call for the outage detection, and returns the call's error. After a timeout,
+/// the message also quotes the object's earlier error if that error is more informative.
+fn record_failed_call(code: Code, message: String, has_response: bool) -> ReconcileError {
+    let error = ReconcileError::Driver(code, message.clone());
+    match call_tracking::record_call_failure(&error, has_response) {
+        Some(earlier) => {
+            ReconcileError::Driver(code, format!("{message}; the last error was {earlier}"))
+        }
+        None => error,
     }
 }
 
@@ -417,7 +444,7 @@ mod tests {
 
     #[tokio::test]
     async fn any_error_at_the_deadline_is_reported_as_deadline_exceeded() {
-        let plugin =
+        let client =
             DriverClient::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
         let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
         for (status, expected) in [
@@ -427,26 +454,26 @@ mod tests {
                 "DEADLINE_EXCEEDED: no result within 0ns: array is slow",
             ),
         ] {
-            let error = plugin.call::<()>(async { Err(status) }).await.unwrap_err();
+            let error = client.call::<()>(async { Err(status) }).await.unwrap_err();
             assert_eq!(error.to_string(), expected);
         }
     }
 
     #[tokio::test]
     async fn a_hanging_connection_is_replaced_if_a_new_connection_responds() {
-        let folder = tempfile::tempdir().unwrap();
-        let endpoint = Endpoint::from_path(folder.path().join("csi.sock")).unwrap();
-        let hung = UnixListener::bind(endpoint.path()).unwrap();
-        let plugin =
+        let directory = tempfile::tempdir().unwrap();
+        let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
+        let hanging_listener = UnixListener::bind(endpoint.path()).unwrap();
+        let client =
             DriverClient::new(endpoint.clone(), Duration::from_secs(600), Metrics::default());
-        *plugin.socket_id.lock() = plugin.current_socket_id();
+        *client.socket_id.lock() = client.current_socket_id();
         let probe = async || {
-            plugin
-                .call(IdentityClient::new(plugin.intercepted_channel()).probe(ProbeRequest {}))
+            client
+                .call(IdentityClient::new(client.intercepted_channel()).probe(ProbeRequest {}))
                 .await
         };
-        let replace = async {
-            let (connection, _) = hung.accept().await.unwrap();
+        let replace_driver = async {
+            let (connection, _) = hanging_listener.accept().await.unwrap();
             connection.writable().await.unwrap();
             // The hanging driver sends only an empty HTTP/2 SETTINGS frame.
             connection.try_write(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
@@ -460,9 +487,9 @@ mod tests {
             probe().await
         };
         tokio::select! {
-            ended = replace => panic!("{ended:?}"),
-            never = plugin.keep_connected() => match never {},
-            answer = timeout(Duration::from_secs(45), calls) => assert!(answer.unwrap().is_ok()),
+            result = replace_driver => panic!("{result:?}"),
+            never = client.keep_connected() => match never {},
+            result = timeout(Duration::from_secs(45), calls) => assert!(result.unwrap().is_ok()),
         }
     }
 }

@@ -60,13 +60,13 @@ impl DriverWatch {
     /// Creates the watch, and returns it together with the future that keeps it up to date. The
     /// caller has to poll that future.
     pub(crate) fn start<'a>(
-        plugin: &'a DriverClient,
+        driver_client: &'a DriverClient,
         config: &'a ResolvedConfig,
         monitor: &Monitor,
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
-        let (current, driver) = watch::channel(None);
-        let (recovered, recoveries) = watch::channel(());
-        let (problems, describe_error) = watch::channel(Some(NO_RESPONSE_MESSAGE.to_owned()));
+        let (driver_sender, driver) = watch::channel(None);
+        let (recovery_sender, recoveries) = watch::channel(());
+        let (error_sender, describe_error) = watch::channel(Some(NO_RESPONSE_MESSAGE.to_owned()));
         let gate_on_readiness = config.gate_on_readiness.subscribe();
         let readiness = monitor.readiness();
         let driver_watch = Self {
@@ -77,35 +77,36 @@ impl DriverWatch {
             readiness,
             faults: monitor.faults(),
         };
-        let mut own = driver_watch.clone();
-        let follow = async move {
+        let mut task_watch = driver_watch.clone();
+        let track_driver = async move {
             // With `--gate-on-readiness`, no controller may start before the result of the first
             // Probe is known.
             tokio::select! {
-                _ = own.readiness.wait_for(Option::is_some) => {}
-                _ = own.gate_on_readiness.wait_for(|is_on| !is_on) => {}
+                _ = task_watch.readiness.wait_for(Option::is_some) => {}
+                _ = task_watch.gate_on_readiness.wait_for(|is_on| !is_on) => {}
             }
             loop {
-                let mut answer = pin!(describe_driver_with_retries(plugin, config, &problems));
-                let driver = match timeout(RESTART_GRACE_PERIOD, &mut answer).await {
+                let mut description =
+                    pin!(describe_driver_with_retries(driver_client, config, &error_sender));
+                let driver = match timeout(RESTART_GRACE_PERIOD, &mut description).await {
                     Ok(driver) => driver,
                     Err(_) => {
                         tracing::warn!(
                             "the driver has not been usable for {RESTART_GRACE_PERIOD:?}"
                         );
-                        current.send_replace(None);
-                        answer.await
+                        driver_sender.send_replace(None);
+                        description.await
                     }
                 };
-                recovered.send_replace(());
-                current.send_replace(Some(Arc::new(driver)));
+                recovery_sender.send_replace(());
+                driver_sender.send_replace(Some(Arc::new(driver)));
                 tokio::select! {
-                    () = plugin.wait_until_disconnected() => sleep(RECONNECT_DELAY).await,
-                    () = own.wait_until_ready_again(&recovered) => {}
+                    () = driver_client.wait_until_disconnected() => sleep(RECONNECT_DELAY).await,
+                    () = task_watch.wait_until_ready_again(&recovery_sender) => {}
                 }
             }
         };
-        (driver_watch, async move { tokio::join!(plugin.keep_connected(), follow).0 })
+        (driver_watch, async move { tokio::join!(driver_client.keep_connected(), track_driver).0 })
     }
 
     /// Waits until the driver is reachable and `accept` returns true for it, and returns the
@@ -115,8 +116,8 @@ impl DriverWatch {
         accept: impl Fn(&DriverInfo) -> bool,
     ) -> Arc<DriverInfo> {
         let mut driver = self.driver.clone();
-        let found = driver.wait_for(|it| it.as_deref().is_some_and(&accept));
-        let found = found.await.ok().and_then(|it| it.clone());
+        let found = driver.wait_for(|info| info.as_deref().is_some_and(&accept));
+        let found = found.await.ok().and_then(|info| info.clone());
         match found {
             Some(driver) => driver,
             None => pending().await,
@@ -126,7 +127,8 @@ impl DriverWatch {
     /// Waits until the driver with this name has been unreachable for [`RESTART_GRACE_PERIOD`], or
     /// has been replaced by a driver with another name.
     pub(crate) async fn wait_until_gone(&self, name: &str) {
-        _ = self.driver.clone().wait_for(|it| it.as_ref().is_none_or(|it| it.name != name)).await;
+        let mut driver = self.driver.clone();
+        _ = driver.wait_for(|info| info.as_ref().is_none_or(|info| info.name != name)).await;
     }
 
     /// Waits until the driver is reachable again or ready again.
@@ -157,9 +159,12 @@ impl DriverWatch {
     /// Returns the reason why the controllers are paused, or `None` if they can work. They pause
     /// while the driver is not ready or has not started.
     pub(crate) fn pause_reason(&self) -> Option<String> {
-        let at_gate = self.check_ready().err().map(|error| error.to_string());
+        let not_ready_reason = self.check_ready().err().map(|error| error.to_string());
         let describe_error = self.describe_error.borrow();
-        at_gate.or_else(|| Some(format!("waiting for the driver: {}", describe_error.as_ref()?)))
+        if not_ready_reason.is_some() {
+            return not_ready_reason;
+        }
+        describe_error.as_ref().map(|error| format!("waiting for the driver: {error}"))
     }
 
     /// Returns the name of the local node, if the driver is reachable and has local volumes.
@@ -169,12 +174,12 @@ impl DriverWatch {
 
     /// Waits until a change makes the driver ready while `--gate-on-readiness` is set. If the flag
     /// is turned off instead, this signals a recovery, which ends the backoffs, and keeps waiting.
-    async fn wait_until_ready_again(&mut self, recovered: &watch::Sender<()>) {
+    async fn wait_until_ready_again(&mut self, recovery_sender: &watch::Sender<()>) {
         loop {
             wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness)
                 .await;
             if !*self.gate_on_readiness.borrow() {
-                recovered.send_replace(());
+                recovery_sender.send_replace(());
             } else if self.check_ready().is_ok() {
                 return;
             }
@@ -205,21 +210,21 @@ async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
 /// Queries the driver's name and capabilities until that succeeds, and sends each error to
 /// `error_sender`.
 async fn describe_driver_with_retries(
-    plugin: &DriverClient,
+    driver_client: &DriverClient,
     config: &ResolvedConfig,
-    problems: &watch::Sender<Option<String>>,
+    error_sender: &watch::Sender<Option<String>>,
 ) -> DriverInfo {
-    let mut backoff = plugin.backoff();
-    problems.send_replace(Some(NO_RESPONSE_MESSAGE.to_owned()));
+    let mut backoff = driver_client.backoff();
+    error_sender.send_replace(Some(NO_RESPONSE_MESSAGE.to_owned()));
     loop {
-        let result = plugin.describe_driver(config).await;
-        let last_problem =
-            problems.send_replace(result.as_ref().err().map(ReconcileError::to_string));
+        let result = driver_client.describe_driver(config).await;
+        let previous_error =
+            error_sender.send_replace(result.as_ref().err().map(ReconcileError::to_string));
         let error = match result {
             Ok(driver) => return driver,
             Err(error) => error,
         };
-        if last_problem != Some(error.to_string()) {
+        if previous_error != Some(error.to_string()) {
             tracing::info!("controllers wait for the driver: {error}");
         }
         let is_starting = matches!(error, ReconcileError::Pending(_));

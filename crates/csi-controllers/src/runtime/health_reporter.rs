@@ -72,12 +72,18 @@ impl HealthReporter<'_> {
             sleep(UPDATE_INTERVAL).await;
             let now = Timestamp::now();
             let reason = self.driver_watch.pause_reason();
-            paused_since = reason.as_ref().and(paused_since.or(Some(now)));
-            let since =
+            if reason.is_some() {
+                paused_since.get_or_insert(now);
+            } else {
+                paused_since = None;
+            }
+            let long_pause_since =
                 paused_since.filter(|since| now.duration_since(*since) >= MIN_REPORTED_PAUSE);
-            self.metrics.paused.set(since.is_some().into());
-            let pause =
-                reason.zip(since).and_then(|(reason, since)| self.describe_pause(&reason, since));
+            self.metrics.paused.set(long_pause_since.is_some().into());
+            let pause = match (reason, long_pause_since) {
+                (Some(reason), Some(since)) => self.describe_pause(&reason, since),
+                _ => None,
+            };
             let warnings = reports.borrow().warnings.clone();
             let report = HealthReport { outages: self.collect_outages(now), pause, warnings };
             // Only a problem that begins or ends causes an immediate write. Changed numbers and
@@ -145,9 +151,12 @@ impl HealthReporter<'_> {
     fn describe_pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
         let is_published = self.config.deployment == DeploymentMode::PerNode
             && self.config.identity_options.borrow().publish_identity;
+        if is_published {
+            return None;
+        }
         let controllers = self.controller_names().map(str::to_owned).collect();
         let since = truncate_to_seconds(since);
-        (!is_published).then(|| Pause {
+        Some(Pause {
             instance: self.instance_name(),
             controllers,
             since,
@@ -164,7 +173,9 @@ impl HealthReporter<'_> {
         // A killed container may have left a report, so the first write clears that report unless
         // there is a new problem.
         tokio::select! {
-            _ = self.driver_watch.wait_for_matching_driver(|_| true) => drop(self.write_event(&HealthReport::default()).await),
+            _ = self.driver_watch.wait_for_matching_driver(|_| true) => {
+                _ = self.write_event(&HealthReport::default()).await;
+            }
             _ = reports.changed() => reports.mark_changed(),
         }
         let mut needs_write = false;
@@ -246,9 +257,11 @@ impl HealthReporter<'_> {
     /// Returns the name of this process in the report: the node's name for local volumes, and
     /// otherwise the replica's name.
     fn instance_name(&self) -> String {
-        let node = self.config.node_name.clone().or_else(|| self.driver_watch.node_name());
-        let node = node.filter(|_| self.config.deployment == DeploymentMode::PerNode);
-        node.unwrap_or_else(|| self.config.replica_name())
+        let node_name = self.config.node_name.clone().or_else(|| self.driver_watch.node_name());
+        match (self.config.deployment, node_name) {
+            (DeploymentMode::PerNode, Some(node_name)) => node_name,
+            _ => self.config.replica_name(),
+        }
     }
 }
 

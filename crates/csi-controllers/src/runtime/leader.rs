@@ -72,13 +72,24 @@ impl<'a> LeaseCandidate<'a> {
             env::var("POD_NAMESPACE").ok(),
             fs::read_to_string(POD_NAMESPACE_FILE).ok(),
         ];
-        let namespace = namespaces.iter().flatten().map(|it| it.trim()).find(|it| !it.is_empty());
+        let namespace = namespaces
+            .iter()
+            .flatten()
+            .map(|namespace| namespace.trim())
+            .find(|namespace| !namespace.is_empty());
         let leases =
             Api::namespaced(client.clone(), namespace.unwrap_or(client.default_namespace()));
         let election =
             ElectionState::new(identity.to_owned(), config.leader_election_lease_duration);
-        let (name, last_renewal) = (String::new(), Instant::now());
-        Self { leases, name, config, driver_watch, election, last_renewal, holder: None }
+        Self {
+            leases,
+            name: String::new(),
+            config,
+            driver_watch,
+            election,
+            last_renewal: Instant::now(),
+            holder: None,
+        }
     }
 
     /// Waits until this replica holds the Lease with this name.
@@ -89,27 +100,32 @@ impl<'a> LeaseCandidate<'a> {
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
         let lease = sanitize_name(lease);
         self.name.clone_from(&lease);
-        let (mut logged, mut failing_since) = (None, None);
+        let mut last_logged = None;
+        let mut failing_since = None;
         loop {
             let start = Instant::now();
             let result =
                 timeout(self.config.leader_election_renew_deadline, self.read_and_update_lease())
                     .await;
             let is_holding = matches!(result, Ok(Ok(LeaseAction::Hold | LeaseAction::HandOver)));
-            let state = match result {
+            let holder_or_error = match result {
                 Ok(Ok(_) | Err(ReconcileError::Conflict)) => Ok(self.holder.clone()),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err("no response in time".to_owned()),
             };
-            let is_long = |since: Instant| since.elapsed() >= STUCK_AFTER;
-            match &state {
-                Err(error) if is_long(*failing_since.get_or_insert(start)) => {
-                    set_stuck(Some(&format!("Lease {lease}: {error}")));
+            let is_stuck = |since: Instant| since.elapsed() >= STUCK_AFTER;
+            match &holder_or_error {
+                Err(error) => {
+                    if is_stuck(*failing_since.get_or_insert(start)) {
+                        set_stuck(Some(&format!("Lease {lease}: {error}")));
+                    }
                 }
-                Err(_) => {}
                 Ok(holder) => {
-                    let mut other = holder.iter().filter(|it| **it != self.election.identity);
-                    if failing_since.take().is_some_and(is_long) || other.any(|it| !it.is_empty()) {
+                    let was_stuck = failing_since.take().is_some_and(is_stuck);
+                    let other_replica_leads = holder.as_ref().is_some_and(|holder| {
+                        !holder.is_empty() && *holder != self.election.identity
+                    });
+                    if was_stuck || other_replica_leads {
                         set_stuck(None);
                     }
                 }
@@ -117,12 +133,13 @@ impl<'a> LeaseCandidate<'a> {
             if is_holding {
                 break;
             }
-            match &state {
-                state if logged.as_ref() == Some(state) => {}
-                Ok(holder) => tracing::info!(lease, holder, "waiting for a Lease"),
-                Err(error) => tracing::warn!(lease, "cannot take a Lease: {error}"),
+            if last_logged.as_ref() != Some(&holder_or_error) {
+                match &holder_or_error {
+                    Ok(holder) => tracing::info!(lease, holder, "waiting for a Lease"),
+                    Err(error) => tracing::warn!(lease, "cannot take a Lease: {error}"),
+                }
             }
-            logged = Some(state);
+            last_logged = Some(holder_or_error);
             sleep(self.config.leader_election_retry_period.unwrap_or(RETRY_INTERVAL)).await;
         }
         tracing::info!(lease, identity = self.election.identity, "holding a Lease");
@@ -133,24 +150,25 @@ impl<'a> LeaseCandidate<'a> {
     ///
     /// Notifies `handover_wanted` while the local driver is not ready and a replica with a ready
     /// driver is waiting, or may be waiting.
-    pub(crate) async fn keep_renewing(&mut self, successor: &Notify) {
+    pub(crate) async fn keep_renewing(&mut self, handover_wanted: &Notify) {
         let deadline = self.config.leader_election_renew_deadline;
-        let default = RENEW_INTERVAL.min(deadline / 3);
-        let interval = self.config.leader_election_retry_period.unwrap_or(default);
-        let mut pause = interval;
+        let default_interval = RENEW_INTERVAL.min(deadline / 3);
+        let interval = self.config.leader_election_retry_period.unwrap_or(default_interval);
+        let mut delay = interval;
         loop {
             let result = timeout_at(self.last_renewal + deadline, async {
-                sleep(pause).await;
+                sleep(delay).await;
                 self.read_and_update_lease().await
             });
             let result = result.await;
-            pause = if matches!(result, Ok(Err(_))) { interval / 3 } else { interval };
-            let (lease, holder) = (&self.name, &self.holder);
+            delay = if matches!(result, Ok(Err(_))) { interval / 3 } else { interval };
+            let lease = &self.name;
+            let holder = &self.holder;
             match result {
                 // A conflict does not end the leadership, because a new label on the Lease also
                 // causes a conflict. Only another holder does.
                 Ok(Ok(LeaseAction::Hold) | Err(ReconcileError::Conflict)) => {}
-                Ok(Ok(LeaseAction::HandOver)) => successor.notify_one(),
+                Ok(Ok(LeaseAction::HandOver)) => handover_wanted.notify_one(),
                 Ok(Ok(LeaseAction::Wait | LeaseAction::RequestHandover)) => {
                     return tracing::warn!(lease, holder, "lost a Lease");
                 }
@@ -173,7 +191,7 @@ impl<'a> LeaseCandidate<'a> {
     ///
     /// If the release does not succeed within `release_timeout`, the Lease expires, because this
     /// replica no longer renews it.
-    pub(crate) async fn release(&mut self, reason: &str, limit: Duration) {
+    pub(crate) async fn release(&mut self, reason: &str, release_timeout: Duration) {
         self.election.resign();
         let release = async {
             loop {
@@ -184,7 +202,7 @@ impl<'a> LeaseCandidate<'a> {
                 }
             }
         };
-        match timeout(limit, release).await {
+        match timeout(release_timeout, release).await {
             Ok(Ok(())) => tracing::info!(lease = self.name, "released a Lease: {reason}"),
             _ => tracing::warn!(lease = self.name, "cannot release a Lease; it expires by itself"),
         }
@@ -193,11 +211,11 @@ impl<'a> LeaseCandidate<'a> {
     /// Makes one attempt to release the Lease. Writes nothing if this replica is not the holder.
     async fn try_release(&self) -> Result<(), ReconcileError> {
         let mut lease = self.leases.get(&self.name).await?;
-        if self.election.release(&mut lease) {
-            self.write_lease(&lease).await.map(drop)
-        } else {
-            Ok(())
+        let was_holder = self.election.release(&mut lease);
+        if was_holder {
+            self.write_lease(&lease).await?;
         }
+        Ok(())
     }
 
     /// Reads the Lease, decides what to do, and writes the Lease if the decision requires that.

@@ -72,43 +72,47 @@ impl ControllerMetrics {
     pub(crate) fn new(metrics: &Metrics) -> Self {
         let mut registry = Registry::default();
         let waiting = Family::<MetricLabels<3>, Gauge>::default();
-        let text = "Objects whose last attempt failed; their events say why";
-        registry.register("csi_controller_waiting", text, waiting.clone());
+        let help = "Objects whose last attempt failed; their events say why";
+        registry.register("csi_controller_waiting", help, waiting.clone());
         let desired_capacity_objects = Gauge::default();
-        let text = "Number of CSIStorageCapacity objects that are supposed to be managed";
+        let help = "Number of CSIStorageCapacity objects that are supposed to be managed";
         registry.register(
             "csistoragecapacities_desired_goal",
-            text,
+            help,
             desired_capacity_objects.clone(),
         );
-        let (stuck, queue_lengths, watches) =
-            (Family::default(), Family::default(), Family::default());
-        let text = "1 if a controller cannot work; its log says why";
-        registry.register("csi_controller_stuck", text, stuck.clone());
-        let text = "Objects that are being worked on, or wait for their next attempt";
-        registry.register("csi_controller_queue_length", text, queue_lengths.clone());
-        let text = "Time since a watch stopped working; 0 while it works";
-        registry.register("csi_controller_watch_failing_seconds", text, watches.clone());
+        let stuck = Family::default();
+        let queue_lengths = Family::default();
+        let watches = Family::default();
+        let help = "1 if a controller cannot work; its log says why";
+        registry.register("csi_controller_stuck", help, stuck.clone());
+        let help = "Objects that are being worked on, or wait for their next attempt";
+        registry.register("csi_controller_queue_length", help, queue_lengths.clone());
+        let help = "Time since a watch stopped working; 0 while it works";
+        registry.register("csi_controller_watch_failing_seconds", help, watches.clone());
         let leader = Family::default();
-        let text = "1 if this replica holds the Lease, and 0 if it is a backup";
-        registry.register("leader_election_master_status", text, leader.clone());
+        let help = "1 if this replica holds the Lease, and 0 if it is a backup";
+        registry.register("leader_election_master_status", help, leader.clone());
         let paused = Gauge::default();
-        let text = "1 while the controllers wait for a driver that is not ready";
-        registry.register("csi_controller_paused", text, paused.clone());
-        let mut by_method = |name, text| {
+        let help = "1 while the controllers wait for a driver that is not ready";
+        registry.register("csi_controller_paused", help, paused.clone());
+        let mut register_by_method = |name, help| {
             let family = Family::<MetricLabels<1>, Gauge>::default();
-            registry.register(format!("csi_controller_{name}"), text, family.clone());
+            registry.register(format!("csi_controller_{name}"), help, family.clone());
             family
         };
-        let stats = Self {
+        let controller_metrics = Self {
             call_tracker: CallTracker::default(),
             paused,
-            outage_seconds: by_method(
+            outage_seconds: register_by_method(
                 "outage_seconds",
                 "How long calls have been failing or hanging; 0 without an outage",
             ),
-            outage_objects: by_method("outage_objects", "Objects that the outage affects"),
-            last_success: by_method("last_success_timestamp_seconds", "When a call last succeeded"),
+            outage_objects: register_by_method("outage_objects", "Objects that the outage affects"),
+            last_success: register_by_method(
+                "last_success_timestamp_seconds",
+                "When a call last succeeded",
+            ),
             provisioning: OperationMetrics::new(
                 &mut registry,
                 "persistentvolumeclaim_provision",
@@ -126,7 +130,7 @@ impl ControllerMetrics {
         metrics.add_text(move |text| {
             prometheus_text::encode(text, &registry).expect("a string takes any text");
         });
-        stats
+        controller_metrics
     }
 
     pub(crate) fn set_stuck(&self, controller: &str, is_stuck: bool) {
@@ -193,9 +197,10 @@ impl WatchGauges<'_> {
         watches: impl Iterator<Item = (&'a str, Option<WatchFailure>)>,
     ) {
         self.failing_seconds.values_mut().for_each(|seconds| *seconds = 0);
-        for (resource, problem) in watches {
-            let worst = self.failing_seconds.entry(resource.to_owned()).or_default();
-            *worst = problem.map_or(0, |problem| problem.since.elapsed().as_secs()).max(*worst);
+        for (resource, failure) in watches {
+            let seconds = failure.map_or(0, |failure| failure.since.elapsed().as_secs());
+            let longest = self.failing_seconds.entry(resource.to_owned()).or_default();
+            *longest = seconds.max(*longest);
         }
         for (labels, seconds) in self.labelled_values() {
             self.family.get_or_create(&labels).set(seconds.try_into().unwrap_or(i64::MAX));
@@ -215,7 +220,9 @@ impl WatchGauges<'_> {
 
 impl Drop for WatchGauges<'_> {
     fn drop(&mut self) {
-        self.labelled_values().for_each(|(labels, _)| _ = self.family.remove(&labels));
+        for (labels, _) in self.labelled_values() {
+            self.family.remove(&labels);
+        }
     }
 }
 
@@ -225,22 +232,23 @@ where
 {
     /// Registers the three metrics of an operation. `past_participle`, such as `deleted`, completes
     /// their help texts.
-    fn new(registry: &mut Registry, name: &str, done: &str) -> Self {
+    fn new(registry: &mut Registry, name: &str, past_participle: &str) -> Self {
         let seconds =
             Family::<_, Histogram>::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));
-        let (succeeded, failed) = (Family::default(), Family::default());
+        let succeeded = Family::default();
+        let failed = Family::default();
         let registry = registry.sub_registry_with_prefix("controller");
-        registry.register(name, format!("Number of volumes {done}"), succeeded.clone());
-        let text = format!("Number of failed attempts; the volume was not {done}");
-        registry.register(format!("{name}_failed"), text, failed.clone());
-        let text = format!("Time until a volume was {done}");
-        registry.register(format!("{name}_duration_seconds"), text, seconds.clone());
+        registry.register(name, format!("Number of volumes {past_participle}"), succeeded.clone());
+        let help = format!("Number of failed attempts; the volume was not {past_participle}");
+        registry.register(format!("{name}_failed"), help, failed.clone());
+        let help = format!("Time until a volume was {past_participle}");
+        registry.register(format!("{name}_duration_seconds"), help, seconds.clone());
         Self { succeeded, failed, seconds }
     }
 
-    pub(crate) fn record_success(&self, labels: &MetricLabels<N>, took: Duration) {
+    pub(crate) fn record_success(&self, labels: &MetricLabels<N>, duration: Duration) {
         self.succeeded.get_or_create(labels).inc();
-        self.seconds.get_or_create(labels).observe(took.as_secs_f64());
+        self.seconds.get_or_create(labels).observe(duration.as_secs_f64());
     }
 
     pub(crate) fn record_failure(&self, labels: &MetricLabels<N>) {

@@ -20,7 +20,8 @@ use crate::volumes::driver_info::DriverInfo;
 
 /// The time between the first two counts. The interval doubles after each count, because the number
 /// changes quickly while the driver is rolled out, and seldom afterwards.
-const INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
+const FIRST_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_secs(600);
 /// The time that each node adds to the shortest interval between two counts.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(2);
 /// The assumed number of nodes if they cannot be counted, for example without the RBAC permission.
@@ -39,12 +40,12 @@ impl NodeCount {
     ) -> (Self, impl Future<Output = Infallible>) {
         let (sender, receiver) = watch::channel(0);
         (Self(receiver), async move {
-            let [mut interval, longest] = INTERVALS;
+            let mut interval = FIRST_INTERVAL;
             loop {
-                let known = *sender.borrow();
+                let previous_count = *sender.borrow();
                 let nodes = match count_nodes(&client, &driver).await {
                     Ok(nodes) => nodes,
-                    Err(_) if known > 0 => known,
+                    Err(_) if previous_count > 0 => previous_count,
                     Err(error) => {
                         tracing::warn!(
                             "cannot count the nodes, assuming {FALLBACK_NODE_COUNT}: {error}"
@@ -54,7 +55,7 @@ impl NodeCount {
                 };
                 sender.send_replace(nodes);
                 sleep(interval.max(INTERVAL_PER_NODE * nodes)).await;
-                interval = (interval * 2).min(longest);
+                interval = (interval * 2).min(MAX_INTERVAL);
             }
         })
     }
@@ -62,13 +63,10 @@ impl NodeCount {
     /// Returns `interval` multiplied by the number of nodes. If each node acts once in that time,
     /// the whole cluster acts once per `interval`. Waits for the first count.
     pub(crate) async fn interval_for_all_nodes(&self, interval: Duration) -> Duration {
-        interval
-            * self
-                .0
-                .clone()
-                .wait_for(|nodes| *nodes > 0)
-                .await
-                .map_or(FALLBACK_NODE_COUNT, |nodes| *nodes)
+        let mut receiver = self.0.clone();
+        let nodes =
+            receiver.wait_for(|nodes| *nodes > 0).await.map_or(FALLBACK_NODE_COUNT, |nodes| *nodes);
+        interval * nodes
     }
 
     /// Returns a random duration up to the [interval for all nodes](Self::interval_for_all_nodes).
@@ -82,7 +80,8 @@ impl NodeCount {
 async fn count_nodes(client: &Client, driver: &DriverInfo) -> Result<u32, ReconcileError> {
     let page =
         Api::<CSINode>::all(client.clone()).list(&ListParams::default().limit(PAGE_SIZE)).await?;
-    let first = page.items.iter().filter(|node| driver.csi_node_entry(node).is_some()).count();
-    let rest = page.metadata.remaining_item_count.unwrap_or_default();
-    Ok(u32::try_from(first as i64 + rest).unwrap_or(FALLBACK_NODE_COUNT).max(1))
+    let on_first_page =
+        page.items.iter().filter(|node| driver.csi_node_entry(node).is_some()).count();
+    let remaining = page.metadata.remaining_item_count.unwrap_or_default();
+    Ok(u32::try_from(on_first_page as i64 + remaining).unwrap_or(FALLBACK_NODE_COUNT).max(1))
 }

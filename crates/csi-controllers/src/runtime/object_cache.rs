@@ -16,6 +16,7 @@
 //! that creates or destroys something. Controllers therefore mark objects as finalized or bypassed,
 //! and the cache never returns a marked object.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::marker::PhantomData;
 
@@ -35,7 +36,7 @@ const MAX_DICTIONARY_BYTES: usize = 2048;
 #[derive(Default)]
 pub(crate) struct ObjectCache<K> {
     /// The cached objects by `namespace/name`.
-    entries: HashMap<Box<str>, (Option<u64>, CacheEntryState)>,
+    entries: HashMap<Box<str>, CacheEntry>,
     /// The compression dictionary, which is the JSON of the first entry. This works well, because
     /// the objects of a burst differ in little more than their names.
     dictionary: Vec<u8>,
@@ -48,6 +49,12 @@ pub(crate) struct ObjectCache<K> {
     /// list, the value is false until the list shows that the object still exists.
     bypassed: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
+}
+
+struct CacheEntry {
+    /// The latest resourceVersion that the watch or a write has shown.
+    version: Option<u64>,
+    state: CacheEntryState,
 }
 
 enum CacheEntryState {
@@ -84,9 +91,11 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
                 self.bypassed.remove(uid(object));
             }
             Event::Init => {
-                (self.entries, self.is_complete) = (HashMap::new(), false);
-                let marks = self.finalized.values_mut().chain(self.bypassed.values_mut());
-                marks.for_each(|exists| *exists = false);
+                self.entries = HashMap::new();
+                self.is_complete = false;
+                for exists in self.finalized.values_mut().chain(self.bypassed.values_mut()) {
+                    *exists = false;
+                }
             }
             Event::InitDone => {
                 self.is_complete = true;
@@ -100,21 +109,22 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     /// Takes the cached version of an object for an attempt. Each version is returned only once, so
     /// that a retry reads the object from the API server.
     pub(crate) fn take(&mut self, key: &ObjectKey) -> CacheLookup<K> {
-        let state = match self.entries.get_mut(&*key.to_string()) {
-            None if !self.is_complete => return CacheLookup::Unknown,
-            None | Some((_, CacheEntryState::Done)) => return CacheLookup::NeedsNothing,
-            Some((_, state)) => std::mem::replace(state, CacheEntryState::Taken),
+        let Some(entry) = self.entries.get_mut(&*key.to_string()) else {
+            return if self.is_complete { CacheLookup::NeedsNothing } else { CacheLookup::Unknown };
         };
+        if matches!(entry.state, CacheEntryState::Done) {
+            return CacheLookup::NeedsNothing;
+        }
+        let state = std::mem::replace(&mut entry.state, CacheEntryState::Taken);
         let CacheEntryState::Waiting(compressed) = state else { return CacheLookup::Unknown };
         let json = decompress_size_prepended_with_dict(&compressed, &self.dictionary);
-        match serde_json::from_slice(&json.unwrap_or_default()) {
-            Ok(object)
-                if !self.is_finalized(&object) && !self.bypassed.contains_key(uid(&object)) =>
-            {
-                CacheLookup::NeedsWork(Box::new(object))
-            }
-            _ => CacheLookup::Unknown,
+        let Ok(object) = serde_json::from_slice::<K>(&json.unwrap_or_default()) else {
+            return CacheLookup::Unknown;
+        };
+        if self.is_finalized(&object) || self.bypassed.contains_key(uid(&object)) {
+            return CacheLookup::Unknown;
         }
+        CacheLookup::NeedsWork(Box::new(object))
     }
 
     /// Makes all later attempts read the object from the API server, until the watch shows that the
@@ -129,12 +139,16 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     /// write or read.
     pub(crate) fn mark_done(&mut self, object: &K) {
         let key = ObjectKey::from_object(object).to_string();
-        let Some((seen, state)) = self.entries.get_mut(&*key) else { return };
-        match seen.zip(version(object)) {
-            Some((old, new)) if old < new => (*seen, *state) = (Some(new), CacheEntryState::Done),
-            Some((old, new)) if old == new => drop(self.entries.remove(&*key)),
-            // The object has changed again.
-            _ => {}
+        let Some(entry) = self.entries.get_mut(&*key) else { return };
+        let Some(cached_version) = entry.version else { return };
+        let Some(done_version) = version(object) else { return };
+        match cached_version.cmp(&done_version) {
+            Ordering::Less => {
+                *entry = CacheEntry { version: Some(done_version), state: CacheEntryState::Done }
+            }
+            Ordering::Equal => drop(self.entries.remove(&*key)),
+            // The watch has already reported a later change, which may need work.
+            Ordering::Greater => {}
         }
     }
 
@@ -151,27 +165,30 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     /// Stores a version that the watch has reported, or removes the entry if the object needs no
     /// work. Returns `false` if the version is older than the controller's last write.
     fn store_version(&mut self, object: &K, needs_work: bool) -> bool {
-        let (id, seen) = (ObjectId::from_object(object), version(object));
+        let id = ObjectId::from_object(object);
+        let new_version = version(object);
         let key = id.key.to_string();
         self.finalized.entry(id).and_modify(|exists| *exists = true);
         if let Some(exists) = self.bypassed.get_mut(uid(object)) {
             *exists = true;
         }
-        if let Some((Some(done), CacheEntryState::Done)) = self.entries.get(&*key)
-            && seen.is_some_and(|seen| seen < *done)
+        if let Some(entry) = self.entries.get(&*key)
+            && matches!(entry.state, CacheEntryState::Done)
+            && let Some(done_version) = entry.version
+            && new_version.is_some_and(|new_version| new_version < done_version)
         {
             return false;
         }
         if !needs_work {
             self.entries.remove(&*key);
             self.bypassed.remove(uid(object));
-        } else {
-            let json = serde_json::to_vec(object).ok().filter(|_| seen.is_some());
-            let state = json.map_or(CacheEntryState::Taken, |json| {
-                CacheEntryState::Waiting(self.compress(&json))
-            });
-            self.entries.insert(key.into(), (seen, state));
+            return true;
         }
+        let state = match serde_json::to_vec(object) {
+            Ok(json) if new_version.is_some() => CacheEntryState::Waiting(self.compress(&json)),
+            _ => CacheEntryState::Taken,
+        };
+        self.entries.insert(key.into(), CacheEntry { version: new_version, state });
         true
     }
 
@@ -233,8 +250,8 @@ mod tests {
     /// version 2 has the error of a first attempt.
     #[test]
     fn an_outdated_version_of_a_finalized_object_is_never_returned() {
-        let (mut cache, key) =
-            (ObjectCache::default(), ObjectKey::from_object(&attachment_at_version(1)));
+        let mut cache = ObjectCache::default();
+        let key = ObjectKey::from_object(&attachment_at_version(1));
         cache.update(&Event::Apply(attachment_at_version(1)), |_| true);
         assert!(matches!(cache.take(&key), CacheLookup::NeedsWork(_)));
         cache.mark_finalized(&attachment_at_version(1));
@@ -264,8 +281,8 @@ mod tests {
             Event::Apply(attachment_at_version(2)),
         ];
         for call_after in 0..events.len() {
-            let (mut cache, id) =
-                (ObjectCache::default(), ObjectId::from_object(&attachment_at_version(1)));
+            let mut cache = ObjectCache::default();
+            let id = ObjectId::from_object(&attachment_at_version(1));
             for (number, event) in events.iter().enumerate() {
                 cache.update(event, |_| true);
                 if number == call_after {
@@ -299,8 +316,8 @@ mod tests {
     #[test]
     fn a_later_deletion_needs_work_regardless_of_when_our_own_write_returns() {
         for returns_after in 1..=4 {
-            let (mut cache, key) =
-                (ObjectCache::default(), ObjectKey::from_object(&attachment_at_version(1)));
+            let mut cache = ObjectCache::default();
+            let key = ObjectKey::from_object(&attachment_at_version(1));
             cache.update(&Event::InitDone, |_| true);
             for version in 1..=4 {
                 cache.update(&Event::Apply(attachment_at_version(version)), |_| version != 3);

@@ -60,15 +60,21 @@ pub(super) async fn outdated_api_warnings(
     config: &ResolvedConfig,
     driver: &DriverInfo,
 ) -> kube::Result<Vec<String>> {
-    let snapshots = config.runs_controller(Controller::Snapshotter);
-    let provisions = config.runs_controller(Controller::Provisioner);
-    let modifies = (provisions || config.runs_controller(Controller::Resizer))
+    let runs_snapshotter = config.runs_controller(Controller::Snapshotter);
+    let runs_provisioner = config.runs_controller(Controller::Provisioner);
+    let modifies_volumes = (runs_provisioner || config.runs_controller(Controller::Resizer))
         && config.features.attributes_classes;
-    let publishes_capacity = provisions && config.enable_capacity == Some(true);
+    let publishes_capacity = runs_provisioner && config.enable_capacity == Some(true);
     let features = [
-        (SNAPSHOTS, snapshots && driver.has_capability(ControllerCapability::CreateDeleteSnapshot)),
+        (
+            SNAPSHOTS,
+            runs_snapshotter && driver.has_capability(ControllerCapability::CreateDeleteSnapshot),
+        ),
         (GROUP_SNAPSHOTS, driver.has_group_snapshots),
-        (ATTRIBUTES_CLASSES, modifies && driver.has_capability(ControllerCapability::ModifyVolume)),
+        (
+            ATTRIBUTES_CLASSES,
+            modifies_volumes && driver.has_capability(ControllerCapability::ModifyVolume),
+        ),
         (
             CAPACITIES,
             publishes_capacity && driver.has_capability(ControllerCapability::GetCapacity),

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::attempts::BackoffRange;
 pub(crate) use self::attempts::RetryState;
-use self::schedule::QueueSchedule;
+use self::schedule::{QueueSchedule, StartedAttempt};
 use crate::api::client::with_retry_flag;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
@@ -59,7 +59,7 @@ pub(crate) trait Reconciler: Send + Sync + 'static {
     fn reconcile(
         &self,
         id: &ObjectId,
-        attempts: &mut RetryState,
+        retry_state: &mut RetryState,
     ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
     /// Tells the user why `reconcile` has failed, usually with an event. `step` is the last step
@@ -89,17 +89,17 @@ impl WorkQueue {
     pub(crate) fn start<W: Reconciler>(
         context: &ControllerContext,
         watches: &mut SharedWatches,
-        worker: Arc<W>,
+        reconciler: Arc<W>,
     ) -> Self {
-        let (schedule, metrics) =
-            (Mutex::new(QueueSchedule::new(W::IS_KEYED_BY_UID)), context.metrics.clone());
+        let schedule = Mutex::new(QueueSchedule::new(W::IS_KEYED_BY_UID));
+        let metrics = context.metrics.clone();
         let queue = Self(Arc::new(WorkQueueState {
             name: W::QUEUE_NAME,
             metrics,
             schedule,
             changed: Notify::new(),
         }));
-        watches.spawn(queue.clone().run(context.clone(), worker));
+        watches.spawn(queue.clone().run(context.clone(), reconciler));
         queue
     }
 
@@ -172,44 +172,51 @@ impl WorkQueue {
     }
 
     /// Starts an attempt whenever an object is due and a worker is free.
-    async fn run<W: Reconciler>(self, context: ControllerContext, worker: Arc<W>) -> Infallible {
+    async fn run<W: Reconciler>(
+        self,
+        context: ControllerContext,
+        reconciler: Arc<W>,
+    ) -> Infallible {
         let ControllerContext { config, in_flight, worker_count, mut driver_watch, .. } = context;
-        let first = config.retry_interval_start;
-        let backoff = BackoffRange { first, longest: config.max_backoff };
+        let backoff =
+            BackoffRange { first: config.retry_interval_start, longest: config.max_backoff };
         let mut running = JoinSet::new();
         // Retries can be slow, so some workers stay free for objects that have not failed.
         let max_retries = worker_count - worker_count / 4;
-        let mut retries = 0;
-        let mut length = QueueLengthGauge {
+        let mut running_retries = 0;
+        let mut length_gauge = QueueLengthGauge {
             gauge: self.0.metrics.queue_length(W::QUEUE_NAME),
             reported_length: 0,
         };
         loop {
-            length.set(self.0.schedule.lock().len());
+            length_gauge.set(self.0.schedule.lock().len());
             while running.len() < worker_count {
-                let guard = in_flight.enter().await;
+                let in_flight_guard = in_flight.enter().await;
                 let next = self
                     .0
                     .schedule
                     .lock()
-                    .start_next_attempt(Instant::now(), retries < max_retries);
-                let Some((id, attempts, is_retry)) = next else { break };
-                retries += usize::from(is_retry);
-                let work = self.clone().run_attempt(Arc::clone(&worker), id, attempts, backoff);
+                    .start_next_attempt(Instant::now(), running_retries < max_retries);
+                let Some(StartedAttempt { id, retry_state, is_retry }) = next else { break };
+                running_retries += usize::from(is_retry);
+                let work =
+                    self.clone().run_attempt(Arc::clone(&reconciler), id, retry_state, backoff);
                 running.spawn(with_retry_flag(is_retry, work).map(move |()| {
-                    drop(guard);
+                    drop(in_flight_guard);
                     is_retry
                 }));
             }
-            let due = self.0.schedule.lock().next_due(retries < max_retries);
-            let is_waiting = due.is_some() && running.len() < worker_count;
+            let next_due = self.0.schedule.lock().next_due(running_retries < max_retries);
+            let waits_for_next_due = next_due.is_some() && running.len() < worker_count;
             tokio::select! {
                 Some(was_retry) = running.join_next() => {
-                    retries -= usize::from(was_retry.unwrap_or(false));
+                    running_retries -= usize::from(was_retry.unwrap_or(false));
                 }
                 () = self.0.changed.notified() => {}
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if is_waiting => {}
-                () = driver_watch.wait_for_recovery() => self.update_schedule(|it| it.end_all_backoffs(Instant::now())),
+                () = sleep_until(next_due.unwrap_or_else(Instant::now)), if waits_for_next_due => {}
+                () = driver_watch.wait_for_recovery() => {
+                    self.update_schedule(|schedule| schedule.end_all_backoffs(Instant::now()));
+                }
             }
         }
     }
@@ -218,43 +225,55 @@ impl WorkQueue {
     /// attempt.
     async fn run_attempt<W: Reconciler>(
         self,
-        worker: Arc<W>,
+        reconciler: Arc<W>,
         id: Arc<ObjectId>,
-        mut attempts: RetryState,
+        mut retry_state: RetryState,
         backoff: BackoffRange,
     ) {
-        let subject = attempts.tracked_object.take();
-        let subject =
-            subject.unwrap_or_else(|| self.0.metrics.call_tracker.track_object(&id.key.namespace));
+        let tracked_object = retry_state.tracked_object.take();
+        let tracked_object = tracked_object
+            .unwrap_or_else(|| self.0.metrics.call_tracker.track_object(&id.key.namespace));
         let began = Instant::now();
         // A panic is caught, because one unexpected object must not stop the work on all other
         // objects.
         let result = AssertUnwindSafe(
-            Arc::clone(&subject).run_in_scope(worker.reconcile(&id, &mut attempts)),
+            Arc::clone(&tracked_object).run_in_scope(reconciler.reconcile(&id, &mut retry_state)),
         )
         .catch_unwind()
         .await;
         let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
         let error = result.err().filter(|error| !matches!(error, ReconcileError::ObjectDeleted));
-        subject.end_attempt(error.as_ref());
-        attempts.tracked_object = Some(subject);
+        tracked_object.end_attempt(error.as_ref());
+        retry_state.tracked_object = Some(tracked_object);
         if !matches!(error, Some(ReconcileError::Conflict | ReconcileError::NotDue)) {
             self.0.metrics.set_waiting(W::QUEUE_NAME, &id.key, error.is_some());
         }
         if let Some(error) = &error {
-            let (controller, object) = (W::QUEUE_NAME, &id.key);
-            if attempts.record_failure(error, began, backoff) {
-                let rest = attempts.next_attempt_at() - Instant::now();
-                let retry_in = Duration::new(rest.as_secs(), rest.subsec_millis() * 1_000_000);
+            let controller = W::QUEUE_NAME;
+            let object = &id.key;
+            let should_report = retry_state.record_failure(error, began, backoff);
+            if should_report {
+                let delay = retry_state.next_attempt_at() - Instant::now();
+                // The log shows the delay in whole milliseconds.
+                let retry_in = Duration::new(delay.as_secs(), delay.subsec_millis() * 1_000_000);
                 tracing::warn!(controller, %object, ?retry_in, "{error}");
-                _ = AssertUnwindSafe(worker.report_failure(&id, attempts.current_step(), error))
-                    .catch_unwind()
-                    .await;
+                _ = AssertUnwindSafe(reconciler.report_failure(
+                    &id,
+                    retry_state.current_step(),
+                    error,
+                ))
+                .catch_unwind()
+                .await;
             } else {
                 tracing::debug!(controller, %object, "{error}");
             }
         }
-        self.0.schedule.lock().finish_attempt(&id, error.map(|_| attempts), Instant::now());
+        let needs_retry = error.is_some();
+        self.0.schedule.lock().finish_attempt(
+            &id,
+            needs_retry.then_some(retry_state),
+            Instant::now(),
+        );
     }
 }
 
@@ -269,7 +288,8 @@ struct QueueLengthGauge {
 impl QueueLengthGauge {
     fn set(&mut self, length: usize) {
         let length = length.try_into().unwrap_or(i64::MAX);
-        self.gauge.inc_by(length - std::mem::replace(&mut self.reported_length, length));
+        self.gauge.inc_by(length - self.reported_length);
+        self.reported_length = length;
     }
 }
 

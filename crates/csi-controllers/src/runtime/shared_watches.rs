@@ -63,18 +63,16 @@ pub(crate) type WatchListeners<K> = Vec<WatchListener<K>>;
 
 impl SharedWatches {
     pub(crate) fn new(client: Client, session: WatchSession, driver: Arc<DriverInfo>) -> Self {
-        let (pvc_listeners, pv_listeners, storage_class_listeners, attachment_listeners, tasks) =
-            Default::default();
         Self {
-            pvc_listeners,
-            pv_listeners,
-            storage_class_listeners,
-            attachment_listeners,
+            pvc_listeners: Vec::new(),
+            pv_listeners: Vec::new(),
+            storage_class_listeners: Vec::new(),
+            attachment_listeners: Vec::new(),
             is_attachment_watch_essential: false,
             session,
             client,
             driver,
-            tasks,
+            tasks: FuturesUnordered::new(),
             attached: None,
             node_count: None,
         }
@@ -110,12 +108,14 @@ impl SharedWatches {
     /// ID.
     pub(crate) fn volume_handles(&mut self) -> WatchIndex<String> {
         let handles = WatchIndex::default();
-        let (known, driver) = (handles.clone(), Arc::clone(&self.driver));
+        let index = handles.clone();
+        let driver = Arc::clone(&self.driver);
         self.pv_listeners.push(Box::new(move |event| {
-            known.update(event, |volume| {
-                let own =
-                    Some(volume).filter(|it| driver.owner_of_pv(it) == ObjectOwner::ThisProcess)?;
-                Some(csi_source(own).ok()?.volume_handle.clone())
+            index.update(event, |pv| {
+                if driver.owner_of_pv(pv) != ObjectOwner::ThisProcess {
+                    return None;
+                }
+                Some(csi_source(pv).ok()?.volume_handle.clone())
             });
         }));
         handles
@@ -135,44 +135,46 @@ impl SharedWatches {
 
     /// Runs all watches and background tasks forever. Panics if a listener panics.
     pub(crate) async fn run(mut self) -> Infallible {
-        let lists = join(
+        let first_lists = join(
             wait_for_first_list(&mut self.storage_class_listeners),
             wait_for_first_list(&mut self.pv_listeners),
         );
-        let (claims, volumes) = (take(&mut self.pvc_listeners), take(&mut self.pv_listeners));
-        let (classes, attachments) =
-            (take(&mut self.storage_class_listeners), take(&mut self.attachment_listeners));
-        let (session, driver) = (self.session.clone(), Arc::clone(&self.driver));
+        let pvc_listeners = take(&mut self.pvc_listeners);
+        let pv_listeners = take(&mut self.pv_listeners);
+        let storage_class_listeners = take(&mut self.storage_class_listeners);
+        let attachment_listeners = take(&mut self.attachment_listeners);
+        let session = self.session.clone();
+        let driver = Arc::clone(&self.driver);
         self.spawn(async move { session.keep_checking_connection().await });
         // This watch is not essential, because a StorageClass that the watch has not reported is
         // read from the API server.
-        self.start_shared_watch(InitialSync::List, false, classes, |_| true);
+        self.start_shared_watch(InitialSync::List, false, storage_class_listeners, |_| true);
         self.start_shared_watch(
             InitialSync::List,
             self.is_attachment_watch_essential,
-            attachments,
+            attachment_listeners,
             |_| true,
         );
         if driver.local_node().is_none() {
-            self.start_shared_watch(InitialSync::List, true, volumes, |_| true);
+            self.start_shared_watch(InitialSync::List, true, pv_listeners, |_| true);
             // A PVC that is reconciled before these lists are complete costs three more requests.
             tokio::select! {
-                _ = timeout(MAX_PVC_WATCH_DELAY, lists) => {}
+                _ = timeout(MAX_PVC_WATCH_DELAY, first_lists) => {}
                 Some(never) = self.tasks.next() => return never,
             }
-            self.start_shared_watch(InitialSync::List, true, claims, |_| true);
+            self.start_shared_watch(InitialSync::List, true, pvc_listeners, |_| true);
         } else {
             self.spread_resyncs();
-            self.start_shared_watch(InitialSync::Stream, true, claims, |_| true);
+            self.start_shared_watch(InitialSync::Stream, true, pvc_listeners, |_| true);
             // PVs are filtered here, because only the node affinity says where a volume is. A label
             // selector would hide a PV that was recreated for this node with the labels of another
             // node.
             self.start_shared_watch(
                 InitialSync::Stream,
                 true,
-                volumes,
-                move |volume: &PersistentVolume| {
-                    driver.may_manage_pv(volume) || driver.matches_ownership_labels(volume.labels())
+                pv_listeners,
+                move |pv: &PersistentVolume| {
+                    driver.may_manage_pv(pv) || driver.matches_ownership_labels(pv.labels())
                 },
             );
         }
@@ -183,13 +185,13 @@ impl SharedWatches {
     /// Adds a task that makes this node's resync period grow with the number of nodes.
     fn spread_resyncs(&mut self) {
         let Some(node_count) = self.node_count.clone() else { return };
-        // Nodes start together, and should not read together.
-        let (session, share) = (self.session.clone(), 1.0 + fastrand::f64());
+        let session = self.session.clone();
+        // The factor is random, because nodes start together and should not resync together.
+        let random_factor = 1.0 + fastrand::f64();
         self.spawn(async move {
             loop {
-                session.set_min_resync_interval(
-                    node_count.interval_for_all_nodes(RESYNC_TIME_PER_NODE).await.mul_f64(share),
-                );
+                let interval = node_count.interval_for_all_nodes(RESYNC_TIME_PER_NODE).await;
+                session.set_min_resync_interval(interval.mul_f64(random_factor));
                 sleep(RESYNC_TIME_PER_NODE).await;
             }
         });
@@ -207,14 +209,14 @@ impl SharedWatches {
         if listeners.is_empty() {
             return;
         }
-        let tell = move |event: &Event<K>| match event {
+        let notify_listeners = move |event: &Event<K>| match event {
             Event::Apply(object) | Event::Delete(object) if !is_wanted(object) => {}
             _ => listeners.iter().for_each(|listener| listener(event)),
         };
         let objects = Api::all(self.client.clone());
         self.add_watch(
             WatchSpec { objects, label_selector: None, initial_sync, is_essential },
-            Box::new(tell),
+            Box::new(notify_listeners),
         );
     }
 }

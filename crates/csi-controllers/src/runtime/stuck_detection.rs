@@ -51,11 +51,11 @@ impl StuckDetector {
         let mut reasons = self.reasons.lock();
         for controller in controllers.iter().map(|controller| controller.name()) {
             self.metrics.set_stuck(controller, reason.is_some());
-            let old = match reason {
+            let old_reason = match reason {
                 Some(reason) => reasons.insert(controller, reason.to_owned()),
                 None => reasons.remove(controller),
             };
-            match (old, reason) {
+            match (old_reason, reason) {
                 (None, Some(reason)) => {
                     tracing::error!(controller, "controller is stuck: {reason}");
                 }
@@ -68,8 +68,8 @@ impl StuckDetector {
         // The check fails only if the API server has ever responded to this process. Helm charts
         // use the check as a liveness probe, and during a long outage of the API server, repeated
         // restarts would only put the container into a backoff of minutes.
-        let fails = !lines.is_empty() && self.server.has_responded();
-        self.monitor.set_controller_problem(fails.then(|| lines.join("\n")));
+        let check_fails = !lines.is_empty() && self.server.has_responded();
+        self.monitor.set_controller_problem(check_fails.then(|| lines.join("\n")));
     }
 
     /// Checks the watches of these controllers every second, and updates their metrics and stuck
@@ -80,22 +80,23 @@ impl StuckDetector {
         session: &WatchSession,
         is_stuck: &Notify,
     ) -> Infallible {
-        let (start, mut gauges) = (Instant::now(), self.metrics.watch_gauges(controllers));
+        let start = Instant::now();
+        let mut gauges = self.metrics.watch_gauges(controllers);
         loop {
             sleep(CHECK_INTERVAL).await;
-            let watch_health = session.health_of_watches();
-            let problems = watch_health
-                .iter()
-                .map(|watch_health| (watch_health.resource.as_str(), watch_health.failure()));
-            gauges.set(problems.clone());
-            let blocking = problems.filter_map(|(subject, problem)| {
-                Some((subject, problem.filter(|problem| problem.is_blocking)?))
+            let watches = session.health_of_watches();
+            let failures = watches.iter().map(|watch| (watch.resource.as_str(), watch.failure()));
+            gauges.set(failures.clone());
+            let blocking_failures = failures.filter_map(|(resource, failure)| {
+                let failure = failure?;
+                failure.is_blocking.then_some((resource, failure))
             });
-            match blocking.min_by_key(|(_, problem)| problem.since) {
-                Some((subject, problem)) if problem.since.elapsed() >= STUCK_AFTER => {
+            let oldest_failure = blocking_failures.min_by_key(|(_, failure)| failure.since);
+            match oldest_failure {
+                Some((resource, failure)) if failure.since.elapsed() >= STUCK_AFTER => {
                     self.set_stuck_reason(
                         controllers,
-                        Some(&format!("{subject}: {}", problem.message)),
+                        Some(&format!("{resource}: {}", failure.message)),
                     );
                     is_stuck.notify_one();
                 }

@@ -21,27 +21,27 @@ pub(super) struct ConcurrencyLimiter {
 }
 
 impl ConcurrencyLimiter {
-    pub(super) fn new(count: usize, rate_limiter: Option<RateLimiter>) -> Self {
-        Self { free_slots: Semaphore::new(count), rate_limiter }
+    pub(super) fn new(max_concurrent_requests: usize, rate_limiter: Option<RateLimiter>) -> Self {
+        Self { free_slots: Semaphore::new(max_concurrent_requests), rate_limiter }
     }
 
     /// Waits for a free slot and for the rate limit, and then runs `request`.
     pub(super) async fn run<T>(&self, mut request: impl Future<Output = T> + Unpin) -> T {
-        let turn = match &self.rate_limiter {
+        let retry_lock = match &self.rate_limiter {
             Some(rate_limiter) => rate_limiter.wait_for_earlier_retries().await,
             None => None,
         };
         let slot = self.free_slots.acquire().await;
         // The request takes its token only after it has a slot. Otherwise one client could reserve
         // all tokens of a shared rate limiter.
-        let delay = self
-            .rate_limiter
-            .as_ref()
-            .map(|rate_limiter| rate_limiter.reserve_token(Instant::now()));
-        if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
+        let delay = match &self.rate_limiter {
+            Some(rate_limiter) => rate_limiter.reserve_token(Instant::now()),
+            None => Duration::ZERO,
+        };
+        if !delay.is_zero() {
             sleep(delay).await;
         }
-        drop(turn);
+        drop(retry_lock);
         if let Ok(response) = timeout(MAX_SLOT_TIME, &mut request).await {
             return response;
         }
@@ -59,9 +59,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_frees_its_slot_when_it_ends_or_after_one_second() {
-        let (slots, start) = (ConcurrencyLimiter::new(1, None), Instant::now());
+        let limiter = ConcurrencyLimiter::new(1, None);
+        let start = Instant::now();
         let requests = [300, 30_000, 300].map(|millis| {
-            slots.run(Box::pin(async move {
+            limiter.run(Box::pin(async move {
                 sleep(Duration::from_millis(millis)).await;
                 start.elapsed().as_millis()
             }))
@@ -71,13 +72,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_first_attempt_overtakes_queued_retries_without_exceeding_the_rate_limit() {
-        let slots =
+        let limiter =
             ConcurrencyLimiter::new(16, RateLimiter::new(Some(10.0), 1.try_into().unwrap()));
         let start = Instant::now();
         let requests = (0..=100).map(|number| {
             with_retry_flag(
                 number < 100,
-                slots.run(Box::pin(async { start.elapsed().as_millis() })),
+                limiter.run(Box::pin(async { start.elapsed().as_millis() })),
             )
         });
         let mut times = join_all(requests).await;

@@ -69,48 +69,61 @@ impl CredentialsProvider {
     /// Creates the provider, and reads the credential files immediately. A login plugin runs later,
     /// when the credentials are first needed.
     pub(super) fn new(
-        user: AuthInfo,
+        mut user: AuthInfo,
         crypto_provider: Arc<CryptoProvider>,
     ) -> Result<Self, ConnectError> {
-        let given = Credentials::from_kubeconfig_user(&user, &crypto_provider)?;
-        // As in client-go, other credentials win over a plugin.
-        let has_others = given.token.is_some()
-            || given.certificate.is_some()
+        let configured = Credentials::from_kubeconfig_user(&user, &crypto_provider)?;
+        // As in client-go, all other credentials take precedence over a login plugin.
+        let has_other_credentials = configured.token.is_some()
+            || configured.certificate.is_some()
             || user.username.as_ref().is_some_and(|name| !name.is_empty())
             || user.auth_provider.is_some();
-        let user = AuthInfo { exec: user.exec.filter(|_| !has_others), ..user };
-        let first = user.exec.is_none().then(|| LoginAttempt::new(Ok(Arc::new(given))));
-        Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first)) })
+        if has_other_credentials {
+            user.exec = None;
+        }
+        let first_attempt =
+            user.exec.is_none().then(|| LoginAttempt::new(Ok(Arc::new(configured))));
+        Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first_attempt)) })
     }
 
     /// Returns the current credentials, and first renews them if needed. A login plugin is killed
     /// after the given timeout, or by default after [`LOGIN_PLUGIN_TIMEOUT`].
     pub(super) async fn credentials(
         &self,
-        limit: Option<Duration>,
+        plugin_timeout: Option<Duration>,
     ) -> Result<Arc<Credentials>, ConnectError> {
         let mut latest_attempt = Arc::clone(&self.latest_attempt).lock_owned().await;
-        if let Some(attempt) = latest_attempt.as_ref().filter(|it| it.is_reusable()) {
+        if let Some(attempt) = latest_attempt.as_ref()
+            && attempt.is_reusable()
+        {
             return attempt.result.clone();
         }
         let Some(exec) = self.user.exec.clone() else {
-            let result =
+            let mut result =
                 Credentials::from_kubeconfig_user(&self.user, &self.crypto_provider).map(Arc::new);
-            // Files may be removed after the start, or be half replaced just now.
-            let result =
-                result.or_else(|error| latest_attempt.take().map_or(Err(error), |it| it.result));
+            // The previous result stays valid, because the files may have been removed after the
+            // start, or may be only half replaced.
+            if result.is_err()
+                && let Some(previous) = latest_attempt.take()
+            {
+                result = previous.result;
+            }
             return latest_attempt.insert(LoginAttempt::new(result)).result.clone();
         };
         let crypto_provider = Arc::clone(&self.crypto_provider);
         // The plugin runs in its own task, so that a cancelled request does not abort the login
         // that other requests wait for.
         let login = tokio::spawn(async move {
-            let answer =
-                exec_plugin::run_login_plugin(&exec, limit.unwrap_or(LOGIN_PLUGIN_TIMEOUT)).await;
-            let result =
-                answer.and_then(|it| Credentials::from_plugin_output(&it, &crypto_provider));
+            let output = exec_plugin::run_login_plugin(
+                &exec,
+                plugin_timeout.unwrap_or(LOGIN_PLUGIN_TIMEOUT),
+            )
+            .await;
+            let result = output
+                .and_then(|output| Credentials::from_plugin_output(&output, &crypto_provider));
             let command = exec.command.unwrap_or_default();
-            let result = result.map_err(|it| ConnectError(format!("login plugin {command}: {it}")));
+            let result =
+                result.map_err(|error| ConnectError(format!("login plugin {command}: {error}")));
             latest_attempt.insert(LoginAttempt::new(result.map(Arc::new))).result.clone()
         });
         login.await.unwrap_or_else(|_| Err(ConnectError("the login was interrupted".to_owned())))
@@ -130,23 +143,16 @@ impl Credentials {
         user: &AuthInfo,
         crypto_provider: &CryptoProvider,
     ) -> Result<Self, ConnectError> {
-        let inline = user.token.as_ref().map(|it| it.expose_secret().as_bytes().to_vec());
-        let token = match read_data_or_file(None, user.token_file.as_deref(), "tokenFile") {
-            Ok(token) => token.or(inline),
-            Err(error) => Some(inline.filter(|it| !it.is_empty()).ok_or(error)?),
-        };
-        let token = bearer_header(&token.unwrap_or_default())?;
-        if token.is_none()
-            && let Some(file) = user.token_file.as_ref().filter(|it| !it.is_empty())
-        {
-            return Err(ConnectError(format!("tokenFile {file} is empty")));
-        }
-        let (data, file) = (&user.client_certificate_data, &user.client_certificate);
-        let chain = read_data_or_file(data.as_deref(), file.as_deref(), "client-certificate")?;
-        let data = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
+        let token = read_token(user)?;
+        let chain = read_data_or_file(
+            user.client_certificate_data.as_deref(),
+            user.client_certificate.as_deref(),
+            "client-certificate",
+        )?;
+        let key_data = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
         // As in client-go, a key without a certificate is ignored.
         let key = match chain {
-            Some(_) => read_data_or_file(data, user.client_key.as_deref(), "client-key")?,
+            Some(_) => read_data_or_file(key_data, user.client_key.as_deref(), "client-key")?,
             None => None,
         };
         let certificate =
@@ -156,19 +162,20 @@ impl Credentials {
 
     /// Parses the credentials that a login plugin has printed.
     fn from_plugin_output(
-        answer: &exec_plugin::ExecCredentialStatus,
+        output: &exec_plugin::ExecCredentialStatus,
         crypto_provider: &CryptoProvider,
     ) -> Result<Self, ConnectError> {
-        fn given(text: &Option<String>) -> Option<&[u8]> {
-            text.as_ref().map(String::as_bytes).filter(|it| !it.is_empty())
+        fn non_empty_bytes(text: &Option<String>) -> Option<&[u8]> {
+            text.as_ref().map(String::as_bytes).filter(|bytes| !bytes.is_empty())
         }
-        let token = bearer_header(given(&answer.token).unwrap_or_default())?;
-        let (chain, key) = (given(&answer.client_certificate_data), given(&answer.client_key_data));
+        let token = bearer_header(non_empty_bytes(&output.token).unwrap_or_default())?;
+        let chain = non_empty_bytes(&output.client_certificate_data);
+        let key = non_empty_bytes(&output.client_key_data);
         let certificate = parse_certificate_and_key(chain, key, crypto_provider)?;
         if token.is_none() && certificate.is_none() {
             return Err(ConnectError("its output has no token and no certificate".to_owned()));
         }
-        let lifetime = answer.lifetime().map(|it| it.saturating_sub(EXPIRY_MARGIN));
+        let lifetime = output.lifetime().map(|lifetime| lifetime.saturating_sub(EXPIRY_MARGIN));
         Ok(Self { token, certificate, lifetime, ..Self::default() })
     }
 }
@@ -181,10 +188,12 @@ impl LoginAttempt {
     /// Whether the result of this attempt can still be used without a new login.
     fn is_reusable(&self) -> bool {
         let age = self.finished_at.elapsed();
-        age < MIN_LIFETIME
-            || self.result.as_ref().is_ok_and(|it| {
-                !it.is_rejected.load(Ordering::Relaxed) && it.lifetime.is_none_or(|it| age < it)
-            })
+        if age < MIN_LIFETIME {
+            return true;
+        }
+        let Ok(credentials) = &self.result else { return false };
+        let is_rejected = credentials.is_rejected.load(Ordering::Relaxed);
+        !is_rejected && credentials.lifetime.is_none_or(|lifetime| age < lifetime)
     }
 }
 
@@ -195,15 +204,35 @@ pub(super) fn read_data_or_file(
     file: Option<&str>,
     key: &str,
 ) -> Result<Option<Vec<u8>>, ConnectError> {
-    let result = match (data.filter(|it| !it.is_empty()), file.filter(|it| !it.is_empty())) {
+    let data = data.filter(|data| !data.is_empty());
+    let file = file.filter(|file| !file.is_empty());
+    let result = match (data, file) {
         (Some(data), _) => STANDARD
             .decode(data.replace(['\r', '\n'], ""))
             .map_err(|_| format!("invalid {key}-data: expected Base64")),
         (None, Some(file)) => read_limited(file, MAX_CONFIG_FILE_MIB)
-            .map_err(|it| format!("cannot read {key} {file}: {it}")),
+            .map_err(|error| format!("cannot read {key} {file}: {error}")),
         (None, None) => return Ok(None),
     };
     result.map(Some).map_err(ConnectError)
+}
+
+/// Returns the `Authorization` header for the token of a kubeconfig's user. The token file
+/// takes precedence, and the inline token is the fallback if the file cannot be read.
+fn read_token(user: &AuthInfo) -> Result<Option<HeaderValue>, ConnectError> {
+    let inline_token = user.token.as_ref().map(|token| token.expose_secret().as_bytes().to_vec());
+    let token = match read_data_or_file(None, user.token_file.as_deref(), "tokenFile") {
+        Ok(file_token) => file_token.or(inline_token).unwrap_or_default(),
+        Err(error) => inline_token.filter(|token| !token.is_empty()).ok_or(error)?,
+    };
+    let header = bearer_header(&token)?;
+    if header.is_none()
+        && let Some(file) = &user.token_file
+        && !file.is_empty()
+    {
+        return Err(ConnectError(format!("tokenFile {file} is empty")));
+    }
+    Ok(header)
 }
 
 /// Returns the `Authorization` header for a token, or `None` if the token is empty.

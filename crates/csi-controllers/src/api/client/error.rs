@@ -19,8 +19,10 @@ impl ConnectError {
     /// Returns the error for an invalid server URL, with any user and password hidden.
     pub(super) fn invalid_address(server: &str) -> Self {
         // Everything before the last @ may be a password.
-        let server =
-            server.rsplit_once('@').map_or(server.to_owned(), |(_, host)| format!("***@{host}"));
+        let server = match server.rsplit_once('@') {
+            Some((_, host)) => format!("***@{host}"),
+            None => server.to_owned(),
+        };
         Self(format!("invalid server {server:?}: expected a URL such as https://HOST:PORT"))
     }
 
@@ -29,17 +31,22 @@ impl ConnectError {
     /// The original error is not kept as the source, because kube would mistake an unexpected EOF
     /// for the end of a watch, and would log the error.
     pub(super) fn from_error(error: &(dyn StdError + 'static)) -> Self {
-        // The source of an `io::Error` leaves out the error that it wraps.
-        let mut causes = successors(Some(error), |&it| match it.downcast_ref::<io::Error>() {
-            Some(io) => io.get_ref().map(|it| it as _),
-            None => it.source(),
-        });
-        if let Some(text) = causes.find_map(|it| explain_tls_error(it.downcast_ref()?)) {
+        let mut causes =
+            successors(Some(error), |&cause| match cause.downcast_ref::<io::Error>() {
+                // `io::Error::source` skips the error that the `io::Error` wraps.
+                Some(io_error) => io_error.get_ref().map(|inner| inner as _),
+                None => cause.source(),
+            });
+        if let Some(text) = causes.find_map(|cause| explain_tls_error(cause.downcast_ref()?)) {
             return Self(text.to_owned());
         }
-        // Its own text is "client error (Connect)".
-        let cause = error.source().filter(|_| error.is::<legacy::Error>());
-        Self(format_with_causes(cause.unwrap_or(error)))
+        // The message of hyper's own error is only "client error (Connect)".
+        if error.is::<legacy::Error>()
+            && let Some(cause) = error.source()
+        {
+            return Self(format_with_causes(cause));
+        }
+        Self(format_with_causes(error))
     }
 }
 

@@ -114,14 +114,14 @@ mod tests {
             (500, PV_PATH, status(404, "data"), Some(500)),
         ] {
             let code = StatusCode::from_u16(code).unwrap();
-            let replaced = match ErrorResponse::classify(code, path, body.as_bytes()) {
+            let replacement_code = match ErrorResponse::classify(code, path, body.as_bytes()) {
                 ErrorResponse::FromApiServer => None,
                 ErrorResponse::Replaced(code, body) => {
                     assert!(!body.contains("secret"), "{body}");
                     Some(code.as_u16())
                 }
             };
-            assert_eq!(replaced, expected, "{code} {body}");
+            assert_eq!(replacement_code, expected, "{code} {body}");
         }
     }
 }

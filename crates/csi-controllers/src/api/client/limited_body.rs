@@ -75,13 +75,17 @@ impl LimitedBody {
     /// Adds a frame to the received size, and fails if the size exceeds the limit.
     fn check_size(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, ConnectError> {
         let data = frame.data_ref().map_or(&[][..], |data| data);
-        let last_line = self.is_watch.then(|| data.iter().rev().position(|byte| *byte == b'\n'));
-        self.received_bytes = last_line.flatten().unwrap_or(self.received_bytes + data.len());
-        if self.received_bytes > MAX_RESPONSE_BYTES {
-            Err(ConnectError(TOO_LARGE_MESSAGE.to_owned()))
+        if self.is_watch
+            && let Some(bytes_after_newline) = data.iter().rev().position(|byte| *byte == b'\n')
+        {
+            self.received_bytes = bytes_after_newline;
         } else {
-            Ok(frame)
+            self.received_bytes += data.len();
         }
+        if self.received_bytes > MAX_RESPONSE_BYTES {
+            return Err(ConnectError(TOO_LARGE_MESSAGE.to_owned()));
+        }
+        Ok(frame)
     }
 }
 
@@ -98,14 +102,18 @@ impl Body for LimitedBody {
         };
         let frame = match Pin::new(body).poll_frame(context) {
             Poll::Ready(frame) => {
-                frame.map(|it| self.check_size(it.map_err(connection_lost_error)?))
+                frame.map(|result| self.check_size(result.map_err(connection_lost_error)?))
             }
             Poll::Pending => {
-                let (IdleTimeout::Fails(limit) | IdleTimeout::Ends(limit)) = self.idle_timeout;
-                let idle_timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep(limit)));
+                let (IdleTimeout::Fails(timeout) | IdleTimeout::Ends(timeout)) = self.idle_timeout;
+                let idle_timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
                 ready!(idle_timer.as_mut().poll(context));
-                matches!(self.idle_timeout, IdleTimeout::Fails(_))
-                    .then(|| Err(ConnectError(format!("the response stalled for {limit:?}"))))
+                match self.idle_timeout {
+                    IdleTimeout::Fails(_) => {
+                        Some(Err(ConnectError(format!("the response stalled for {timeout:?}"))))
+                    }
+                    IdleTimeout::Ends(_) => None,
+                }
             }
         };
         self.idle_timer = None;

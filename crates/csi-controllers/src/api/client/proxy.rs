@@ -24,20 +24,22 @@ impl ApiServerProxy {
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Option<Self>, ConnectError> {
         let variable = |name: &str| {
-            let given = |name: &str| environment(name).filter(|it| !it.is_empty());
-            given(name).or_else(|| given(&name.to_lowercase()))
+            let non_empty = |name: &str| environment(name).filter(|value| !value.is_empty());
+            non_empty(name).or_else(|| non_empty(&name.to_lowercase()))
         };
         let server = &config.cluster_url;
-        let (name, port) = match server.scheme_str() {
+        let (variable_name, default_port) = match server.scheme_str() {
             Some("http") => ("HTTP_PROXY", 80),
             _ => ("HTTPS_PROXY", 443),
         };
-        let (host, port) = (server.host().unwrap_or_default(), server.port_u16().unwrap_or(port));
-        let bypasses_proxy =
-            || bypasses_proxy(host, port, &variable("NO_PROXY").unwrap_or_default());
-        match (&config.proxy_url, variable(name)) {
+        let host = server.host().unwrap_or_default();
+        let port = server.port_u16().unwrap_or(default_port);
+        let is_bypassed = || bypasses_proxy(host, port, &variable("NO_PROXY").unwrap_or_default());
+        match (&config.proxy_url, variable(variable_name)) {
             (Some(url), _) => Self::parse(url.to_string(), "proxy-url", server).map(Some),
-            (None, Some(url)) if !bypasses_proxy() => Self::parse(url, name, server).map(Some),
+            (None, Some(url)) if !is_bypassed() => {
+                Self::parse(url, variable_name, server).map(Some)
+            }
             (None, _) => Ok(None),
         }
     }
@@ -53,9 +55,9 @@ impl ApiServerProxy {
             return Err(ConnectError(format!("invalid {origin}: {advice}")));
         }
         let proxy = Matcher::builder().all(url).build().intercept(server);
-        let proxy = proxy.and_then(|it| match it.uri().scheme_str() {
-            Some("http" | "https") => Some(Self::Http(it)),
-            Some("socks5" | "socks5h") => Some(Self::Socks(it)),
+        let proxy = proxy.and_then(|intercept| match intercept.uri().scheme_str() {
+            Some("http" | "https") => Some(Self::Http(intercept)),
+            Some("socks5" | "socks5h") => Some(Self::Socks(intercept)),
             _ => None,
         });
         // The error omits the URL, because the URL may contain a password.
@@ -69,38 +71,52 @@ impl ApiServerProxy {
 /// list.
 fn bypasses_proxy(host: &str, port: u16, no_proxy: &str) -> bool {
     let host = host.trim_matches(['[', ']']).to_lowercase();
-    let address = parse_ip_address(&host);
-    let covers = |entry: &str| {
-        if let Ok(network) = entry.parse::<IpNet>() {
-            return address.is_some_and(|it| network.contains(&it));
+    let is_loopback = parse_ip_address(&host).is_some_and(|address| address.is_loopback());
+    if host == "localhost" || is_loopback {
+        return true;
+    }
+    let no_proxy = no_proxy.to_lowercase();
+    no_proxy.split(',').map(str::trim).any(|entry| matches_no_proxy_entry(&host, port, entry))
+}
+
+/// Whether one entry of `NO_PROXY` matches a host. The entry is `*`, a CIDR, or an IP address or
+/// domain with an optional port.
+fn matches_no_proxy_entry(host: &str, port: u16, entry: &str) -> bool {
+    if entry == "*" {
+        return true;
+    }
+    let host_address = parse_ip_address(host);
+    if let Ok(network) = entry.parse::<IpNet>() {
+        return host_address.is_some_and(|address| network.contains(&address));
+    }
+    let mut entry_host = entry;
+    // The colons in an IPv6 address do not start a port.
+    if parse_ip_address(entry).is_none()
+        && let Some((name, entry_port)) = entry.rsplit_once(':')
+    {
+        if !entry_port.is_empty() && entry_port.parse() != Ok(port) {
+            return false;
         }
-        let name = match entry.rsplit_once(':').filter(|_| parse_ip_address(entry).is_none()) {
-            Some((name, only)) if only.is_empty() || only.parse() == Ok(port) => name,
-            Some(_) => return false,
-            None => entry,
-        };
-        if address.is_some() {
-            return parse_ip_address(name) == address;
-        }
-        match name.strip_prefix("*.").or_else(|| name.strip_prefix('.')) {
-            Some(domain) => is_subdomain(&host, domain),
-            None => host == name || is_subdomain(&host, name),
-        }
-    };
-    host == "localhost"
-        || address.is_some_and(|it| it.is_loopback())
-        || no_proxy.to_lowercase().split(',').map(str::trim).any(|it| it == "*" || covers(it))
+        entry_host = name;
+    }
+    if host_address.is_some() {
+        return parse_ip_address(entry_host) == host_address;
+    }
+    match entry_host.strip_prefix("*.").or_else(|| entry_host.strip_prefix('.')) {
+        Some(domain) => is_subdomain(host, domain),
+        None => host == entry_host || is_subdomain(host, entry_host),
+    }
 }
 
 /// Parses an IP address, with or without brackets. An IPv4-mapped IPv6 address becomes an IPv4
 /// address.
 fn parse_ip_address(text: &str) -> Option<IpAddr> {
-    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(text);
-    bare.parse().ok().map(|it: IpAddr| it.to_canonical())
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    bare.parse().ok().map(|address: IpAddr| address.to_canonical())
 }
 
 fn is_subdomain(host: &str, domain: &str) -> bool {
-    !domain.is_empty() && host.strip_suffix(domain).is_some_and(|it| it.ends_with('.'))
+    !domain.is_empty() && host.strip_suffix(domain).is_some_and(|prefix| prefix.ends_with('.'))
 }
 
 #[cfg(test)]
@@ -112,9 +128,15 @@ mod tests {
 
     /// Returns the URL of the proxy that is selected with these environment variables.
     fn choose(config: &Config, variables: &[(&str, &str)]) -> Result<Option<String>, String> {
-        let environment = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
-        let proxy = ApiServerProxy::choose(config, environment).map_err(|it| it.to_string())?;
-        Ok(proxy.map(|(ApiServerProxy::Http(it) | ApiServerProxy::Socks(it))| it.uri().to_string()))
+        let environment = |name: &str| {
+            let (_, value) = variables.iter().find(|(key, _)| *key == name)?;
+            Some((*value).to_owned())
+        };
+        let proxy =
+            ApiServerProxy::choose(config, environment).map_err(|error| error.to_string())?;
+        Ok(proxy.map(|(ApiServerProxy::Http(intercept) | ApiServerProxy::Socks(intercept))| {
+            intercept.uri().to_string()
+        }))
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl RateLimiter {
     /// Creates a rate limiter, or returns `None` if the rate is unlimited. As in client-go, a rate
     /// of 0 means 5 requests per second, and a negative rate means no limit.
     pub(crate) fn new(per_second: Option<f64>, burst: NonZeroU32) -> Option<Self> {
-        let per_second = per_second.map(|it| if it == 0.0 { 5.0 } else { it })?;
+        let per_second = per_second.map(|rate| if rate == 0.0 { 5.0 } else { rate })?;
         let token_interval = Duration::try_from_secs_f64(per_second.recip()).ok()?;
         let full_at = Arc::new(Instant::now().into());
         Some(Self { token_interval, burst: burst.get(), full_at, retry_lock: Arc::default() })
@@ -53,7 +53,8 @@ impl RateLimiter {
     /// Waits for the retry lock and returns its guard, if the current task is a retry. Returns
     /// `None` immediately for all other tasks.
     pub(super) async fn wait_for_earlier_retries(&self) -> Option<MutexGuard<'_, ()>> {
-        if IS_RETRY.try_get().unwrap_or(false) { Some(self.retry_lock.lock().await) } else { None }
+        let is_retry = IS_RETRY.try_get().unwrap_or(false);
+        if is_retry { Some(self.retry_lock.lock().await) } else { None }
     }
 
     /// Reserves one token, and returns how long the request has to wait until that token is
@@ -61,7 +62,9 @@ impl RateLimiter {
     pub(super) fn reserve_token(&self, now: Instant) -> Duration {
         let mut full_at = self.full_at.lock();
         *full_at = now.max(*full_at) + self.token_interval;
-        (*full_at - now).saturating_sub(self.token_interval.saturating_mul(self.burst))
+        let time_until_full = *full_at - now;
+        let time_to_fill_bucket = self.token_interval.saturating_mul(self.burst);
+        time_until_full.saturating_sub(time_to_fill_bucket)
     }
 }
 
@@ -72,10 +75,11 @@ mod tests {
     #[test]
     fn requests_beyond_the_burst_wait_for_a_token() {
         let burst = NonZeroU32::new(2).unwrap();
-        let throttle = RateLimiter::new(Some(4.0), burst).unwrap();
+        let rate_limiter = RateLimiter::new(Some(4.0), burst).unwrap();
         let start = Instant::now();
-        let waits = [0, 0, 0, 0, 60, 60, 60]
-            .map(|second| throttle.reserve_token(start + Duration::from_secs(second)).as_millis());
+        let waits = [0, 0, 0, 0, 60, 60, 60].map(|second| {
+            rate_limiter.reserve_token(start + Duration::from_secs(second)).as_millis()
+        });
         assert_eq!(waits, [0, 0, 250, 500, 0, 0, 250]);
         assert!(RateLimiter::new(Some(-1.0), burst).is_none());
     }

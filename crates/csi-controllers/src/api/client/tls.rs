@@ -45,19 +45,25 @@ impl TlsSettings {
                     Arc::new(FixedServerNameResolver::new(name.try_into().map_err(|_| invalid)?))
                 }
             };
-        let roots = config.root_cert.as_ref().filter(|_| !config.accept_invalid_certs);
-        let roots =
-            roots.map(|it| build_root_store(it, &provider).map(|store| (it, store))).transpose()?;
+        let roots = match &config.root_cert {
+            Some(certificates) if !config.accept_invalid_certs => {
+                Some((certificates, build_root_store(certificates, &provider)?))
+            }
+            _ => None,
+        };
         // The credentials are removed, because kube would otherwise run the login plugin.
         let mut anonymous = config.clone();
         anonymous.auth_info = Default::default();
         let mut tls =
-            anonymous.rustls_client_config().map_err(|it| ConnectError::from_error(&it))?;
+            anonymous.rustls_client_config().map_err(|error| ConnectError::from_error(&error))?;
         // In a pod, kube's own verifier stays, because it reads the CA file again every minute.
-        if let (Some((trusted_certificates, store)), None) = (roots, &config.root_cert_file) {
+        if let Some((trusted_certificates, store)) = roots
+            && config.root_cert_file.is_none()
+        {
             let chain_verifier =
                 WebPkiServerVerifier::builder_with_provider(store.into(), provider).build();
-            let chain_verifier = chain_verifier.map_err(|it| ConnectError::from_error(&it))?;
+            let chain_verifier =
+                chain_verifier.map_err(|error| ConnectError::from_error(&error))?;
             let verifier = TrustedCertificateVerifier {
                 chain_verifier,
                 trusted_certificates: trusted_certificates.clone(),
@@ -86,7 +92,8 @@ impl TlsSettings {
     /// protocols.
     pub(super) fn wrap_connector<C>(&self, connector: C, protocols: &[&str]) -> HttpsConnector<C> {
         let mut config = self.config.clone();
-        config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
+        config.alpn_protocols =
+            protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         HttpsConnector::new(connector, config, false, Arc::clone(&self.server_name))
     }
 }
@@ -120,11 +127,12 @@ pub(super) fn parse_client_certificate(
 /// file in the error.
 pub(super) fn parse_certificates(
     pem: &[u8],
-    what: &str,
+    description: &str,
 ) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
-    let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok();
-    all.filter(|it| !it.is_empty())
-        .ok_or_else(|| ConnectError(format!("cannot read {what}: expected certificates in PEM")))
+    let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok();
+    parsed.filter(|certificates| !certificates.is_empty()).ok_or_else(|| {
+        ConnectError(format!("cannot read {description}: expected certificates in PEM"))
+    })
 }
 
 /// Returns the process-wide crypto provider of rustls, and installs one if needed.
@@ -155,17 +163,19 @@ fn build_root_store(
     provider: &CryptoProvider,
 ) -> Result<RootCertStore, ConnectError> {
     let mut store = RootCertStore::empty();
-    store.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(&it[..])));
+    store.add_parsable_certificates(certificates.iter().map(|der| CertificateDer::from(&der[..])));
     if store.is_empty() {
         return Err(ConnectError("the certificate authority has no valid certificate".to_owned()));
     }
     // The first two bytes are the DER tag and the length of the key's algorithm.
-    let is_p521 = |it: &TrustAnchor<'_>| {
-        it.subject_public_key_info.get(2..).is_some_and(|it| it.starts_with(&alg_id::ECDSA_P521))
+    let is_p521 = |root: &TrustAnchor<'_>| {
+        let algorithm = root.subject_public_key_info.get(2..);
+        algorithm.is_some_and(|algorithm| algorithm.starts_with(&alg_id::ECDSA_P521))
     };
     let algorithms = provider.signature_verification_algorithms.all;
-    let has_p521 = algorithms.iter().any(|it| it.public_key_alg_id() == alg_id::ECDSA_P521);
-    if !has_p521 && store.roots.iter().all(is_p521) {
+    let supports_p521 =
+        algorithms.iter().any(|algorithm| algorithm.public_key_alg_id() == alg_id::ECDSA_P521);
+    if !supports_p521 && store.roots.iter().all(is_p521) {
         return Err(ConnectError(format!(
             "the certificate authority has a key on the curve P-521, which is not supported; \
              expected {SUPPORTED_KEY_ALGORITHMS}"
@@ -191,7 +201,7 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.trusted_certificates.iter().any(|it| it[..] == certificate[..]) {
+        if !self.trusted_certificates.iter().any(|trusted| trusted[..] == certificate[..]) {
             return self.chain_verifier.verify_server_cert(
                 certificate,
                 intermediates,

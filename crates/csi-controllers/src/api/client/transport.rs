@@ -89,28 +89,31 @@ struct ConnectionPools {
     certificate: Option<Arc<CertifiedKey>>,
     http1: ConnectionPool,
     http2: ConnectionPool,
-    /// The time when `http1` was created, and the server's `reconnect_count` at that time.
-    renewed: (Instant, u64),
+    http1_created_at: Instant,
+    /// The value of the server's `reconnect_count` when `http1` was created.
+    http1_reconnect_count: u64,
 }
 
 /// Makes all clients reconnect if a request is cancelled after a long wait, for example by a
 /// timeout.
-struct ReconnectGuard<'a>(Option<(&'a ApiServer, Instant)>);
+struct ReconnectGuard<'a> {
+    server: &'a ApiServer,
+    /// The time when the request was sent, or `None` after the request has finished.
+    waiting_since: Option<Instant>,
+}
 
 impl Drop for ReconnectGuard<'_> {
     fn drop(&mut self) {
-        if let Some((server, _)) =
-            self.0.filter(|(_, start)| start.elapsed() > RECONNECT_AFTER_WAIT)
-        {
-            server.reconnect();
+        if self.waiting_since.is_some_and(|since| since.elapsed() > RECONNECT_AFTER_WAIT) {
+            self.server.reconnect();
         }
     }
 }
 
 impl HttpTransport {
     pub(super) fn new(server: Arc<ApiServer>, purpose: ClientPurpose) -> Self {
-        let is_plain = server.config.cluster_url.scheme() == Some(&Scheme::HTTP);
-        Self { server, purpose, pools: Mutex::default(), lacks_http2: is_plain.into() }
+        let is_plain_http = server.config.cluster_url.scheme() == Some(&Scheme::HTTP);
+        Self { server, purpose, pools: Mutex::default(), lacks_http2: is_plain_http.into() }
     }
 
     /// Adds the credentials to a request, sends the request, and limits the size and idle time of
@@ -123,26 +126,28 @@ impl HttpTransport {
         if let Some(token) = &credentials.token {
             request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.clone());
         }
-        let is_watch = query_parameters(request.uri()).any(|it| it == "watch=true");
-        let is_shared = is_watch || self.purpose == ClientPurpose::Watches;
-        let is_long = is_shared && !self.lacks_http2.load(Ordering::Relaxed);
-        if is_watch && !is_long {
+        let is_watch = query_parameters(request.uri()).any(|parameter| parameter == "watch=true");
+        let wants_http2 = is_watch || self.purpose == ClientPurpose::Watches;
+        let uses_http2 = wants_http2 && !self.lacks_http2.load(Ordering::Relaxed);
+        if is_watch && !uses_http2 {
             request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             if let Some(uri) = with_short_watch_timeout(request.uri()) {
                 *request.uri_mut() = uri;
             }
         }
         let uri = request.uri().clone();
-        let mut waiting = ReconnectGuard(Some((&self.server, Instant::now())));
-        let response = self.select_pool(&credentials.certificate, is_long).request(request).await;
-        waiting.0 = None;
+        let mut reconnect_guard =
+            ReconnectGuard { server: &self.server, waiting_since: Some(Instant::now()) };
+        let response =
+            self.select_pool(&credentials.certificate, uses_http2).request(request).await;
+        reconnect_guard.waiting_since = None;
         let response = response.map_err(|error| ConnectError::from_error(&error))?;
         if response.status() == StatusCode::UNAUTHORIZED {
             credentials.mark_rejected();
         }
-        let silence = if !is_watch {
+        let idle_timeout = if !is_watch {
             IdleTimeout::Fails(READ_TIMEOUT)
-        } else if !is_long {
+        } else if !uses_http2 {
             IdleTimeout::Fails(HTTP1_WATCH_IDLE_TIMEOUT)
         } else if response.version() == Version::HTTP_2 {
             IdleTimeout::Ends(HTTP2_WATCH_IDLE_TIMEOUT)
@@ -150,7 +155,7 @@ impl HttpTransport {
             self.lacks_http2.store(true, Ordering::Relaxed);
             IdleTimeout::Ends(HTTP1_WATCH_IDLE_TIMEOUT)
         };
-        let mut response = response.map(|body| LimitedBody::new(body, silence, is_watch));
+        let mut response = response.map(|body| LimitedBody::new(body, idle_timeout, is_watch));
         if !response.status().is_success() {
             self.replace_misleading_error(&uri, &mut response).await?;
         }
@@ -180,7 +185,8 @@ impl HttpTransport {
         if let ErrorResponse::Replaced(code, text) =
             ErrorResponse::classify(response.status(), path, &body)
         {
-            (*response.status_mut(), body) = (code, text.into_bytes());
+            *response.status_mut() = code;
+            body = text.into_bytes();
             response.headers_mut().remove(CONTENT_LENGTH);
         }
         response.body_mut().set_buffered(body);
@@ -192,24 +198,26 @@ impl HttpTransport {
     fn select_pool(
         &self,
         certificate: &Option<Arc<CertifiedKey>>,
-        is_http2: bool,
+        uses_http2: bool,
     ) -> ConnectionPool {
         let mut pools = self.pools.lock();
         // The server checks the certificate of a connection at each request, so a new certificate
         // needs new connections.
-        let chain = certificate.as_ref().map(|it| &it.cert);
-        pools.take_if(|it| it.certificate.as_ref().map(|it| &it.cert) != chain);
-        let new = || ConnectionPools::new(&self.server, certificate.clone());
-        let pools = pools.get_or_insert_with(new);
-        if is_http2 {
+        let chain = certificate.as_ref().map(|certificate| &certificate.cert);
+        pools.take_if(|pools| pools.certificate.as_ref().map(|old| &old.cert) != chain);
+        let new_pools = || ConnectionPools::new(&self.server, certificate.clone());
+        let pools = pools.get_or_insert_with(new_pools);
+        if uses_http2 {
             return pools.http2.clone();
         }
-        let (time, count) = pools.renewed;
-        if count != self.server.reconnect_count.load(Ordering::Relaxed)
-            && time.elapsed() > MIN_POOL_LIFETIME
-        {
-            let ConnectionPools { http1, renewed, .. } = new();
-            (pools.http1, pools.renewed) = (http1, renewed);
+        let needs_reconnect =
+            pools.http1_reconnect_count != self.server.reconnect_count.load(Ordering::Relaxed);
+        if needs_reconnect && pools.http1_created_at.elapsed() > MIN_POOL_LIFETIME {
+            let ConnectionPools { http1, http1_created_at, http1_reconnect_count, .. } =
+                new_pools();
+            pools.http1 = http1;
+            pools.http1_created_at = http1_created_at;
+            pools.http1_reconnect_count = http1_reconnect_count;
         }
         pools.http1.clone()
     }
@@ -235,20 +243,25 @@ impl ConnectionPools {
                     tunnel = tunnel.with_auth(login.clone());
                 }
                 let uri = proxy.uri().clone();
-                BoxCloneSyncService::new(tunnel.map_err(move |it| proxy_error(&uri, it.into())))
+                BoxCloneSyncService::new(
+                    tunnel.map_err(move |error| proxy_error(&uri, error.into())),
+                )
             }
             Some(ApiServerProxy::Socks(proxy)) => {
                 let mut socks = SocksV5::new(proxy.uri().clone(), tcp);
                 if let Some((user, password)) = proxy.raw_auth() {
                     socks = socks.with_auth(user.to_owned(), password.to_owned());
                 }
-                let (socks, uri) = (socks.map_response(Into::into), proxy.uri().clone());
-                BoxCloneSyncService::new(socks.map_err(move |it| proxy_error(&uri, it.into())))
+                let socks = socks.map_response(Into::into);
+                let uri = proxy.uri().clone();
+                BoxCloneSyncService::new(
+                    socks.map_err(move |error| proxy_error(&uri, error.into())),
+                )
             }
         };
         // The handshake needs its own timeout, because it continues in the background if its
         // request gets another connection first.
-        let offer = |protocols| {
+        let connector_with_protocols = |protocols| {
             BoxCloneSyncService::new(Timeout::new(
                 tls.wrap_connector(connector.clone(), protocols),
                 READ_TIMEOUT,
@@ -256,7 +269,7 @@ impl ConnectionPools {
         };
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
-        let http1 = builder.pool_idle_timeout(READ_TIMEOUT).build(offer(&[]));
+        let http1 = builder.pool_idle_timeout(READ_TIMEOUT).build(connector_with_protocols(&[]));
         let http2 = builder
             // The pool considers a connection idle even while watches run on that connection.
             .pool_idle_timeout(None)
@@ -264,9 +277,14 @@ impl ConnectionPools {
             .http2_keep_alive_timeout(PING_TIMEOUT)
             .http2_keep_alive_while_idle(true)
             .http2_initial_stream_window_size(HTTP2_WINDOW_BYTES)
-            .build(offer(&["h2", "http/1.1"]));
-        let renewed = (Instant::now(), server.reconnect_count.load(Ordering::Relaxed));
-        Self { certificate, http1, http2, renewed }
+            .build(connector_with_protocols(&["h2", "http/1.1"]));
+        Self {
+            certificate,
+            http1,
+            http2,
+            http1_created_at: Instant::now(),
+            http1_reconnect_count: server.reconnect_count.load(Ordering::Relaxed),
+        }
     }
 }
 
@@ -282,12 +300,16 @@ fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
 /// Returns the URI of a watch with a timeout of at most 35 s, so that the server ends the watch
 /// before [`HTTP1_WATCH_IDLE_TIMEOUT`].
 fn with_short_watch_timeout(uri: &Uri) -> Option<Uri> {
-    let is_long = |it: &str| {
-        it.strip_prefix("timeoutSeconds=").is_some_and(|it| !matches!(it.parse(), Ok(1..=35_u32)))
+    let is_long_timeout = |parameter: &str| {
+        let seconds = parameter.strip_prefix("timeoutSeconds=");
+        seconds.is_some_and(|seconds| !matches!(seconds.parse(), Ok(1..=35_u32)))
     };
-    let query: Vec<_> = query_parameters(uri)
-        .map(|it| if is_long(it) { HTTP1_WATCH_TIMEOUT_PARAMETER } else { it })
-        .collect();
+    let mut query: Vec<_> = query_parameters(uri).collect();
+    for parameter in &mut query {
+        if is_long_timeout(parameter) {
+            *parameter = HTTP1_WATCH_TIMEOUT_PARAMETER;
+        }
+    }
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(format!("{}?{}", uri.path(), query.join("&")).parse().ok()?);
     Uri::from_parts(parts).ok()

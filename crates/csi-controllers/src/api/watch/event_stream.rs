@@ -55,7 +55,7 @@ impl<K: ApiObject> WatchEventStream<K> {
     pub(crate) async fn next_event(&mut self) -> kube::Result<Option<ParsedWatchEvent<K>>> {
         loop {
             if let Some(length) =
-                self.buffer[self.search_start..].iter().position(|it| *it == b'\n')
+                self.buffer[self.search_start..].iter().position(|byte| *byte == b'\n')
             {
                 let line = &self.buffer[self.line_start..self.search_start + length];
                 self.line_start = self.search_start + length + 1;
@@ -63,7 +63,8 @@ impl<K: ApiObject> WatchEventStream<K> {
                 return ParsedWatchEvent::parse(line).map(Some);
             }
             self.buffer.drain(..self.line_start);
-            (self.line_start, self.search_start) = (0, self.buffer.len());
+            self.line_start = 0;
+            self.search_start = self.buffer.len();
             if self.buffer.is_empty() {
                 // The allocation is freed, so that an idle watch needs no memory.
                 self.buffer = Vec::new();
@@ -90,8 +91,12 @@ impl<K: ApiObject> ParsedWatchEvent<K> {
             && matches!(&*event_type, "ADDED" | "MODIFIED" | "DELETED")
         {
             let version = object.resource_version();
-            let event = if event_type == "DELETED" { Event::Delete } else { Event::Apply };
-            return Ok(Self { event: Some(Box::new(event(object))), version, is_bookmark: false });
+            let to_event = if event_type == "DELETED" { Event::Delete } else { Event::Apply };
+            return Ok(Self {
+                event: Some(Box::new(to_event(object))),
+                version,
+                is_bookmark: false,
+            });
         }
         let line = parse::parse_watch_line::<&RawValue>(line)?;
         let text = line.object.get();
@@ -111,10 +116,10 @@ impl<K: ApiObject> ParsedWatchEvent<K> {
         };
         let (version, object) = match parse::parse_item::<K>(text) {
             Ok(object) => (object.resource_version(), Some(object)),
-            Err(unreadable) => {
-                tracing::warn!("skipping a change: {unreadable}");
-                let stub = unreadable.to_stub_object().filter(|_| is_deletion);
-                (unreadable.metadata.resource_version, stub)
+            Err(unparsable) => {
+                tracing::warn!("skipping a change: {unparsable}");
+                let stub = if is_deletion { unparsable.to_stub_object() } else { None };
+                (unparsable.metadata.resource_version, stub)
             }
         };
         let event = object.map(if is_deletion { Event::Delete } else { Event::Apply });
@@ -142,15 +147,15 @@ mod tests {
             line("ADDED", "3", json!([])),
             "{\"type\":".to_owned(),
         ];
-        let mut changes =
+        let mut event_stream =
             WatchEventStream::<Pvc>::new(Response::new(text.concat().into_bytes().into()));
         let mut next = async || {
-            let change = changes.next_event().await.ok()??;
-            Some((change.version?, change.event.map(|it| matches!(*it, Event::Delete(_)))))
+            let change = event_stream.next_event().await.ok()??;
+            Some((change.version?, change.event.map(|event| matches!(*event, Event::Delete(_)))))
         };
         assert_eq!(next().await, Some(("1".to_owned(), None)));
         assert_eq!(next().await, Some(("2".to_owned(), Some(true))));
         assert_eq!(next().await, Some(("3".to_owned(), Some(false))));
-        assert!(changes.next_event().await.is_err());
+        assert!(event_stream.next_event().await.is_err());
     }
 }

@@ -108,6 +108,14 @@ struct WatchHealthState {
     version: Option<u64>,
 }
 
+/// The resource that one connection check reads.
+#[derive(Clone)]
+struct CheckTarget {
+    path: String,
+    /// The latest resourceVersion that the watch of this resource has received.
+    watch_version: Option<u64>,
+}
+
 /// The reason why a watch does not work, and the time when the failure began.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchFailure {
@@ -136,10 +144,10 @@ impl WatchSession {
     }
 
     /// Creates the health record for a watch of `resource`, and adds the record to this session.
-    pub(crate) fn register_watch(&self, subject: &str, is_essential: bool) -> Arc<WatchHealth> {
+    pub(crate) fn register_watch(&self, resource: &str, is_essential: bool) -> Arc<WatchHealth> {
         let state = Mutex::default();
         let watch_health =
-            Arc::new(WatchHealth { resource: subject.to_owned(), is_essential, state });
+            Arc::new(WatchHealth { resource: resource.to_owned(), is_essential, state });
         self.0.watch_health.lock().push(Arc::downgrade(&watch_health));
         watch_health
     }
@@ -150,8 +158,8 @@ impl WatchSession {
     }
 
     /// Sets the shortest time between two resyncs, which overrides a shorter configured period.
-    pub(crate) fn set_min_resync_interval(&self, time: Duration) {
-        *self.0.min_resync_interval.lock() = time;
+    pub(crate) fn set_min_resync_interval(&self, interval: Duration) {
+        *self.0.min_resync_interval.lock() = interval;
     }
 
     /// Checks the connection periodically, and reconnects if a check fails. The checks rotate
@@ -159,32 +167,33 @@ impl WatchSession {
     ///
     /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> Infallible {
-        let own = self.register_watch("connection", true);
+        let connection_health = self.register_watch("connection", true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
-        let mut turn = 0;
+        let mut check_number = 0;
         loop {
             // The delay is random, because all nodes lose their connections at the same time.
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
-            if own.failure().is_none() {
-                let rest = check_interval.saturating_sub(recheck_interval);
-                _ = timeout(rest, self.0.check_requested.notified()).await;
+            if connection_health.failure().is_none() {
+                let remaining = check_interval.saturating_sub(recheck_interval);
+                _ = timeout(remaining, self.0.check_requested.notified()).await;
             }
-            turn += 1;
-            let Some((path, version)) = self.select_check_target(turn) else {
-                own.record_success();
+            check_number += 1;
+            let Some(target) = self.select_check_target(check_number) else {
+                connection_health.record_success();
                 continue;
             };
-            let (start, client) = (Instant::now(), self.0.connection.borrow().clone());
-            match self.check_connection(&client, &path, version).await {
+            let start = Instant::now();
+            let client = self.0.connection.borrow().clone();
+            match self.check_connection(&client, &target.path, target.watch_version).await {
                 Err(error @ ReconcileError::ApiServerUnavailable(_)) => {
-                    if own.record_failure(start, &error) {
+                    if connection_health.record_failure(start, &error) {
                         tracing::warn!("the watches may be stale, reconnecting: {error}");
                     }
                     self.reconnect();
                 }
                 // A rejected read says nothing about the connection, and the watch itself reports
                 // that error.
-                _ => own.record_success(),
+                _ => connection_health.record_success(),
             }
         }
     }
@@ -211,9 +220,9 @@ impl WatchSession {
     }
 
     /// Returns the time between two resyncs for a watch with this number of objects.
-    pub(super) fn resync_period(&self, objects: u32) -> Duration {
-        let shortest = *self.0.min_resync_interval.lock();
-        self.0.resync_period.max(shortest).max(RESYNC_TIME_PER_OBJECT * objects)
+    pub(super) fn resync_period(&self, object_count: u32) -> Duration {
+        let min_interval = *self.0.min_resync_interval.lock();
+        self.0.resync_period.max(min_interval).max(RESYNC_TIME_PER_OBJECT * object_count)
     }
 
     /// Checks the connection with a read that needs etcd. The read needs only the RBAC permission
@@ -226,22 +235,25 @@ impl WatchSession {
         &self,
         client: &Client,
         path: &str,
-        seen: Option<u64>,
+        watch_version: Option<u64>,
     ) -> Result<(), ReconcileError> {
         let query = ListParams::default().fields("metadata.name=csi-identity-check").limit(1);
         let read = objects::send_request(client, Request::new(path).list(&query));
-        let late = format!("API server: no response to a read within {CHECK_TIMEOUT:?}");
-        let text = match timeout(CHECK_TIMEOUT, read)
-            .await
-            .map_err(|_| ReconcileError::ApiServerUnavailable(late))?
-        {
+        let Ok(response) = timeout(CHECK_TIMEOUT, read).await else {
+            let message = format!("API server: no response to a read within {CHECK_TIMEOUT:?}");
+            return Err(ReconcileError::ApiServerUnavailable(message));
+        };
+        let text = match response {
             // The server is overloaded, and new connections would only add to its load.
             Err(kube::Error::Api(status)) if status.code == 429 => return Ok(()),
-            text => text?,
+            response => response?,
         };
         let current = parse::parse_list_page::<IgnoredAny>(&text)?.metadata.resource_version;
         let current = current.and_then(|version| version.parse::<u64>().ok());
-        if let Some((seen, current)) = seen.zip(current).filter(|(seen, current)| current < seen) {
+        if let Some(seen) = watch_version
+            && let Some(current) = current
+            && current < seen
+        {
             tracing::warn!(seen, current, "etcd has gone back in time, reading all objects again");
             self.0.relist_signal.send_replace(());
         }
@@ -250,21 +262,24 @@ impl WatchSession {
 
     /// Selects the resource that the next connection check reads, or returns `None` if no check is
     /// needed.
-    fn select_check_target(&self, turn: usize) -> Option<(String, Option<u64>)> {
-        let (mut working, mut failing) = (Vec::new(), Vec::new());
-        for watch_health in
-            self.health_of_watches().iter().filter(|watch_health| watch_health.is_essential)
-        {
-            let state = watch_health.state.lock();
-            let check = state.path.clone().map(|path| (path, state.version));
+    fn select_check_target(&self, check_number: usize) -> Option<CheckTarget> {
+        let mut working = Vec::new();
+        let mut failing = Vec::new();
+        for health in self.health_of_watches().iter().filter(|health| health.is_essential) {
+            let state = health.state.lock();
+            let Some(path) = state.path.clone() else { continue };
+            let target = CheckTarget { path, watch_version: state.version };
             match &state.failure {
-                None => working.extend(check.filter(|_| state.is_http2)),
-                Some(failure) => failing.extend(check.filter(|_| failure.is_blocking)),
+                None if state.is_http2 => working.push(target),
+                Some(failure) if failure.is_blocking => failing.push(target),
+                _ => {}
             }
         }
-        // One resource can fail by itself, for example because of a conversion webhook.
-        let checks = if working.is_empty() { failing } else { working };
-        checks.get(turn.checked_rem(checks.len())?).cloned()
+        // Working resources are preferred, because one resource can fail on a healthy connection,
+        // for example because of a conversion webhook.
+        let targets = if working.is_empty() { failing } else { working };
+        let index = check_number.checked_rem(targets.len())?;
+        targets.get(index).cloned()
     }
 
     /// Moves all watches, and the requests of all other clients, to new connections.
@@ -287,12 +302,9 @@ impl WatchHealth {
     /// Records that the watch has not worked since `start`. Returns whether the error message
     /// differs from the previous message.
     pub(crate) fn record_failure(&self, start: Instant, error: &ReconcileError) -> bool {
-        // Without its API, there are no objects to work on.
-        self.set_failure(
-            start,
-            error,
-            self.is_essential && !matches!(error, ReconcileError::MissingApi(_)),
-        )
+        // A missing API does not block the controller, because there are no objects to work on.
+        let is_blocking = self.is_essential && !matches!(error, ReconcileError::MissingApi(_));
+        self.set_failure(start, error, is_blocking)
     }
 
     /// Records a failure that does not prevent the controller from working. Returns whether the
@@ -308,7 +320,8 @@ impl WatchHealth {
     /// Stores a failure, and returns whether its message is new. A continued failure keeps its
     /// start time, unless `is_blocking` has changed.
     fn set_failure(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
-        let (mut state, message) = (self.state.lock(), error.to_string());
+        let mut state = self.state.lock();
+        let message = error.to_string();
         let old = state.failure.take();
         let is_new = old.as_ref().is_none_or(|old| old.message != message);
         let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
@@ -320,7 +333,9 @@ impl WatchHealth {
     /// take a long time, and the controller already gets current objects during that time.
     pub(super) fn record_list_progress(&self) {
         let mut state = self.state.lock();
-        if let Some(failure) = state.failure.as_mut().filter(|failure| failure.is_blocking) {
+        if let Some(failure) = &mut state.failure
+            && failure.is_blocking
+        {
             failure.since = Instant::now();
         }
     }

@@ -34,11 +34,12 @@ impl FeatureGates {
             attachment_error_codes: true,
             release_lease_on_exit: true,
         };
-        let warnings = gates.iter().filter(|gate| !gate.trim().is_empty()).filter_map(|gate| {
-            let problem = features.set(gate).err()?;
-            Some(format!("feature gate {gate} is ignored: {problem}"))
-        });
-        let warnings = warnings.collect();
+        let mut warnings = Vec::new();
+        for gate in gates.iter().filter(|gate| !gate.trim().is_empty()) {
+            if let Err(reason) = features.set(gate) {
+                warnings.push(format!("feature gate {gate} is ignored: {reason}"));
+            }
+        }
         (features, warnings)
     }
 
@@ -73,17 +74,21 @@ mod tests {
 
     #[test]
     fn known_feature_gates_are_applied_and_other_entries_cause_warnings() {
-        let (all, _) = FeatureGates::parse(&[]);
-        for (gates, expected, warnings) in [
-            ("", all, 0),
-            ("Topology=false,Topology=True,", all, 0),
-            (" Topology = F", FeatureGates { topology: false, ..all }, 0),
-            ("Other=true,AnnotateFsResize=0", FeatureGates { annotate_resize: false, ..all }, 1),
-            ("Topology,Topology=no,CrossNamespaceVolumeDataSource=true", all, 3),
+        let (defaults, _) = FeatureGates::parse(&[]);
+        for (gates, expected, warning_count) in [
+            ("", defaults, 0),
+            ("Topology=false,Topology=True,", defaults, 0),
+            (" Topology = F", FeatureGates { topology: false, ..defaults }, 0),
+            (
+                "Other=true,AnnotateFsResize=0",
+                FeatureGates { annotate_resize: false, ..defaults },
+                1,
+            ),
+            ("Topology,Topology=no,CrossNamespaceVolumeDataSource=true", defaults, 3),
         ] {
             let gates: Vec<_> = gates.split(',').map(str::to_owned).collect();
-            let (features, found) = FeatureGates::parse(&gates);
-            assert_eq!((features, found.len()), (expected, warnings), "{gates:?}");
+            let (features, warnings) = FeatureGates::parse(&gates);
+            assert_eq!((features, warnings.len()), (expected, warning_count), "{gates:?}");
         }
     }
 }

@@ -139,10 +139,11 @@ impl CallHistory {
         }
         let may_blame_node =
             matches!(error.grpc_code(), Some(Code::NotFound | Code::ResourceExhausted));
-        let new = CallFailure { may_blame_node, ..CallFailure::new(kind, error.to_string(), now) };
-        let failure = object.failure.get_or_insert(new.clone());
+        let new_failure =
+            CallFailure { may_blame_node, ..CallFailure::new(kind, error.to_string(), now) };
+        let failure = object.failure.get_or_insert(new_failure.clone());
         if kind >= failure.kind {
-            *failure = CallFailure { first_time: failure.first_time, ..new };
+            *failure = CallFailure { first_time: failure.first_time, ..new_failure };
         }
         failure.latest_time = now;
         let hides_error = kind != CallErrorKind::Busy && kind < failure.kind;
@@ -164,31 +165,45 @@ impl CallHistory {
     /// `instance`.
     pub(crate) fn outage(&self, method: &str, now: Timestamp) -> Option<Outage> {
         let last_success = *self.last_success.get(method)?;
-        let objects = self.objects.values().filter(|object| object.method == method);
-        let failed =
-            objects.filter_map(|object| Some((&object.call_context, object.current_failure(now)?)));
-        let (purposes, failures): (Vec<_>, Vec<_>) =
-            failed.filter(|(_, failure)| Some(failure.latest_time) > last_success).unzip();
-        let first = purposes.first()?;
-        let is_one_team = purposes.iter().all(|other| other.namespace == first.namespace);
-        let is_one_node = first.node.is_some()
-            && purposes.iter().all(|other| other.node == first.node)
+        let mut contexts = Vec::new();
+        let mut failures = Vec::new();
+        for object in self.objects.values().filter(|object| object.method == method) {
+            if let Some(failure) = object.current_failure(now)
+                && Some(failure.latest_time) > last_success
+            {
+                contexts.push(&object.call_context);
+                failures.push(failure);
+            }
+        }
+        let first = contexts.first()?;
+        let is_one_namespace = contexts.iter().all(|other| other.namespace == first.namespace);
+        let is_one_missing_or_full_node = first.node.is_some()
+            && contexts.iter().all(|other| other.node == first.node)
             && failures.iter().all(|failure| failure.may_blame_node);
-        if failures.len() < MIN_OBJECTS_FOR_OUTAGE || is_one_team || is_one_node {
+        if failures.len() < MIN_OBJECTS_FOR_OUTAGE
+            || is_one_namespace
+            || is_one_missing_or_full_node
+        {
             return None;
         }
-        let since = failures.iter().map(|failure| failure.first_time).min().max(last_success)?;
-        let best = failures.iter().max_by_key(|failure| (failure.kind, failure.latest_time))?;
-        let note = if best.later_call_timed_out { " (later calls timed out)" } else { "" };
-        (now.duration_since(since) >= MIN_OUTAGE_DURATION).then(|| Outage {
+        let first_failure = failures.iter().map(|failure| failure.first_time).min();
+        let since = first_failure.max(last_success)?;
+        let most_informative =
+            failures.iter().max_by_key(|failure| (failure.kind, failure.latest_time))?;
+        let suffix =
+            if most_informative.later_call_timed_out { " (later calls timed out)" } else { "" };
+        if now.duration_since(since) < MIN_OUTAGE_DURATION {
+            return None;
+        }
+        Some(Outage {
             instance: String::new(),
             method: method.to_owned(),
-            hanging: best.kind != CallErrorKind::Other,
+            hanging: most_informative.kind != CallErrorKind::Other,
             since,
             objects: failures.len(),
             last_success,
             last_attempt: failures.iter().map(|failure| failure.latest_time).max(),
-            error: format!("{}{note}", best.message),
+            error: format!("{}{suffix}", most_informative.message),
         })
     }
 }
@@ -210,13 +225,16 @@ impl ObjectCalls {
     /// Returns the object's failure, if there is one. A hanging call counts as a failure from the
     /// time when the call began, unless the call copies data.
     fn current_failure(&self, now: Timestamp) -> Option<CallFailure> {
-        let began =
+        let hanging_since =
             self.running_since.filter(|began| now.duration_since(*began) >= CALL_HANGS_AFTER);
-        let Some(began) = began else { return self.failure.clone() };
-        let hanging =
+        let Some(began) = hanging_since else { return self.failure.clone() };
+        if self.call_context.copies_data {
+            return None;
+        }
+        let no_response =
             CallFailure::new(CallErrorKind::NoResponse, "no response yet".to_owned(), began);
-        let failure = self.failure.clone().unwrap_or(hanging);
-        (!self.call_context.copies_data).then_some(CallFailure { latest_time: began, ..failure })
+        let failure = self.failure.clone().unwrap_or(no_response);
+        Some(CallFailure { latest_time: began, ..failure })
     }
 }
 
@@ -380,16 +398,16 @@ mod tests {
 
     #[test]
     fn calls_that_hang_for_two_minutes_are_an_outage_unless_they_copy_data() {
-        for (numbers, is_outage) in [([1, 2, 10], true), ([100, 101, 110], false)] {
+        for (tracking_ids, is_outage) in [([1, 2, 10], true), ([100, 101, 110], false)] {
             let mut history = CallHistory::default();
-            numbers.iter().for_each(|tracking_id| {
+            for tracking_id in tracking_ids {
                 history.record_start(
-                    *tracking_id,
+                    tracking_id,
                     CREATE_VOLUME,
-                    call_context(*tracking_id),
+                    call_context(tracking_id),
                     at_second(0),
-                )
-            });
+                );
+            }
             assert_eq!(history.outage(CREATE_VOLUME, at_second(119)), None);
             assert_eq!(
                 history.outage(CREATE_VOLUME, at_second(120)).is_some_and(|outage| outage.hanging),

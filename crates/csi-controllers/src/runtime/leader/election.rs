@@ -42,7 +42,7 @@ pub(super) struct ElectionState {
     /// The lease duration that this replica writes to the Lease.
     duration: Duration,
     /// The latest renewal of the Lease that this replica has observed.
-    observed_renewal: Option<((String, Option<MicroTime>), Instant)>,
+    observed_renewal: Option<ObservedRenewal>,
     /// The time since which this replica has held the Lease with a driver that is not ready.
     not_ready_since: Option<Instant>,
     /// Whether this replica has given up the Lease. A Lease that still names this replica then
@@ -51,6 +51,13 @@ pub(super) struct ElectionState {
     /// Whether this replica waits before it takes a free Lease, because its controller was stuck
     /// when it last led.
     lets_others_lead_first: bool,
+}
+
+/// The holder and renewal time in a Lease, and the local time when they were first observed.
+struct ObservedRenewal {
+    holder: String,
+    renew_time: Option<MicroTime>,
+    first_observed: Instant,
 }
 
 /// What a replica has to do after it has read the Lease.
@@ -98,15 +105,22 @@ impl ElectionState {
     ) -> LeaseAction {
         let spec = lease.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.unwrap_or_default();
-        let version = (holder.clone(), spec.renew_time);
-        self.observed_renewal.take_if(|(observed_renewal, _)| *observed_renewal != version);
-        let unchanged = now - self.observed_renewal.get_or_insert((version, now)).1;
-        let duration = spec.lease_duration_seconds.and_then(|it| u64::try_from(it).ok());
-        let duration = duration.map_or(self.duration, Duration::from_secs);
-        let free_for =
-            if holder.is_empty() { Some(unchanged) } else { unchanged.checked_sub(duration) };
+        let unchanged_for = self.observe_renewal(&holder, spec.renew_time, now);
+        let holder_seconds =
+            spec.lease_duration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
+        let holder_duration = holder_seconds.map_or(self.duration, Duration::from_secs);
+        // `free_for` is `None` while the Lease has a holder and has not expired.
+        let free_for = if holder.is_empty() {
+            Some(unchanged_for)
+        } else {
+            unchanged_for.checked_sub(holder_duration)
+        };
         let is_ours = holder == self.identity && !self.has_resigned;
-        self.not_ready_since = (is_ours && !is_ready).then(|| self.not_ready_since.unwrap_or(now));
+        if is_ours && !is_ready {
+            self.not_ready_since.get_or_insert(now);
+        } else {
+            self.not_ready_since = None;
+        }
 
         let annotations = lease.annotations_mut();
         if !is_ours && free_for.is_none() {
@@ -118,29 +132,27 @@ impl ElectionState {
             }
             return LeaseAction::Wait;
         }
-        if !is_ours && (!is_ready || self.lets_others_lead_first) && free_for < Some(self.duration)
-        {
+        let others_come_first = !is_ready || self.lets_others_lead_first;
+        if !is_ours && others_come_first && free_for < Some(self.duration) {
             return LeaseAction::Wait;
         }
-        (self.has_resigned, self.lets_others_lead_first) = (false, false);
-        let has_successor =
-            annotations.get(SUCCESSOR_ANNOTATION).is_some_and(|it| *it != self.identity);
-        let action = match self.not_ready_since.map(|since| now - since) {
-            Some(time)
-                if has_successor || time >= self.duration * MAX_LEASE_DURATIONS_WHILE_NOT_READY =>
-            {
-                LeaseAction::HandOver
+        self.has_resigned = false;
+        self.lets_others_lead_first = false;
+        let has_successor = annotations
+            .get(SUCCESSOR_ANNOTATION)
+            .is_some_and(|successor| *successor != self.identity);
+        let should_hand_over = self.not_ready_since.is_some_and(|since| {
+            has_successor || now - since >= self.duration * MAX_LEASE_DURATIONS_WHILE_NOT_READY
+        });
+        let action = if should_hand_over {
+            LeaseAction::HandOver
+        } else {
+            annotations
+                .retain(|key, _| key != SUCCESSOR_ANNOTATION && key != HOLDER_NOT_READY_ANNOTATION);
+            if !is_ready {
+                annotations.insert(HOLDER_NOT_READY_ANNOTATION.into(), self.identity.clone());
             }
-            _ => {
-                annotations.retain(|key, _| {
-                    key != SUCCESSOR_ANNOTATION && key != HOLDER_NOT_READY_ANNOTATION
-                });
-                annotations.extend(
-                    (!is_ready)
-                        .then(|| (HOLDER_NOT_READY_ANNOTATION.into(), self.identity.clone())),
-                );
-                LeaseAction::Hold
-            }
+            LeaseAction::Hold
         };
         let spec = lease.spec.get_or_insert_default();
         spec.renew_time = Some(MicroTime(Timestamp::now()));
@@ -159,7 +171,26 @@ impl ElectionState {
         let spec = lease.spec.get_or_insert_default();
         spec.lease_duration_seconds = Some(1);
         spec.renew_time = Some(MicroTime(Timestamp::now()));
-        spec.holder_identity.replace(String::new()).as_ref() == Some(&self.identity)
+        let previous_holder = spec.holder_identity.replace(String::new());
+        previous_holder.as_ref() == Some(&self.identity)
+    }
+
+    /// Records the holder and renewal time of the Lease, and returns how long both have been
+    /// unchanged.
+    fn observe_renewal(
+        &mut self,
+        holder: &str,
+        renew_time: Option<MicroTime>,
+        now: Instant,
+    ) -> Duration {
+        self.observed_renewal
+            .take_if(|observed| observed.holder != holder || observed.renew_time != renew_time);
+        let observed = self.observed_renewal.get_or_insert_with(|| ObservedRenewal {
+            holder: holder.to_owned(),
+            renew_time,
+            first_observed: now,
+        });
+        now - observed.first_observed
     }
 }
 
@@ -176,7 +207,8 @@ mod tests {
 
     #[test]
     fn a_lease_is_taken_after_it_has_not_changed_for_its_whole_duration() {
-        let (start, mut election) = (Instant::now(), new_replica("us"));
+        let start = Instant::now();
+        let mut election = new_replica("us");
         for (second, holder, renewed, expected) in [
             // The holder's clock may be wrong, so only changes of the Lease count.
             (0, "other", 0, Wait),
@@ -203,8 +235,9 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_not_ready_periodically_leaves_the_lease_to_an_upstream_sidecar() {
-        let (start, lease, mut election) =
-            (Instant::now(), &mut Lease::default(), new_replica("us"));
+        let start = Instant::now();
+        let lease = &mut Lease::default();
+        let mut election = new_replica("us");
         let mut decide = |lease: &mut Lease, second| {
             election.decide(lease, false, start + Duration::from_secs(second))
         };
@@ -217,19 +250,21 @@ mod tests {
     #[test]
     fn a_lease_that_could_not_be_released_is_not_renewed_and_expires() {
         for (is_stuck, takes_at) in [(false, 16), (true, 31)] {
-            let (start, lease) = (Instant::now(), &mut Lease::default());
-            let (mut first, mut second) = (new_replica("first"), new_replica("second"));
+            let start = Instant::now();
+            let lease = &mut Lease::default();
+            let mut first = new_replica("first");
+            let mut second = new_replica("second");
             let at = |second| start + Duration::from_secs(second);
             assert_eq!(first.decide(lease, true, at(0)), Hold);
             first.resign();
             if is_stuck {
                 first.let_others_lead_first();
             }
-            for second in 1..takes_at {
-                assert_eq!(first.decide(lease, true, at(second)), Wait, "{second}");
+            for seconds in 1..takes_at {
+                assert_eq!(first.decide(lease, true, at(seconds)), Wait, "{seconds}");
             }
             assert_eq!(
-                [1, 16].map(|it| second.decide(&mut lease.clone(), true, at(it))),
+                [1, 16].map(|seconds| second.decide(&mut lease.clone(), true, at(seconds))),
                 [Wait, Hold]
             );
             assert_eq!(first.decide(lease, true, at(takes_at)), Hold);
@@ -238,8 +273,10 @@ mod tests {
 
     #[test]
     fn a_leader_that_is_not_ready_hands_the_lease_to_a_ready_replica_immediately() {
-        let (now, lease) = (Instant::now(), &mut Lease::default());
-        let (mut first, mut second) = (new_replica("first"), new_replica("second"));
+        let now = Instant::now();
+        let lease = &mut Lease::default();
+        let mut first = new_replica("first");
+        let mut second = new_replica("second");
         assert_eq!([first.decide(lease, true, now), second.decide(lease, true, now)], [Hold, Wait]);
         assert_eq!(
             [first.decide(lease, false, now), second.decide(lease, false, now)],

@@ -128,15 +128,15 @@ impl RetryState {
 
     /// Schedules the next attempt after `delay`, without counting a failure. Returns the `NotDue`
     /// error with which the reconciler ends the current attempt.
-    pub(crate) fn requeue_after(&mut self, time: Duration) -> ReconcileError {
+    pub(crate) fn requeue_after(&mut self, delay: Duration) -> ReconcileError {
         self.next_transient_report = None;
-        self.delay_next_attempt(time);
+        self.delay_next_attempt(delay);
         ReconcileError::NotDue
     }
 
     /// Prevents the current step from running again for at least `delay`.
-    pub(crate) fn delay_next_attempt(&mut self, pause: Duration) {
-        self.next_attempt_at = self.next_attempt_at.max(Instant::now() + pause);
+    pub(crate) fn delay_next_attempt(&mut self, delay: Duration) {
+        self.next_attempt_at = self.next_attempt_at.max(Instant::now() + delay);
     }
 
     /// Stops retrying the current step until a user edits the object or the driver has restarted.
@@ -198,35 +198,40 @@ impl RetryState {
             | ReconcileError::Forbidden(_)
             | ReconcileError::MissingApi(_)
             | ReconcileError::Driver(..)
-            | ReconcileError::Failed(_) => {
-                self.next_transient_report = None;
-                if let Some(code) = error.grpc_code() {
-                    self.driver_error = Some((code, Instant::now()));
-                }
-                // A report can change the object, which causes another look at it.
-                let text = hash(&error.to_string());
-                if self.last_error_hash.replace(text) == Some(text)
-                    && Instant::now() < self.next_attempt_at
-                {
-                    return false;
-                }
-                let pause = backoff.first.saturating_mul(2_u32.saturating_pow(self.failure_count));
-                // Objects that have failed together should not all come again together.
-                let pause = pause.saturating_add(pause.mul_f64(fastrand::f64() / 10.0));
-                self.delay_next_attempt(pause.min(backoff.longest).min(self.max_backoff));
-                self.failure_count += 1;
-                !matches!(error, ReconcileError::Pending(_))
-            }
+            | ReconcileError::Failed(_) => self.increase_backoff(error, backoff),
         }
+    }
+
+    /// Doubles the backoff after an error that is not transient. Returns whether the error
+    /// should be reported to the user.
+    fn increase_backoff(&mut self, error: &ReconcileError, backoff: BackoffRange) -> bool {
+        self.next_transient_report = None;
+        if let Some(code) = error.grpc_code() {
+            self.driver_error = Some((code, Instant::now()));
+        }
+        // A report can change the object and thereby cause another attempt. If that attempt has
+        // the same error during the backoff, the error does not count again.
+        let error_hash = hash(&error.to_string());
+        let is_repeated = self.last_error_hash.replace(error_hash) == Some(error_hash);
+        if is_repeated && Instant::now() < self.next_attempt_at {
+            return false;
+        }
+        let delay = backoff.first.saturating_mul(2_u32.saturating_pow(self.failure_count));
+        // Jitter keeps objects that have failed together from being retried together.
+        let delay = delay.saturating_add(delay.mul_f64(fastrand::f64() / 10.0));
+        self.delay_next_attempt(delay.min(backoff.longest).min(self.max_backoff));
+        self.failure_count += 1;
+        !matches!(error, ReconcileError::Pending(_))
     }
 
     /// Schedules a retry after a fixed delay. Returns whether the transient errors have lasted long
     /// enough to be reported now.
-    fn record_transient_failure(&mut self, began: Instant, pause: Duration) -> bool {
-        self.delay_next_attempt(pause);
+    fn record_transient_failure(&mut self, began: Instant, delay: Duration) -> bool {
+        self.delay_next_attempt(delay);
         let now = Instant::now();
-        let is_due =
-            now >= *self.next_transient_report.get_or_insert(began + REPORT_TRANSIENT_ERRORS_AFTER);
+        let report_time =
+            *self.next_transient_report.get_or_insert(began + REPORT_TRANSIENT_ERRORS_AFTER);
+        let is_due = now >= report_time;
         if is_due {
             self.next_transient_report = Some(now + TRANSIENT_ERROR_REPORT_INTERVAL);
         }
@@ -252,15 +257,17 @@ mod tests {
     /// Fails a step 50 times with the same error. Returns the distinct successive delays in
     /// seconds, and the number of reported failures.
     async fn fail_50_times(error: ReconcileError) -> (Vec<u64>, usize) {
-        let (mut attempts, mut pauses, mut reports) = (RetryState::default(), Vec::new(), 0);
+        let mut retry_state = RetryState::default();
+        let mut delays = Vec::new();
+        let mut reports = 0;
         for _ in 0..50 {
-            attempts.begin_step("expand", &()).unwrap();
-            reports += usize::from(attempts.record_failure(&error, Instant::now(), BACKOFF));
-            pauses.push((attempts.next_attempt_at - Instant::now()).as_secs());
-            sleep_until(attempts.next_attempt_at).await;
+            retry_state.begin_step("expand", &()).unwrap();
+            reports += usize::from(retry_state.record_failure(&error, Instant::now(), BACKOFF));
+            delays.push((retry_state.next_attempt_at - Instant::now()).as_secs());
+            sleep_until(retry_state.next_attempt_at).await;
         }
-        pauses.dedup();
-        (pauses, reports)
+        delays.dedup();
+        (delays, reports)
     }
 
     #[tokio::test(start_paused = true)]
@@ -283,12 +290,12 @@ mod tests {
             [ReconcileError::ApiServerUnavailable("timed out".into()), ReconcileError::Conflict]
         {
             for seconds in [0, 10, 17, 50] {
-                let mut attempts = RetryState::default();
+                let mut retry_state = RetryState::default();
                 loop {
-                    let began = attempts.next_attempt_at;
+                    let began = retry_state.next_attempt_at;
                     sleep_until(began + Duration::from_secs(seconds)).await;
-                    assert!(attempts.step_age().as_secs() < 60, "{error}, {seconds} s");
-                    if attempts.record_failure(&error, began, BACKOFF) {
+                    assert!(retry_state.step_age().as_secs() < 60, "{error}, {seconds} s");
+                    if retry_state.record_failure(&error, began, BACKOFF) {
                         break;
                     }
                 }
@@ -298,14 +305,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_backoff_of_a_step_ends_only_with_another_input_or_a_recovery() {
-        let (mut attempts, error) = (RetryState::default(), "disk is full".into());
-        attempts.begin_step("expand", &"10 GiB").unwrap();
-        assert!(attempts.record_failure(&error, Instant::now(), BACKOFF));
-        assert!(!attempts.record_failure(&error, Instant::now(), BACKOFF));
-        assert!(matches!(attempts.begin_step("expand", &"10 GiB"), Err(ReconcileError::NotDue)));
-        attempts.begin_step("expand", &"5 GiB").unwrap();
-        assert!(attempts.record_failure(&error, Instant::now(), BACKOFF));
-        attempts.end_backoff();
-        attempts.begin_step("expand", &"5 GiB").unwrap();
+        let mut retry_state = RetryState::default();
+        let error = "disk is full".into();
+        retry_state.begin_step("expand", &"10 GiB").unwrap();
+        assert!(retry_state.record_failure(&error, Instant::now(), BACKOFF));
+        assert!(!retry_state.record_failure(&error, Instant::now(), BACKOFF));
+        assert!(matches!(retry_state.begin_step("expand", &"10 GiB"), Err(ReconcileError::NotDue)));
+        retry_state.begin_step("expand", &"5 GiB").unwrap();
+        assert!(retry_state.record_failure(&error, Instant::now(), BACKOFF));
+        retry_state.end_backoff();
+        retry_state.begin_step("expand", &"5 GiB").unwrap();
     }
 }

@@ -39,6 +39,14 @@ pub(super) struct QueueSchedule {
 /// The keys of waiting entries, ordered by their due times.
 type DueTimes = BTreeSet<(Instant, Arc<ObjectId>)>;
 
+/// An attempt that the schedule has started, and that a worker has to run.
+pub(super) struct StartedAttempt {
+    pub(super) id: Arc<ObjectId>,
+    pub(super) retry_state: RetryState,
+    /// Whether the object has failed before.
+    pub(super) is_retry: bool,
+}
+
 struct QueueEntry {
     /// The ID of the latest object that was added under this entry's key. The UID can differ from
     /// the key's UID.
@@ -53,7 +61,7 @@ struct QueueEntry {
 enum QueueEntryState {
     /// The object waits for its due time. It has a retry state if its last attempt has not finished
     /// the work.
-    Waiting { due: Instant, attempts: Option<Box<RetryState>> },
+    Waiting { due: Instant, retry_state: Option<Box<RetryState>> },
     /// A worker is reconciling the object. The fields record what has to happen when that attempt
     /// ends.
     Running { has_changed: bool, deferred_shortening: Option<fn(&mut RetryState)> },
@@ -64,7 +72,8 @@ impl QueueEntryState {
     fn shorten_backoff(&mut self, shorten: fn(&mut RetryState)) {
         match self {
             Self::Running { deferred_shortening, .. } => *deferred_shortening = Some(shorten),
-            Self::Waiting { attempts, .. } => attempts.as_deref_mut().into_iter().for_each(shorten),
+            Self::Waiting { retry_state: Some(retry_state), .. } => shorten(retry_state),
+            Self::Waiting { retry_state: None, .. } => {}
         }
     }
 }
@@ -73,8 +82,13 @@ impl QueueSchedule {
     /// Creates an empty schedule. Unless `is_keyed_by_uid` is set, objects with the same name share
     /// one entry.
     pub(super) fn new(is_keyed_by_uid: bool) -> Self {
-        let [fresh, retries] = Default::default();
-        Self { is_keyed_by_uid, entries: BTreeMap::new(), fresh, retries, retries_go_next: false }
+        Self {
+            is_keyed_by_uid,
+            entries: BTreeMap::new(),
+            fresh: DueTimes::new(),
+            retries: DueTimes::new(),
+            retries_go_next: false,
+        }
     }
 
     /// Adds an object that is due now, or wakes the object if it is already queued.
@@ -85,7 +99,7 @@ impl QueueSchedule {
             return self.wake(&id, now);
         }
         self.fresh.insert((now, Arc::clone(&id)));
-        let state = QueueEntryState::Waiting { due: now, attempts: None };
+        let state = QueueEntryState::Waiting { due: now, retry_state: None };
         self.entries
             .insert(Arc::clone(&id), QueueEntry { id, state, fingerprint: None, last_edit: None });
     }
@@ -94,10 +108,13 @@ impl QueueSchedule {
     /// labels and annotations has changed.
     pub(super) fn add_from_watch(&mut self, id: ObjectId, fingerprint: u64, now: Instant) {
         self.add(id.clone(), now);
-        if let Some((_, entry)) = self.find(&id)
-            && entry.fingerprint.replace(fingerprint).is_some_and(|old| old != fingerprint)
-            && entry.last_edit.replace(now).is_none_or(|last| now - last >= MIN_EDIT_INTERVAL)
-        {
+        let Some((_, entry)) = self.find(&id) else { return };
+        let previous_fingerprint = entry.fingerprint.replace(fingerprint);
+        if previous_fingerprint.is_none_or(|previous| previous == fingerprint) {
+            return;
+        }
+        let previous_edit = entry.last_edit.replace(now);
+        if previous_edit.is_none_or(|previous| now - previous >= MIN_EDIT_INTERVAL) {
             entry.state.shorten_backoff(RetryState::skip_current_delay);
         }
     }
@@ -109,10 +126,10 @@ impl QueueSchedule {
         match &mut entry.state {
             QueueEntryState::Running { has_changed, .. } => *has_changed = true,
             QueueEntryState::Waiting { due, .. } if *due > now => {
-                let old = (std::mem::replace(due, now), Arc::clone(&key));
-                for line in [&mut self.fresh, &mut self.retries] {
-                    if line.remove(&old) {
-                        line.insert((now, Arc::clone(&key)));
+                let old_due_entry = (std::mem::replace(due, now), Arc::clone(&key));
+                for due_times in [&mut self.fresh, &mut self.retries] {
+                    if due_times.remove(&old_due_entry) {
+                        due_times.insert((now, Arc::clone(&key)));
                     }
                 }
             }
@@ -135,9 +152,9 @@ impl QueueSchedule {
     /// Resets the backoff of all objects and makes them due now, because the cause of their
     /// failures is gone.
     pub(super) fn end_all_backoffs(&mut self, now: Instant) {
-        self.entries
-            .values_mut()
-            .for_each(|entry| entry.state.shorten_backoff(RetryState::end_backoff));
+        for entry in self.entries.values_mut() {
+            entry.state.shorten_backoff(RetryState::end_backoff);
+        }
         self.wake_all(now);
     }
 
@@ -147,8 +164,8 @@ impl QueueSchedule {
         let Some((key, entry)) = self.find(id) else { return false };
         let QueueEntryState::Waiting { due, .. } = entry.state else { return false };
         self.entries.remove(&key);
-        let place = (due, key);
-        self.fresh.remove(&place) || self.retries.remove(&place)
+        let due_entry = (due, key);
+        self.fresh.remove(&due_entry) || self.retries.remove(&due_entry)
     }
 
     /// Returns the earliest due time of the waiting objects. Failed objects count only if
@@ -164,23 +181,28 @@ impl QueueSchedule {
         &mut self,
         now: Instant,
         may_retry: bool,
-    ) -> Option<(Arc<ObjectId>, RetryState, bool)> {
-        let is_due = |line: &DueTimes| line.first().is_some_and(|(due, _)| *due <= now);
+    ) -> Option<StartedAttempt> {
+        let is_due = |due_times: &DueTimes| due_times.first().is_some_and(|(due, _)| *due <= now);
         let is_retry = match (is_due(&self.fresh), may_retry && is_due(&self.retries)) {
             (false, false) => return None,
             (true, true) => self.retries_go_next,
             (_, is_retry_due) => is_retry_due,
         };
         self.retries_go_next = !is_retry;
-        let line = if is_retry { &mut self.retries } else { &mut self.fresh };
-        let entry = self.entries.get_mut(&line.pop_first()?.1)?;
+        let due_times = if is_retry { &mut self.retries } else { &mut self.fresh };
+        let (_, key) = due_times.pop_first()?;
+        let entry = self.entries.get_mut(&key)?;
         let running = QueueEntryState::Running { has_changed: false, deferred_shortening: None };
-        let QueueEntryState::Waiting { attempts, .. } =
+        let QueueEntryState::Waiting { retry_state, .. } =
             std::mem::replace(&mut entry.state, running)
         else {
             unreachable!("only entries that wait have a turn");
         };
-        Some((Arc::clone(&entry.id), *attempts.unwrap_or_default(), is_retry))
+        Some(StartedAttempt {
+            id: Arc::clone(&entry.id),
+            retry_state: *retry_state.unwrap_or_default(),
+            is_retry,
+        })
     }
 
     /// Ends the running attempt of an object. `retry_state` is `Some` if the object needs another
@@ -188,25 +210,30 @@ impl QueueSchedule {
     pub(super) fn finish_attempt(
         &mut self,
         id: &ObjectId,
-        mut attempts: Option<RetryState>,
+        mut retry_state: Option<RetryState>,
         now: Instant,
     ) {
         let Some((key, entry)) = self.find(id) else { return };
         let QueueEntryState::Running { has_changed, deferred_shortening } = entry.state else {
             return;
         };
-        if let Some((shorten, attempts)) = deferred_shortening.zip(attempts.as_mut()) {
-            shorten(attempts);
+        if let Some(shorten) = deferred_shortening
+            && let Some(retry_state) = &mut retry_state
+        {
+            shorten(retry_state);
         }
-        let due = match &attempts {
-            _ if has_changed => now,
-            Some(attempts) => attempts.next_attempt_at(),
-            None => return drop(self.entries.remove(&key)),
+        let due = if has_changed {
+            now
+        } else if let Some(retry_state) = &retry_state {
+            retry_state.next_attempt_at()
+        } else {
+            self.entries.remove(&key);
+            return;
         };
-        let has_failed = attempts.as_ref().is_some_and(RetryState::has_failed);
-        entry.state = QueueEntryState::Waiting { due, attempts: attempts.map(Box::new) };
-        let line = if has_failed { &mut self.retries } else { &mut self.fresh };
-        line.insert((due, key));
+        let has_failed = retry_state.as_ref().is_some_and(RetryState::has_failed);
+        entry.state = QueueEntryState::Waiting { due, retry_state: retry_state.map(Box::new) };
+        let due_times = if has_failed { &mut self.retries } else { &mut self.fresh };
+        due_times.insert((due, key));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -220,9 +247,11 @@ impl QueueSchedule {
     /// Returns the key and the entry of an object. The UID has to match only if the schedule is
     /// keyed by UID.
     fn find(&mut self, id: &ObjectId) -> Option<(Arc<ObjectId>, &mut QueueEntry)> {
-        let first = ObjectId { key: id.key.clone(), uid: None };
-        let mut same_name = self.entries.range_mut(first..).take_while(|(it, _)| it.key == id.key);
-        let (key, entry) = same_name.find(|(it, _)| !self.is_keyed_by_uid || it.uid == id.uid)?;
+        let lowest_id = ObjectId { key: id.key.clone(), uid: None };
+        let mut same_name =
+            self.entries.range_mut(lowest_id..).take_while(|(queued, _)| queued.key == id.key);
+        let (key, entry) =
+            same_name.find(|(queued, _)| !self.is_keyed_by_uid || queued.uid == id.uid)?;
         Some((Arc::clone(key), entry))
     }
 }
@@ -239,24 +268,26 @@ mod tests {
     /// Starts the attempts of all due objects, and returns their IDs in the order in which they
     /// started.
     fn start_all_due_attempts(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
-        std::iter::from_fn(|| Some(ObjectId::clone(&schedule.start_next_attempt(now, true)?.0)))
+        std::iter::from_fn(|| Some(ObjectId::clone(&schedule.start_next_attempt(now, true)?.id)))
             .collect()
     }
 
     #[test]
     fn an_object_that_changes_during_an_attempt_runs_again_only_after_that_attempt() {
-        let (old, new, now) = (id("data", "1"), id("data", "2"), Instant::now());
-        for (is_keyed_by_uid, meanwhile, next_id) in [(false, 0, &new), (true, 1, &old)] {
+        let old = id("data", "1");
+        let new = id("data", "2");
+        let now = Instant::now();
+        for (is_keyed_by_uid, started_meanwhile, next_id) in [(false, 0, &new), (true, 1, &old)] {
             let mut schedule = QueueSchedule::new(is_keyed_by_uid);
             schedule.add(old.clone(), now);
             assert_eq!(start_all_due_attempts(&mut schedule, now).len(), 1);
             schedule.add(old.clone(), now);
             schedule.add(new.clone(), now);
-            assert_eq!(start_all_due_attempts(&mut schedule, now).len(), meanwhile);
+            assert_eq!(start_all_due_attempts(&mut schedule, now).len(), started_meanwhile);
             schedule.finish_attempt(&old, None, now);
             assert_eq!(start_all_due_attempts(&mut schedule, now).first(), Some(next_id));
             schedule.finish_attempt(next_id, None, now);
-            assert_eq!(schedule.ids().len(), meanwhile);
+            assert_eq!(schedule.ids().len(), started_meanwhile);
         }
     }
 
@@ -267,14 +298,15 @@ mod tests {
         let mut schedule = QueueSchedule::new(false);
         for name in ["failed-1", "failed-2", "failed-3"] {
             schedule.add(id(name, ""), now);
-            let (id, mut attempts, _) = schedule.start_next_attempt(now, true).unwrap();
-            let pause = Duration::from_secs(30);
-            attempts.record_failure(
+            let StartedAttempt { id, mut retry_state, .. } =
+                schedule.start_next_attempt(now, true).unwrap();
+            let delay = Duration::from_secs(30);
+            retry_state.record_failure(
                 &"offline".into(),
                 now,
-                BackoffRange { first: pause, longest: pause },
+                BackoffRange { first: delay, longest: delay },
             );
-            schedule.finish_attempt(&id, Some(attempts), now);
+            schedule.finish_attempt(&id, Some(retry_state), now);
         }
         assert!(
             schedule.start_next_attempt(later, false).is_none()
@@ -297,12 +329,12 @@ mod tests {
         assert!(schedule.cancel(&id("d", "")));
         assert_eq!(
             start_all_due_attempts(&mut schedule, at(3)),
-            ["c", "b", "a"].map(|it| id(it, ""))
+            ["c", "b", "a"].map(|name| id(name, ""))
         );
         for name in ["a", "b"] {
-            let mut attempts = RetryState::default();
-            attempts.delay_next_attempt(Duration::from_secs(60));
-            schedule.finish_attempt(&id(name, ""), Some(attempts), at(3));
+            let mut retry_state = RetryState::default();
+            retry_state.delay_next_attempt(Duration::from_secs(60));
+            schedule.finish_attempt(&id(name, ""), Some(retry_state), at(3));
         }
         schedule.wake(&ObjectId::from_name("b"), at(4));
         assert_eq!(start_all_due_attempts(&mut schedule, at(59)), [id("b", "")]);

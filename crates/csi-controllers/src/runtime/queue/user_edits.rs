@@ -11,10 +11,11 @@ use crate::api::well_known_names::{NODE_ID_ANNOTATION, OWN_KEY_PREFIX, SELECTED_
 /// write themselves.
 pub(super) fn metadata_fingerprint(object: &impl ResourceExt) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let entries = object.labels().iter().chain(object.annotations());
-    entries
-        .filter(|(key, _)| !is_written_by_controllers(key))
-        .for_each(|entry| entry.hash(&mut hasher));
+    for (key, value) in object.labels().iter().chain(object.annotations()) {
+        if !is_written_by_controllers(key) {
+            (key, value).hash(&mut hasher);
+        }
+    }
     hasher.finish()
 }
 

@@ -32,20 +32,21 @@ pub(super) struct ExecCredentialStatus {
 impl ExecCredentialStatus {
     /// Returns the time until the credentials expire, or `None` if they have no expiry.
     pub(super) fn lifetime(&self) -> Option<Duration> {
-        let rest = self.expiration_timestamp.as_ref()?.0.duration_since(Timestamp::now());
-        Some(rest.try_into().unwrap_or_default())
+        let remaining = self.expiration_timestamp.as_ref()?.0.duration_since(Timestamp::now());
+        Some(remaining.try_into().unwrap_or_default())
     }
 
     /// Parses the output of a login plugin, which is JSON or YAML. Returns `None` if the output is
     /// invalid.
     fn parse(output: &[u8]) -> Option<Self> {
-        // client-go also takes YAML. kube's parser keeps the fields that a kubeconfig does not
-        // have.
-        let yaml =
-            || Kubeconfig::from_yaml(str::from_utf8(output).ok()?).ok()?.other.remove("status");
         let status = match serde_json::from_slice::<Value>(output) {
             Ok(mut json) => json.get_mut("status")?.take(),
-            Err(_) => yaml()?,
+            // client-go also accepts YAML. kube's kubeconfig parser can read it, because that
+            // parser keeps unknown fields in `other`.
+            Err(_) => {
+                let text = str::from_utf8(output).ok()?;
+                Kubeconfig::from_yaml(text).ok()?.other.remove("status")?
+            }
         };
         serde_json::from_value(status).ok()
     }
@@ -57,8 +58,26 @@ impl ExecCredentialStatus {
 /// Errors never contain the plugin's arguments or output, because both can be secret.
 pub(super) async fn run_login_plugin(
     exec: &ExecConfig,
-    limit: Duration,
+    plugin_timeout: Duration,
 ) -> Result<ExecCredentialStatus, ConnectError> {
+    let command = build_command(exec)?;
+    let Ok(result) = timeout(plugin_timeout, run_with_output_limit(command)).await else {
+        return Err(ConnectError(format!("no response within {plugin_timeout:?}")));
+    };
+    let output = result.map_err(|error| describe_io_error(exec, &error))?;
+    if !output.status.success() {
+        return Err(ConnectError(format!("failed with {}", output.status)));
+    }
+    ExecCredentialStatus::parse(&output.stdout).ok_or_else(|| {
+        ConnectError("invalid output: expected an ExecCredential with a status".to_owned())
+    })
+}
+
+/// Builds the command for a login plugin. Fails if the plugin needs a terminal and stdin is no
+/// terminal.
+///
+/// The plugin inherits stderr, so that the user sees the plugin's prompts and errors.
+fn build_command(exec: &ExecConfig) -> Result<Command, ConnectError> {
     let is_interactive = match (&exec.interactive_mode, io::stdin().is_terminal()) {
         (Some(ExecInteractiveMode::Never), _) => false,
         (Some(ExecInteractiveMode::Always), false) => {
@@ -66,58 +85,56 @@ pub(super) async fn run_login_plugin(
         }
         (_, is_terminal) => is_terminal,
     };
-    let mut info = json!({
+    let mut exec_info = json!({
         "apiVersion": exec.api_version,
         "kind": "ExecCredential",
         "spec": {"interactive": is_interactive},
     });
     if exec.provide_cluster_info {
-        info["spec"]["cluster"] = json!(exec.cluster);
+        exec_info["spec"]["cluster"] = json!(exec.cluster);
     }
+    let variables = exec
+        .env
+        .iter()
+        .flatten()
+        .filter_map(|variable| variable.get("name").zip(variable.get("value")));
     let mut command = Command::new(exec.command.as_deref().unwrap_or_default());
     command
         .args(exec.args.iter().flatten())
-        .envs(exec.env.iter().flatten().filter_map(|it| it.get("name").zip(it.get("value"))))
-        .env("KUBERNETES_EXEC_INFO", info.to_string())
+        .envs(variables)
+        .env("KUBERNETES_EXEC_INFO", exec_info.to_string())
         .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     for name in exec.drop_env.iter().flatten() {
         command.env_remove(name);
     }
-    // Its stderr stays ours, for prompts and for its own errors.
-    let output = timeout(limit, run_with_output_limit(command)).await;
-    Err(ConnectError(match output {
-        Ok(Ok(output)) if output.status.success() => {
-            match ExecCredentialStatus::parse(&output.stdout) {
-                Some(answer) => return Ok(answer),
-                None => "invalid output: expected an ExecCredential with a status".to_owned(),
-            }
+    Ok(command)
+}
+
+/// Explains why a login plugin could not be started, or why its output could not be read.
+fn describe_io_error(exec: &ExecConfig, error: &io::Error) -> ConnectError {
+    ConnectError(match (error.kind(), &exec.install_hint) {
+        (ErrorKind::NotFound, Some(hint)) => {
+            format!("not found: {}", hint.split_whitespace().collect::<Vec<_>>().join(" "))
         }
-        Ok(Ok(output)) => format!("failed with {}", output.status),
-        Ok(Err(error)) => match &exec.install_hint {
-            Some(hint) if error.kind() == ErrorKind::NotFound => {
-                format!("not found: {}", hint.split_whitespace().collect::<Vec<_>>().join(" "))
-            }
-            _ if error.kind() == ErrorKind::FileTooLarge => {
-                format!("its output is too large: expected at most {MAX_CONFIG_FILE_MIB} MiB")
-            }
-            _ => format!("cannot run it: {error}"),
-        },
-        Err(_) => format!("no response within {limit:?}"),
-    }))
+        (ErrorKind::FileTooLarge, _) => {
+            format!("its output is too large: expected at most {MAX_CONFIG_FILE_MIB} MiB")
+        }
+        _ => format!("cannot run it: {error}"),
+    })
 }
 
 /// Runs a command and collects its stdout. Fails with `FileTooLarge` if the output exceeds
 /// [`MAX_CONFIG_FILE_MIB`].
 async fn run_with_output_limit(mut command: Command) -> io::Result<Output> {
-    let limit = u64::from(MAX_CONFIG_FILE_MIB) << 20;
+    let max_bytes = u64::from(MAX_CONFIG_FILE_MIB) << 20;
     let mut child = command.spawn()?;
     let mut stdout = Vec::new();
     if let Some(pipe) = child.stdout.take() {
-        pipe.take(limit + 1).read_to_end(&mut stdout).await?;
+        pipe.take(max_bytes + 1).read_to_end(&mut stdout).await?;
     }
-    if stdout.len() as u64 > limit {
+    if stdout.len() as u64 > max_bytes {
         return Err(ErrorKind::FileTooLarge.into());
     }
     Ok(Output { status: child.wait().await?, stdout, stderr: Vec::new() })
@@ -130,15 +147,16 @@ mod tests {
     #[test]
     fn plugin_output_is_parsed_from_yaml_or_json_and_needs_a_valid_status() {
         let yaml = "kind: ExecCredential\nstatus:\n  token: a\n  expirationTimestamp: 2001-01-01T00:00:00Z";
-        let answer = ExecCredentialStatus::parse(yaml.as_bytes()).unwrap();
-        assert_eq!((answer.lifetime(), answer.token), (Some(Duration::ZERO), Some("a".to_owned())));
+        let status = ExecCredentialStatus::parse(yaml.as_bytes()).unwrap();
+        assert_eq!((status.lifetime(), status.token), (Some(Duration::ZERO), Some("a".to_owned())));
         assert_eq!(
             ExecCredentialStatus::parse(br#"{"status": {"token": "a"}}"#).unwrap().lifetime(),
             None
         );
-        for wrong in ["", "[]", "{}", "Password:", r#"{"status": {"expirationTimestamp": "soon"}}"#]
+        for invalid in
+            ["", "[]", "{}", "Password:", r#"{"status": {"expirationTimestamp": "soon"}}"#]
         {
-            assert!(ExecCredentialStatus::parse(wrong.as_bytes()).is_none(), "{wrong}");
+            assert!(ExecCredentialStatus::parse(invalid.as_bytes()).is_none(), "{invalid}");
         }
     }
 }
