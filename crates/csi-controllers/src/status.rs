@@ -132,7 +132,7 @@ use self::nodes::DriverNodes;
 pub use self::nodes::{Node, NodeState};
 use self::pvcs::{PartialStorageClass, StorageClassesByName};
 pub use self::reader::ReadError;
-use self::reader::{ClusterReader, ListRequest, STORAGE};
+use self::reader::{ClusterReader, ListRequest, STORAGE_API};
 use self::wait_collection::{WaitingByDriver, WaitingObjects};
 pub use self::waiting::{Operation, Waiting};
 pub use self::workload_failures::WorkloadFailure;
@@ -218,8 +218,11 @@ pub async fn read(
         // Provisioners that are not CSI drivers usually have a slash in their names.
         None => name.parse::<PluginName>().is_ok(),
     };
-    let (mut declared, classes, topology) =
-        tokio::try_join!(declared_drivers(&reader), classes(&reader), NodeTopology::read(&reader))?;
+    let (mut declared, classes, topology) = tokio::try_join!(
+        read_csi_drivers(&reader),
+        read_storage_classes(&reader),
+        NodeTopology::read(&reader)
+    )?;
     let (mut nodes, leases, mut waits, mut reports, mut apps) = tokio::try_join!(
         DriverNodes::read(&reader, &topology, &is_wanted),
         ClusterLeases::read(&reader),
@@ -230,13 +233,13 @@ pub async fn read(
     let mut names: BTreeSet<_> = declared.keys().cloned().collect();
     names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
     // Nothing says whether a provisioner is a CSI driver. Others often have names such as nfs-client.
-    let is_csi = |name: &&String| name.contains('.') && !waits.other_provisioners.contains(*name);
+    let is_csi = |name: &&String| name.contains('.') && !waits.non_csi_provisioners.contains(*name);
     names.extend(classes.values().map(|it| &it.provisioner).filter(is_csi).cloned());
     // A claim does not say so either. Without CSINodes, it is all that a user has.
     let claimed = waits.claims.iter().flat_map(BTreeMap::keys);
     names.extend(claimed.filter(|it| nodes.is_none() || is_csi(it)).cloned());
     names.extend(reports.iter().flat_map(BTreeMap::keys).cloned());
-    names.extend(waits.drivers().cloned());
+    names.extend(waits.drivers_with_non_pvc_waits().cloned());
     names.extend(driver.map(PluginName::to_string));
 
     let mut drivers = Vec::new();
@@ -244,7 +247,7 @@ pub async fn read(
         let own = nodes.as_mut().map(|it| it.by_driver.remove(&name).unwrap_or_default());
         let registered = own.as_ref().map(|own| own.iter().filter(|it| it.registered).count());
         let own = own.unwrap_or_default();
-        let absent_from = driver.and(nodes.as_ref()).map(|it| it.other_than(&own));
+        let absent_from = driver.and(nodes.as_ref()).map(|it| it.node_names_except(&own));
         let classes = classes.iter().filter(|(_, class)| class.provisioner == name);
         let storage_classes: Vec<_> = classes.map(|(class, _)| class.clone()).collect();
         let csi_driver = declared.remove(&name).unwrap_or_default();
@@ -254,10 +257,11 @@ pub async fn read(
         namespaces
             .extend(nodes.as_mut().and_then(|it| it.namespaces.remove(&name)).unwrap_or_default());
         let is_needed = driver.is_some() || !storage_classes.is_empty();
-        let installation = apps.of_driver(&reader, &name, &csi_driver, &names, &namespaces).await?;
+        let installation =
+            apps.find_installation(&reader, &name, &csi_driver, &names, &namespaces).await?;
         let mut workload_failures = Vec::new();
         for app in &installation.apps {
-            workload_failures.extend(workload_failures::failures(&reader, app).await?);
+            workload_failures.extend(workload_failures::find_failures(&reader, app).await?);
         }
         let updating_daemon_set = match registered == Some(0) && own.is_empty() && is_needed {
             true => installation.updating_daemon_set(&reader).await?,
@@ -265,9 +269,9 @@ pub async fn read(
         };
         let node = own.iter().find(|it| it.registered && it.state != NodeState::NodeDown);
         let leaders = match &leases {
-            Some(leases) => {
-                Some(leases.leaders(&reader, &name, namespaces, node.map(|it| &*it.name)).await?)
-            }
+            Some(leases) => Some(
+                leases.find_leaders(&reader, &name, namespaces, node.map(|it| &*it.name)).await?,
+            ),
             None => None,
         };
         let take =
@@ -282,7 +286,7 @@ pub async fn read(
             registered,
             updating_daemon_set,
             workload_failures,
-            image: installation.our_image(),
+            image: installation.csi_identity_image(),
             storage_classes,
             leaders,
             claims: take(&mut waits.claims),
@@ -299,7 +303,7 @@ pub async fn read(
 }
 
 /// Returns the metadata of each CSIDriver, by its name.
-async fn declared_drivers(
+async fn read_csi_drivers(
     reader: &ClusterReader,
 ) -> Result<BTreeMap<String, PartialMetadata>, ReadError> {
     #[derive(Deserialize)]
@@ -308,13 +312,13 @@ async fn declared_drivers(
     }
     let mut names = BTreeMap::new();
     let add = |PartialCsiDriver { metadata }| drop(names.insert(metadata.name.clone(), metadata));
-    reader.objects(ListRequest::new(STORAGE, "csidrivers"), add).await?;
+    reader.for_each_object(ListRequest::new(STORAGE_API, "csidrivers"), add).await?;
     Ok(names)
 }
 
-async fn classes(reader: &ClusterReader) -> Result<StorageClassesByName, ReadError> {
+async fn read_storage_classes(reader: &ClusterReader) -> Result<StorageClassesByName, ReadError> {
     let mut classes = StorageClassesByName::new();
     let add = |it: PartialStorageClass| _ = classes.insert(it.metadata.name.clone(), it);
-    reader.objects(ListRequest::new(STORAGE, "storageclasses"), add).await?;
+    reader.for_each_object(ListRequest::new(STORAGE_API, "storageclasses"), add).await?;
     Ok(classes)
 }

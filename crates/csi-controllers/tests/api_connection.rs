@@ -31,7 +31,7 @@ use tokio_rustls::TlsAcceptor;
 
 const HTTP1: &[&str] = &["http/1.1"];
 const HTTP2: &[&str] = &["h2", "http/1.1"];
-const NOTICED: Duration = Duration::from_secs(45);
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
 struct RecordedRequest {
@@ -45,7 +45,7 @@ struct RecordedRequest {
 /// Its watches are silent, its lists never end, and it refuses the token `old`.
 struct TlsServer {
     url: String,
-    folder: TempDir,
+    directory: TempDir,
     seen: Arc<Mutex<Vec<RecordedRequest>>>,
     /// Open connections stay open, and get no more answers.
     freeze: Arc<Notify>,
@@ -53,7 +53,7 @@ struct TlsServer {
 
 impl TlsServer {
     async fn start(name: &str, protocols: &[&str]) -> Self {
-        let key = PrivateKeyDer::from_pem_file(file("leaf.key")).unwrap();
+        let key = PrivateKeyDer::from_pem_file(fixture_path("leaf.key")).unwrap();
         #[allow(deprecated, reason = "the client has no other provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider);
@@ -66,8 +66,8 @@ impl TlsServer {
         let tls = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let folder = tempfile::tempdir().unwrap();
-        let server = Self { url, folder, seen: Arc::default(), freeze: Arc::default() };
+        let directory = tempfile::tempdir().unwrap();
+        let server = Self { url, directory, seen: Arc::default(), freeze: Arc::default() };
         let (seen, freeze) = (server.seen.clone(), server.freeze.clone());
         tokio::spawn(async move {
             for connection in 0.. {
@@ -85,7 +85,7 @@ impl TlsServer {
                         let certificate = certificate.clone();
                         let request =
                             RecordedRequest { connection, version, uri, token, certificate };
-                        let response = answer(&request);
+                        let response = response_for(&request);
                         seen.lock().push(request);
                         async { Ok::<_, Infallible>(response) }
                     });
@@ -116,32 +116,32 @@ impl TlsServer {
     }
 
     async fn client(&self, user: Value) -> Client {
-        self.log_in(trust("ca"), user).await.unwrap()
+        self.log_in(cluster_trusting("ca"), user).await.unwrap()
     }
 
     fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         fs::write(&path, content).unwrap();
         path
     }
 
     /// A user whose plugin answers with this status.
-    fn plugin(&self, status: Value) -> Value {
+    fn exec_plugin_user(&self, status: Value) -> Value {
         self.write("answer", json!({"status": status}).to_string());
-        let script = format!("cd {}; echo >> logins; cat answer", self.folder.path().display());
+        let script = format!("cd {}; echo >> logins; cat answer", self.directory.path().display());
         json!({"exec": {"command": "/bin/sh", "args": ["-c", script], "interactiveMode": "Never"}})
     }
 
-    fn logins(&self) -> usize {
-        fs::read(self.folder.path().join("logins")).unwrap().len()
+    fn login_count(&self) -> usize {
+        fs::read(self.directory.path().join("logins")).unwrap().len()
     }
 
-    fn last(&self) -> RecordedRequest {
+    fn last_request(&self) -> RecordedRequest {
         self.seen.lock().last().unwrap().clone()
     }
 }
 
-fn answer(request: &RecordedRequest) -> Response<Body> {
+fn response_for(request: &RecordedRequest) -> Response<Body> {
     let endless = |first| stream::iter([Ok::<_, Infallible>(first)]).chain(stream::pending());
     let (status, body) = match request {
         RecordedRequest { token, .. } if token == "Bearer old" => (401, Body::empty()),
@@ -211,38 +211,38 @@ impl ClientCertVerifier for AcceptAnyClientCertificate {
     }
 }
 
-fn file(name: &str) -> String {
+fn fixture_path(name: &str) -> String {
     format!("{}/tests/certificates/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 fn certificate(name: &str) -> CertificateDer<'static> {
-    CertificateDer::from_pem_file(file(&format!("{name}.crt"))).unwrap()
+    CertificateDer::from_pem_file(fixture_path(&format!("{name}.crt"))).unwrap()
 }
 
-fn trust(name: &str) -> Value {
-    json!({"certificate-authority": file(&format!("{name}.crt"))})
+fn cluster_trusting(name: &str) -> Value {
+    json!({"certificate-authority": fixture_path(&format!("{name}.crt"))})
 }
 
-async fn call(client: &Client) -> Result<(), String> {
+async fn request_version(client: &Client) -> Result<(), String> {
     let request = Request::get("/version").body(Vec::new()).unwrap();
     client.request_text(request).await.map(drop).map_err(|it| it.to_string())
 }
 
 /// Starts a watch. The future ends with it, and has its error if there is one.
-async fn watch(client: &Client) -> impl Future<Output = Option<String>> + use<> {
+async fn start_watch(client: &Client) -> impl Future<Output = Option<String>> + use<> {
     let request = Request::get("/nodes?watch=true&timeoutSeconds=290").body(Vec::new()).unwrap();
     let mut events = Box::pin(client.request_events::<Node>(request).await.unwrap());
     async move { events.try_next().await.err().map(|it| it.to_string()) }
 }
 
-async fn skip(seconds: u64) {
+async fn advance_clock(seconds: u64) {
     time::pause();
     time::advance(Duration::from_secs(seconds)).await;
     time::resume();
 }
 
 /// Runs with a made-up clock. Its steps are small, so that sockets keep up with it.
-async fn fast<T>(work: impl Future<Output = T>) -> (T, Duration) {
+async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) {
     time::pause();
     let start = Instant::now();
     let steps = async {
@@ -259,25 +259,29 @@ async fn fast<T>(work: impl Future<Output = T>) -> (T, Duration) {
 }
 
 #[tokio::test]
-async fn quiet_watches_share_a_connection_until_it_dies() {
+async fn idle_watches_share_one_connection_and_fail_when_it_stops_responding() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
-    let (mut first, connection) = (Box::pin(watch(&client).await), server.last().connection);
-    assert!(fast(timeout(Duration::from_secs(100), &mut first)).await.0.is_err());
-    let second = watch(&client).await;
-    assert_eq!((server.last().connection, server.last().version), (connection, Version::HTTP_2));
-    assert!(server.last().uri.contains("timeoutSeconds=290"));
+    let (mut first, connection) =
+        (Box::pin(start_watch(&client).await), server.last_request().connection);
+    assert!(run_with_fast_clock(timeout(Duration::from_secs(100), &mut first)).await.0.is_err());
+    let second = start_watch(&client).await;
+    assert_eq!(
+        (server.last_request().connection, server.last_request().version),
+        (connection, Version::HTTP_2)
+    );
+    assert!(server.last_request().uri.contains("timeoutSeconds=290"));
 
     server.freeze.notify_waiters();
-    let ((first, second), took) = fast(async { tokio::join!(first, second) }).await;
-    assert!(first.is_some() && second.is_some() && took < NOTICED, "{first:?} {took:?}");
+    let ((first, second), took) = run_with_fast_clock(async { tokio::join!(first, second) }).await;
+    assert!(first.is_some() && second.is_some() && took < MAX_DETECTION_TIME, "{first:?} {took:?}");
     assert!(first.unwrap().contains("connection lost"));
-    drop(watch(&client).await);
-    assert_ne!(server.last().connection, connection);
+    drop(start_watch(&client).await);
+    assert_ne!(server.last_request().connection, connection);
 }
 
 #[tokio::test]
-async fn watches_leave_a_connection_whose_server_cannot_read() {
+async fn watches_move_to_a_new_connection_if_the_api_server_fails_the_check_request() {
     let (server, mut cluster) =
         (TlsServer::start("server", HTTP2).await, crate::TestCluster::start().await);
     let mut config = kube::Config::new(server.url.parse().unwrap());
@@ -297,7 +301,7 @@ async fn watches_leave_a_connection_whose_server_cannot_read() {
 }
 
 #[tokio::test]
-async fn a_response_has_a_size_limit() {
+async fn a_response_larger_than_64_mib_is_an_error() {
     let server = TlsServer::start("server", HTTP2).await;
     let request = Request::get("/secrets").body(Vec::new()).unwrap();
     let error = server.client(json!({})).await.request_text(request).await.unwrap_err();
@@ -305,34 +309,37 @@ async fn a_response_has_a_size_limit() {
 }
 
 #[tokio::test]
-async fn without_http2_watches_are_short() {
+async fn without_http2_a_watch_gets_a_short_timeout_and_fails_if_it_stalls() {
     let server = TlsServer::start("server", HTTP1).await;
     let client = server.client(json!({})).await;
     // The first was asked for in the hope of pings, so its silence is not a failure.
-    let (error, took) = fast(watch(&client).await).await;
-    assert!(error.is_none() && took < NOTICED, "{error:?} {took:?}");
-    let (error, took) = fast(watch(&client).await).await;
-    assert!(server.last().uri.ends_with("watch=true&timeoutSeconds=35"));
-    assert!(error.unwrap().ends_with("the response stalled for 40s") && took < NOTICED);
+    let (error, took) = run_with_fast_clock(start_watch(&client).await).await;
+    assert!(error.is_none() && took < MAX_DETECTION_TIME, "{error:?} {took:?}");
+    let (error, took) = run_with_fast_clock(start_watch(&client).await).await;
+    assert!(server.last_request().uri.ends_with("watch=true&timeoutSeconds=35"));
+    assert!(error.unwrap().ends_with("the response stalled for 40s") && took < MAX_DETECTION_TIME);
 }
 
 #[tokio::test]
-async fn lists_and_calls_have_a_limit() {
+async fn a_stalled_request_times_out_and_the_next_request_succeeds() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
-    call(&client).await.unwrap();
+    request_version(&client).await.unwrap();
     let (list, took) =
-        fast(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap())).await;
-    assert!(list.unwrap_err().to_string().ends_with("stalled for 30s") && took < NOTICED);
-    call(&client).await.unwrap();
+        run_with_fast_clock(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap()))
+            .await;
+    assert!(
+        list.unwrap_err().to_string().ends_with("stalled for 30s") && took < MAX_DETECTION_TIME
+    );
+    request_version(&client).await.unwrap();
     server.freeze.notify_waiters();
-    let (result, took) = fast(call(&client)).await;
-    assert!(result.is_err() && took < NOTICED);
-    call(&client).await.unwrap();
+    let (result, took) = run_with_fast_clock(request_version(&client)).await;
+    assert!(result.is_err() && took < MAX_DETECTION_TIME);
+    request_version(&client).await.unwrap();
 }
 
 #[tokio::test]
-async fn which_server_is_trusted() {
+async fn a_server_certificate_is_accepted_only_if_it_is_trusted_valid_and_for_the_right_name() {
     for (shown, trusted, name, error) in [
         ("server", "ca", "", None),
         ("server", "server", "", None),
@@ -344,9 +351,10 @@ async fn which_server_is_trusted() {
         ("expired", "expired", "", Some("expired")),
         ("client", "client", "", Some("is unusable")),
     ] {
-        let (server, mut cluster) = (TlsServer::start(shown, HTTP2).await, trust(trusted));
+        let (server, mut cluster) =
+            (TlsServer::start(shown, HTTP2).await, cluster_trusting(trusted));
         cluster["tls-server-name"] = json!(name);
-        let result = call(&server.log_in(cluster, json!({})).await.unwrap()).await;
+        let result = request_version(&server.log_in(cluster, json!({})).await.unwrap()).await;
         let is_right = match error {
             Some(text) => result.as_ref().is_err_and(|it| it.contains(text)),
             None => result.is_ok(),
@@ -356,9 +364,9 @@ async fn which_server_is_trusted() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_before_a_request() {
+async fn logging_in_with_unusable_certificates_or_credentials_fails_with_the_reason() {
     let server = TlsServer::start("server", HTTP2).await;
-    let (chain, key) = (file("client.crt"), file("other.key"));
+    let (chain, key) = (fixture_path("client.crt"), fixture_path("other.key"));
     server.write("empty", "\n");
     for (authority, user, error) in [
         ("p521", json!({}), "has a key on the curve P-521, which is not supported"),
@@ -376,15 +384,15 @@ async fn what_cannot_work_is_refused_before_a_request() {
         ("ca", json!({"tokenFile": "empty"}), "is empty"),
         ("ca", json!({"exec": {"command": "false"}}), "plugin false: failed with exit status: 1"),
         ("ca", json!({"exec": {"command": "./a", "installHint": "Get\nit"}}), "not found: Get it"),
-        ("ca", server.plugin(json!({})), "no token and no certificate"),
+        ("ca", server.exec_plugin_user(json!({})), "no token and no certificate"),
     ] {
-        let message = server.log_in(trust(authority), user).await.map(drop).unwrap_err();
+        let message = server.log_in(cluster_trusting(authority), user).await.map(drop).unwrap_err();
         assert!(message.contains(error), "{message}");
     }
 }
 
 #[tokio::test]
-async fn empty_and_unused_values_do_not_count() {
+async fn empty_and_unused_kubeconfig_fields_are_ignored() {
     let server = TlsServer::start("server", HTTP2).await;
     let cluster = json!({"certificate-authority": "", "insecure-skip-tls-verify": true});
     for mut user in [
@@ -393,75 +401,81 @@ async fn empty_and_unused_values_do_not_count() {
         json!({"client-key": "removed.key"}),
     ] {
         user["token"] = json!("fresh");
-        call(&server.log_in(cluster.clone(), user).await.unwrap()).await.unwrap();
-        assert_eq!(server.last().token, "Bearer fresh");
+        request_version(&server.log_in(cluster.clone(), user).await.unwrap()).await.unwrap();
+        assert_eq!(server.last_request().token, "Bearer fresh");
     }
 }
 
 #[tokio::test]
-async fn a_token_file_is_trimmed_and_read_again() {
+async fn a_token_file_is_trimmed_and_read_again_after_a_401_or_after_a_minute() {
     let server = TlsServer::start("server", HTTP2).await;
     server.write("token", "old\n");
     let client = server.client(json!({"tokenFile": "token"})).await;
-    call(&client).await.unwrap_err();
+    request_version(&client).await.unwrap_err();
     for (token, seconds) in [("after-a-refusal", 3), ("after-a-minute", 61)] {
         server.write("token", format!("{token}\n"));
-        skip(seconds).await;
-        call(&client).await.unwrap();
-        assert_eq!(server.last().token, format!("Bearer {token}"));
+        advance_clock(seconds).await;
+        request_version(&client).await.unwrap();
+        assert_eq!(server.last_request().token, format!("Bearer {token}"));
     }
-    fs::remove_file(server.folder.path().join("token")).unwrap();
-    skip(61).await;
-    call(&client).await.unwrap();
-    assert_eq!(server.last().token, "Bearer after-a-minute");
+    fs::remove_file(server.directory.path().join("token")).unwrap();
+    advance_clock(61).await;
+    request_version(&client).await.unwrap();
+    assert_eq!(server.last_request().token, "Bearer after-a-minute");
 }
 
 #[tokio::test]
-async fn a_client_certificate_is_read_again_and_may_have_version_1() {
+async fn a_replaced_client_certificate_is_used_after_a_minute_even_if_it_is_x509_version_1() {
     let server = TlsServer::start("server", HTTP2).await;
-    let install = |name| server.write("user.crt", fs::read(file(&format!("{name}.crt"))).unwrap());
+    let install =
+        |name| server.write("user.crt", fs::read(fixture_path(&format!("{name}.crt"))).unwrap());
     install("client");
-    let user =
-        json!({"token": "", "client-certificate": "user.crt", "client-key": file("leaf.key")});
+    let user = json!({"token": "", "client-certificate": "user.crt", "client-key": fixture_path("leaf.key")});
     let client = server.client(user).await;
-    let _running = watch(&client).await;
-    assert_eq!(server.last().certificate, Some(certificate("client")));
-    assert_eq!(server.last().token, "");
+    let _running = start_watch(&client).await;
+    assert_eq!(server.last_request().certificate, Some(certificate("client")));
+    assert_eq!(server.last_request().token, "");
     install("version-1");
-    skip(61).await;
-    let _running = watch(&client).await;
-    assert_eq!(server.last().certificate, Some(certificate("version-1")));
+    advance_clock(61).await;
+    let _running = start_watch(&client).await;
+    assert_eq!(server.last_request().certificate, Some(certificate("version-1")));
 }
 
 #[tokio::test]
-async fn a_plugin_runs_again_only_after_a_refusal_or_the_expiry() {
+async fn an_exec_plugin_runs_again_only_after_a_401_or_when_its_token_has_expired() {
     let server = TlsServer::start("server", HTTP2).await;
-    let client = server.client(server.plugin(json!({"token": "old"}))).await;
-    skip(3600).await;
-    call(&client).await.unwrap_err();
-    assert_eq!(server.logins(), 1);
+    let client = server.client(server.exec_plugin_user(json!({"token": "old"}))).await;
+    advance_clock(3600).await;
+    request_version(&client).await.unwrap_err();
+    assert_eq!(server.login_count(), 1);
 
-    server.plugin(json!({"token": "short", "expirationTimestamp": "2001-01-01T00:00:00Z"}));
-    tokio::try_join!(call(&client), call(&client), call(&client)).unwrap();
-    assert_eq!((server.logins(), &*server.last().token), (2, "Bearer short"));
+    server
+        .exec_plugin_user(json!({"token": "short", "expirationTimestamp": "2001-01-01T00:00:00Z"}));
+    tokio::try_join!(request_version(&client), request_version(&client), request_version(&client))
+        .unwrap();
+    assert_eq!((server.login_count(), &*server.last_request().token), (2, "Bearer short"));
 
-    let [chain, key] = ["client.crt", "leaf.key"].map(|it| fs::read_to_string(file(it)).unwrap());
-    server.plugin(json!({"clientCertificateData": chain, "clientKeyData": key}));
-    skip(3).await;
-    call(&client).await.unwrap();
-    assert_eq!((server.logins(), server.last().certificate), (3, Some(certificate("client"))));
+    let [chain, key] =
+        ["client.crt", "leaf.key"].map(|it| fs::read_to_string(fixture_path(it)).unwrap());
+    server.exec_plugin_user(json!({"clientCertificateData": chain, "clientKeyData": key}));
+    advance_clock(3).await;
+    request_version(&client).await.unwrap();
+    assert_eq!(
+        (server.login_count(), server.last_request().certificate),
+        (3, Some(certificate("client")))
+    );
 }
 
 #[tokio::test]
-async fn the_clients_of_the_controllers_share_a_login() {
+async fn the_exec_plugin_runs_only_once_for_all_api_clients_of_the_controllers() {
     let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
-    let user = serde_json::from_value(server.plugin(json!({"token": "fresh"}))).unwrap();
+    let user = serde_json::from_value(server.exec_plugin_user(json!({"token": "fresh"}))).unwrap();
     cluster.options.api_server.as_mut().unwrap().auth_info = user;
     cluster.run_controllers();
     crate::eventually("a list", || cluster.api.request_count("GET persistentvolumeclaims") > 0)
         .await;
     assert_eq!(cluster.api.last_headers()["authorization"], "Bearer fresh");
-    assert_eq!(server.logins(), 1);
+    assert_eq!(server.login_count(), 1);
 }

@@ -11,22 +11,24 @@ use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
-fn always(request: &'static str, status: u16) -> InjectedFault {
+fn permanent_fault(request: &'static str, status: u16) -> InjectedFault {
     InjectedFault { request, status, times: usize::MAX, applies_request: false }
 }
 
 #[tokio::test]
-async fn a_404_that_names_no_object_drops_no_work() {
+async fn a_volume_is_still_deleted_after_a_gateway_returns_404_for_its_pv() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    cluster.api.inject_fault(InjectedFault { times: 2, ..always("GET persistentvolumes", 404) });
+    cluster
+        .api
+        .inject_fault(InjectedFault { times: 2, ..permanent_fault("GET persistentvolumes", 404) });
     cluster.delete_pvc_and_wait("data").await;
 }
 
 #[tokio::test]
-async fn a_node_works_with_an_old_etcd() {
+async fn local_volumes_are_created_and_deleted_if_an_old_etcd_refuses_watches_from_version_0() {
     let cluster = TestCluster::start().await;
     cluster.api.use_old_etcd();
     cluster.create_pvc("data", &[]);
@@ -36,7 +38,7 @@ async fn a_node_works_with_an_old_etcd() {
 }
 
 #[tokio::test]
-async fn a_resync_finds_what_a_watch_has_not_shown() {
+async fn a_resync_provisions_a_pvc_that_a_stalled_watch_has_missed() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--resync=1s");
     cluster.api.stall_watches(Some("persistentvolumeclaims"));
@@ -47,7 +49,7 @@ async fn a_resync_finds_what_a_watch_has_not_shown() {
 }
 
 #[tokio::test]
-async fn work_goes_on_after_a_restore_of_etcd() {
+async fn provisioning_continues_after_an_etcd_restore_rewinds_the_resource_version() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.run_controllers();
     for number in 0..100 {
@@ -55,34 +57,35 @@ async fn work_goes_on_after_a_restore_of_etcd() {
     }
     cluster.create_pvc("before", &[]);
     eventually("the claim is bound", || cluster.is_bound("before")).await;
-    cluster
-        .api
-        .inject_fault(InjectedFault { times: 1, ..always("WATCH persistentvolumeclaims", 502) });
+    cluster.api.inject_fault(InjectedFault {
+        times: 1,
+        ..permanent_fault("WATCH persistentvolumeclaims", 502)
+    });
     cluster.api.rewind_resource_version(10);
     cluster.create_pvc("after", &[]);
     eventually("the claim is bound", || cluster.is_bound("after")).await;
 }
 
 #[tokio::test]
-async fn a_leader_without_a_watch_gives_up_its_lease_and_says_so() {
-    const HEALTH: &str = "/healthz/leader-election";
+async fn a_leader_whose_watch_keeps_failing_releases_its_lease_and_reports_that_it_is_stuck() {
+    const HEALTH_PATH: &str = "/healthz/leader-election";
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     cluster.set_flags("--leader-election-lease-duration=6s --leader-election-renew-deadline=5s");
-    cluster.api.inject_fault(always("WATCH persistentvolumeclaims", 502));
+    cluster.api.inject_fault(permanent_fault("WATCH persistentvolumeclaims", 502));
     let endpoints = cluster.run_with_agent().await;
     let holder =
         || cluster.api.get("leases", "disk-acme-io").unwrap()["spec"]["holderIdentity"].take();
     let failing =
         r#"failing_seconds{controller="provisioner",resource="persistentvolumeclaims"} 2"#;
     sleep(Duration::from_secs(15)).await;
-    assert!(endpoints.get(HEALTH).await.contains(" 200 ") && holder() != "");
+    assert!(endpoints.get(HEALTH_PATH).await.contains(" 200 ") && holder() != "");
     // From 20 to 29 s. A busy machine can miss a single second.
     endpoints.wait_for("/metrics", failing).await;
 
     eventually("the Lease is free", || holder() == "").await;
     endpoints
-        .wait_for(HEALTH, "the provisioner is stuck: persistentvolumeclaims: API server")
+        .wait_for(HEALTH_PATH, "the provisioner is stuck: persistentvolumeclaims: API server")
         .await;
     endpoints.wait_for("/metrics", r#"csi_controller_stuck{controller="provisioner"} 1"#).await;
     assert!(endpoints.get("/livez").await.contains(" 200 "));
@@ -90,11 +93,11 @@ async fn a_leader_without_a_watch_gives_up_its_lease_and_says_so() {
     cluster.api.clear_faults();
     cluster.create_pvc("data", &[]);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    endpoints.wait_for(HEALTH, " 200 ").await;
+    endpoints.wait_for(HEALTH_PATH, " 200 ").await;
 }
 
 #[tokio::test]
-async fn an_attachment_that_the_watch_has_not_shown_keeps_its_volume() {
+async fn an_attached_volume_is_not_deleted_even_if_the_watch_has_missed_its_volume_attachment() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let endpoints = cluster.run_with_agent().await;
     cluster.create_pvc("data", &[]);
@@ -113,7 +116,7 @@ async fn an_attachment_that_the_watch_has_not_shown_keeps_its_volume() {
 }
 
 #[tokio::test]
-async fn an_edit_ends_the_backoff_and_our_own_writes_do_not() {
+async fn editing_a_volume_attachment_ends_its_backoff_but_a_status_update_does_not() {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::internal("wrong password")]);
@@ -128,7 +131,7 @@ async fn an_edit_ends_the_backoff_and_our_own_writes_do_not() {
 }
 
 #[tokio::test]
-async fn an_edit_ends_the_backoff_of_a_claim() {
+async fn editing_a_pvc_ends_its_backoff() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::internal("wrong password")]);

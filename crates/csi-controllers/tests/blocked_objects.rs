@@ -9,7 +9,7 @@ use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually, expansion, snapshots};
 
 #[tokio::test]
-async fn a_missing_right() {
+async fn a_missing_rbac_permission_causes_an_event_and_work_resumes_once_it_is_granted() {
     let claim = async || {
         let cluster = TestCluster::start().await;
         cluster.create_pvc("data", &[]);
@@ -61,7 +61,7 @@ async fn a_missing_right() {
 }
 
 #[tokio::test]
-async fn what_keeps_a_volume_from_being_attached_or_detached() {
+async fn a_volume_attachment_shows_each_attach_or_detach_error_until_the_cause_is_fixed() {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--retry-interval-max=200ms");
     let message = |field: &str| attachment(&cluster)["status"][field]["message"].to_string();

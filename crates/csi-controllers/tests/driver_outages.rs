@@ -13,14 +13,14 @@ use crate::{
 };
 
 /// Only the end of the outage can end a backoff in time.
-fn run_during_outage(cluster: &mut TestCluster) {
+fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
     cluster.set_flags("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.run_controllers();
 }
 
 #[tokio::test]
-async fn work_waits_with_the_reason_and_goes_on_without_a_backoff() {
+async fn operations_wait_with_an_event_while_the_driver_is_not_ready_and_resume_without_backoff() {
     let claim = TestCluster::start().await;
     claim.create_pvc("data", &[]);
     let expansion =
@@ -31,7 +31,7 @@ async fn work_waits_with_the_reason_and_goes_on_without_a_backoff() {
         (expansion, "VolumeResizeFailed", "ControllerExpandVolume"),
         (snapshots::start_snapshotter(|_| {}).await, "SnapshotCreationFailed", "CreateSnapshot"),
     ] {
-        run_during_outage(&mut cluster);
+        run_controllers_with_unready_driver(&mut cluster);
         cluster.wait_for_event(event, "no route to it").await;
         assert_eq!(cluster.driver.call_count(call), 0);
         cluster.driver.readiness.set("array", Readiness::Ready);
@@ -40,9 +40,9 @@ async fn work_waits_with_the_reason_and_goes_on_without_a_backoff() {
 }
 
 #[tokio::test]
-async fn volumes_are_detached_but_not_attached() {
+async fn while_the_driver_is_not_ready_volumes_are_detached_but_not_attached() {
     let mut cluster = start_with_attachment().await;
-    run_during_outage(&mut cluster);
+    run_controllers_with_unready_driver(&mut cluster);
     eventually("the reason", || attachment(&cluster).to_string().contains("no route to it")).await;
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 0);
     let earlier = json!({"metadata": {"finalizers": ["external-attacher/disk-acme-io"]}});
@@ -53,9 +53,9 @@ async fn volumes_are_detached_but_not_attached() {
 }
 
 #[tokio::test]
-async fn a_node_reports_no_free_space() {
+async fn a_node_publishes_zero_capacity_while_its_driver_is_not_ready() {
     let mut cluster = TestCluster::start().await;
-    run_during_outage(&mut cluster);
+    run_controllers_with_unready_driver(&mut cluster);
     let has =
         |size| cluster.api.list("csistoragecapacities").iter().any(|it| it["capacity"] == size);
     eventually("no space", || has("0")).await;
@@ -63,7 +63,7 @@ async fn a_node_reports_no_free_space() {
     eventually("all space", || has("100Gi")).await;
 }
 
-async fn status_of(cluster: &TestCluster) -> status::Driver {
+async fn read_driver_status(cluster: &TestCluster) -> status::Driver {
     let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
     status::read(client, None, TEST_TIMEOUT).await.unwrap().drivers.remove(0)
 }
@@ -71,7 +71,7 @@ async fn status_of(cluster: &TestCluster) -> status::Driver {
 const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
 
 /// Starts a controller whose calls all fail with an error.
-async fn start_failing(controller: Controller, error: Status) -> TestCluster {
+async fn start_with_failing_driver(controller: Controller, error: Status) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(controller).await;
     cluster.set_flags("--retry-interval-max=1s");
     cluster.driver.fail_next_calls(vec![error; 10_000]);
@@ -79,7 +79,7 @@ async fn start_failing(controller: Controller, error: Status) -> TestCluster {
 }
 
 /// Creates a PVC with the name of its namespace.
-fn create_claim_in(cluster: &TestCluster, namespace: &str) {
+fn create_pvc_in_namespace(cluster: &TestCluster, namespace: &str) {
     cluster.create_pvc("template", &[]);
     let mut claim = cluster.pvc("template");
     cluster.delete_pvc("template");
@@ -89,20 +89,19 @@ fn create_claim_in(cluster: &TestCluster, namespace: &str) {
     cluster.api.put("persistentvolumeclaims", claim);
 }
 
-async fn start_with_failing_claims(
+async fn start_with_failing_pvcs(
     error: Status,
     namespaces: &[&str],
 ) -> (TestCluster, AgentHttpEndpoint) {
-    let cluster = start_failing(Controller::Provisioner, error).await;
-    namespaces.iter().for_each(|namespace| create_claim_in(&cluster, namespace));
+    let cluster = start_with_failing_driver(Controller::Provisioner, error).await;
+    namespaces.iter().for_each(|namespace| create_pvc_in_namespace(&cluster, namespace));
     let agent = cluster.run_with_agent().await;
     (cluster, agent)
 }
 
 /// All clusters run at once, because an outage takes 20 s.
 #[tokio::test]
-async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_their_class_or_pvc_is_gone()
- {
+async fn failing_pvcs_in_three_namespaces_are_reported_as_an_outage_until_the_failures_end() {
     type EndOutage = fn(&TestCluster);
     let delete_class: EndOutage = |cluster| cluster.api.delete("storageclasses", "disk");
     let cases: [(Status, EndOutage); 5] = [
@@ -114,41 +113,44 @@ async fn failing_pvcs_of_several_teams_are_an_outage_until_a_success_or_until_th
         // These PVCs go back to the scheduler.
         (Status::resource_exhausted("quota"), |cluster| cluster.delete_pvc("shop")),
     ];
-    let (one_team, _) = start_with_failing_claims(Status::internal("too large"), &["shop"]).await;
+    let (one_team, _) = start_with_failing_pvcs(Status::internal("too large"), &["shop"]).await;
     let without_secret = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "deleted",
         "csi.storage.k8s.io/provisioner-secret-namespace": "default",
     });
     without_secret.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
-    NAMESPACES.iter().for_each(|namespace| create_claim_in(&without_secret, namespace));
+    NAMESPACES.iter().for_each(|namespace| create_pvc_in_namespace(&without_secret, namespace));
     without_secret.run_controllers();
     let mut running = Vec::new();
     for (error, end) in cases {
-        running.push((start_with_failing_claims(error.clone(), &NAMESPACES).await, error, end));
+        running.push((start_with_failing_pvcs(error.clone(), &NAMESPACES).await, error, end));
     }
     for ((cluster, agent), error, end) in running {
         cluster.wait_for_event("ControllerHealth", error.message()).await;
-        assert_eq!(status_of(&cluster).await.outages.unwrap()[0].method, "CreateVolume");
+        assert_eq!(read_driver_status(&cluster).await.outages.unwrap()[0].method, "CreateVolume");
         agent
             .wait_for("/metrics", r#"csi_controller_outage_objects{method="CreateVolume"} 3"#)
             .await;
         end(&cluster);
         cluster.wait_for_event("ControllerHealth", "no longer").await;
-        assert_eq!(status_of(&cluster).await.outages, Some(Vec::new()));
+        assert_eq!(read_driver_status(&cluster).await.outages, Some(Vec::new()));
     }
     without_secret.wait_for_event("ControllerHealth", "CreateVolume has been failing").await;
     assert_eq!(one_team.event_messages("ControllerHealth"), [""; 0]);
-    let claims = status_of(&one_team).await.claims.unwrap();
+    let claims = read_driver_status(&one_team).await.claims.unwrap();
     assert!(claims[0].stuck && claims[0].reason.contains("too large"), "{claims:?}");
 }
 
 #[tokio::test]
-async fn attachments_and_detachments_count_in_the_namespaces_of_their_pvcs() {
+async fn failing_attaches_or_detaches_for_pvcs_in_three_namespaces_are_reported_as_an_outage() {
     let mut running = Vec::new();
     for method in ["ControllerPublishVolume", "ControllerUnpublishVolume"] {
-        let cluster =
-            start_failing(Controller::Attacher, Status::resource_exhausted("cannot detach")).await;
+        let cluster = start_with_failing_driver(
+            Controller::Attacher,
+            Status::resource_exhausted("cannot detach"),
+        )
+        .await;
         for name in NAMESPACES {
             cluster.add_node(name, "a");
             let csi = json!({"driver": fake_driver::DRIVER_NAME, "volumeHandle": name});
@@ -171,7 +173,7 @@ async fn attachments_and_detachments_count_in_the_namespaces_of_their_pvcs() {
 }
 
 #[tokio::test]
-async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() {
+async fn the_leader_exports_the_upstream_metrics_for_leader_election_and_process_start_time() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     let agent = cluster.run_with_agent().await;
@@ -180,7 +182,7 @@ async fn the_leader_and_the_process_have_the_metrics_of_the_upstream_sidecars() 
 }
 
 #[tokio::test]
-async fn a_driver_that_never_responds_is_a_pause() {
+async fn the_controllers_are_reported_as_paused_if_the_driver_never_responds() {
     let mut cluster = TestCluster::start().await;
     let socket = cluster.plugin_options.endpoint.path();
     eventually("the socket exists", || socket.exists()).await;
@@ -191,12 +193,12 @@ async fn a_driver_that_never_responds_is_a_pause() {
 }
 
 #[tokio::test]
-async fn a_failing_probe_backs_off_and_is_reported_without_a_lease() {
+async fn without_leader_election_a_failing_probe_is_reported_as_a_pause_and_retried_with_backoff() {
     let cluster = TestCluster::start().await;
     cluster.driver.readiness.set("array", Readiness::broken("login failed"));
     let agent = cluster.run_with_agent().await;
     cluster.wait_for_event("ControllerHealth", "paused").await;
-    assert!(status_of(&cluster).await.pauses.unwrap()[0].reason.ends_with("login failed"));
+    assert!(read_driver_status(&cluster).await.pauses.unwrap()[0].reason.ends_with("login failed"));
     let text = agent.get("/metrics").await;
     let line =
         text.lines().find(|line| line.contains("_count") && line.contains("/Probe")).unwrap();
@@ -204,7 +206,7 @@ async fn a_failing_probe_backs_off_and_is_reported_without_a_lease() {
 }
 
 #[tokio::test]
-async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
+async fn gate_on_readiness_can_be_turned_on_and_off_while_the_controllers_run() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     let monitor =
@@ -231,7 +233,7 @@ async fn the_gate_can_be_turned_on_and_off_while_the_controllers_run() {
 }
 
 #[tokio::test]
-async fn a_restarted_container_withdraws_its_report() {
+async fn restarted_controllers_with_a_ready_driver_withdraw_the_earlier_pause_report() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--gate-on-readiness");
     cluster.driver.readiness.set("array", Readiness::waiting("down"));

@@ -7,10 +7,10 @@ use tonic::Status;
 
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
-const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
+const PRE_RESIZE_CAPACITY_ANNOTATION: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 /// A volume with 1 GiB, whose claim asks for another size. The kubelet has to expand it.
-async fn start(size: &str) -> TestCluster {
+async fn start_resizer(size: &str) -> TestCluster {
     start_resizer_with_capabilities(&[], size).await
 }
 
@@ -20,11 +20,11 @@ pub(crate) async fn start_resizer_with_capabilities(
 ) -> TestCluster {
     let mut cluster = TestCluster::start_with_capabilities(capabilities).await;
     cluster.options.controllers = vec![Controller::Resizer];
-    put_volume(&cluster, "data", size);
+    put_bound_pvc_and_pv(&cluster, "data", size);
     cluster
 }
 
-fn put_volume(cluster: &TestCluster, name: &str, size: &str) {
+fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
     let metadata = json!({"namespace": "default", "name": name, "uid": name});
     let claim = json!({
         "metadata": metadata,
@@ -54,7 +54,7 @@ fn put_volume(cluster: &TestCluster, name: &str, size: &str) {
 }
 
 /// How far a claim has come, and the size of its PersistentVolume.
-fn progress(cluster: &TestCluster, name: &str) -> (Value, Value) {
+fn resize_status_and_pv_size(cluster: &TestCluster, name: &str) -> (Value, Value) {
     let claim = cluster.api.get("persistentvolumeclaims", name).unwrap();
     let volume = cluster.api.get("persistentvolumes", name).unwrap();
     let state = claim["status"]["allocatedResourceStatuses"]["storage"].clone();
@@ -63,7 +63,7 @@ fn progress(cluster: &TestCluster, name: &str) -> (Value, Value) {
 
 /// Does what the kubelet does when a pod uses the volume.
 fn expand_on_node(cluster: &TestCluster, name: &str) {
-    let (_, size) = progress(cluster, name);
+    let (_, size) = resize_status_and_pv_size(cluster, name);
     let status = json!({
         "capacity": {"storage": size},
         "allocatedResourceStatuses": null,
@@ -73,16 +73,16 @@ fn expand_on_node(cluster: &TestCluster, name: &str) {
 }
 
 #[tokio::test]
-async fn volumes_grow_whenever_the_controllers_are_stopped() {
+async fn an_expansion_on_the_node_finishes_after_a_controller_crash_at_any_request() {
     let is_pending = |cluster: &TestCluster| {
         let volume = cluster.api.get("persistentvolumes", "data").unwrap();
-        progress(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
-            && volume["metadata"]["annotations"][OLD_SIZE] == "1Gi"
+        resize_status_and_pv_size(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
+            && volume["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION] == "1Gi"
     };
-    crash_at_each_request(async || start("2Gi").await, is_pending).await;
+    crash_at_each_request(async || start_resizer("2Gi").await, is_pending).await;
 
     let after_the_kubelet = async || {
-        let cluster = start("2Gi").await;
+        let cluster = start_resizer("2Gi").await;
         let controllers = cluster.run_controllers();
         eventually("the volume can grow", || is_pending(&cluster)).await;
         controllers.abort();
@@ -97,30 +97,36 @@ async fn volumes_grow_whenever_the_controllers_are_stopped() {
 }
 
 #[tokio::test]
-async fn a_volume_that_grows_twice_keeps_its_promise() {
-    let cluster = start("2Gi").await;
+async fn a_second_expansion_starts_from_the_size_that_the_first_expansion_reached() {
+    let cluster = start_resizer("2Gi").await;
     cluster.run_controllers();
-    let pending = |size| progress(&cluster, "data") == (json!("NodeResizePending"), json!(size));
+    let pending = |size| {
+        resize_status_and_pv_size(&cluster, "data") == (json!("NodeResizePending"), json!(size))
+    };
     eventually("the volume can grow", || pending("2Gi")).await;
     let more = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &more);
     expand_on_node(&cluster, "data");
     eventually("it can grow again", || pending("3Gi")).await;
     let volume = cluster.api.get("persistentvolumes", "data").unwrap();
-    assert_eq!(volume["metadata"]["annotations"][OLD_SIZE], "2Gi");
+    assert_eq!(volume["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION], "2Gi");
 }
 
 /// The driver has 100 GiB.
 #[tokio::test]
-async fn no_space_is_promised_twice() {
-    let cluster = start("61Gi").await;
+async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_space() {
+    let cluster = start_resizer("61Gi").await;
     cluster.run_controllers();
     let pending = (json!("NodeResizePending"), json!("61Gi"));
-    eventually("the first volume can grow", || progress(&cluster, "data") == pending).await;
+    eventually("the first volume can grow", || {
+        resize_status_and_pv_size(&cluster, "data") == pending
+    })
+    .await;
 
-    put_volume(&cluster, "more", "51Gi");
+    put_bound_pvc_and_pv(&cluster, "more", "51Gi");
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
-    eventually("the second cannot", || progress(&cluster, "more") == refused).await;
+    eventually("the second cannot", || resize_status_and_pv_size(&cluster, "more") == refused)
+        .await;
     let reason = "50Gi more needed, but only 40Gi free on node-1";
     let claim = cluster.api.get("persistentvolumeclaims", "more").unwrap();
     assert_eq!(claim["status"]["conditions"][1]["message"], reason);
@@ -130,29 +136,35 @@ async fn no_space_is_promised_twice() {
     let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
     cluster.api.patch("persistentvolumes", "data", &now);
     let pending = (json!("NodeResizePending"), json!("51Gi"));
-    eventually("the second can grow too", || progress(&cluster, "more") == pending).await;
+    eventually("the second can grow too", || {
+        resize_status_and_pv_size(&cluster, "more") == pending
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn a_user_can_ask_for_less_after_asking_for_too_much() {
-    let cluster = start("1Ti").await;
+async fn an_infeasible_expansion_proceeds_after_the_user_lowers_the_requested_size() {
+    let cluster = start_resizer("1Ti").await;
     cluster.run_controllers();
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
-    eventually("there is no space", || progress(&cluster, "data") == refused).await;
+    eventually("there is no space", || resize_status_and_pv_size(&cluster, "data") == refused)
+        .await;
     let less = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
     let pending = (json!("NodeResizePending"), json!("2Gi"));
-    eventually("the volume can grow", || progress(&cluster, "data") == pending).await;
+    eventually("the volume can grow", || resize_status_and_pv_size(&cluster, "data") == pending)
+        .await;
 }
 
 #[tokio::test]
-async fn drivers_can_expand_volumes_themselves() {
+async fn controller_expand_volume_finishes_after_a_crash_and_is_not_retried_for_an_impossible_size()
+{
     let expands_itself = [ControllerCapability::ExpandVolume];
     let start = async || start_resizer_with_capabilities(&expands_itself, "2Gi").await;
     crash_at_each_request(start, |cluster| {
         let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
         let annotation = "volume.kubernetes.io/node-expansion-not-required";
-        progress(cluster, "data") == (Value::Null, json!("2Gi"))
+        resize_status_and_pv_size(cluster, "data") == (Value::Null, json!("2Gi"))
             && claim["status"]["capacity"]["storage"] == "2Gi"
             && claim["status"]["conditions"] == json!([])
             && claim["metadata"]["annotations"][annotation] == "true"
@@ -162,7 +174,8 @@ async fn drivers_can_expand_volumes_themselves() {
     let cluster = start_resizer_with_capabilities(&expands_itself, "10Ti").await;
     cluster.run_controllers();
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
-    eventually("the size is impossible", || progress(&cluster, "data") == refused).await;
+    eventually("the size is impossible", || resize_status_and_pv_size(&cluster, "data") == refused)
+        .await;
     eventually("an event", || {
         cluster.event_messages("VolumeResizeFailed") == ["OUT_OF_RANGE: too large"]
     })
@@ -171,11 +184,12 @@ async fn drivers_can_expand_volumes_themselves() {
     let less = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
     let expanded = (Value::Null, json!("3Gi"));
-    eventually("a smaller one is not", || progress(&cluster, "data") == expanded).await;
+    eventually("a smaller one is not", || resize_status_and_pv_size(&cluster, "data") == expanded)
+        .await;
 }
 
 #[tokio::test]
-async fn a_size_that_is_corrected_during_the_call_counts() {
+async fn a_size_that_the_user_corrects_during_controller_expand_volume_is_used_for_the_next_call() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "10Ti").await;
     // The claim was moved to this volume.
@@ -192,12 +206,15 @@ async fn a_size_that_is_corrected_during_the_call_counts() {
     let less = json!({"spec": {"resources": {"requests": {"storage": "5Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
     cluster.driver.unblock_calls();
-    eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("5Gi"))).await;
+    eventually("the new size", || {
+        resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("5Gi"))
+    })
+    .await;
     assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 2);
 }
 
 #[tokio::test]
-async fn a_volume_in_use_waits_for_its_pod() {
+async fn with_handle_volume_inuse_error_expanding_a_volume_in_use_waits_for_its_pod_to_finish() {
     for waits in [true, false] {
         let mut cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
@@ -212,13 +229,12 @@ async fn a_volume_in_use_waits_for_its_pod() {
             assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 1);
             cluster.api.patch("pods", "job", &json!({"status": {"phase": "Succeeded"}}));
         }
-        eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
+        eventually("the new size", || resize_status_and_pv_size(&cluster, "data").1 == "2Gi").await;
     }
 }
 
 #[tokio::test]
-async fn a_refused_expansion_is_retried_after_the_longest_backoff_or_a_restart_although_its_pod_runs()
- {
+async fn expanding_a_volume_in_use_is_retried_after_the_maximum_backoff_or_a_restart() {
     for restarts in [false, true] {
         let mut cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
@@ -233,48 +249,54 @@ async fn a_refused_expansion_is_retried_after_the_longest_backoff_or_a_restart_a
             controllers.abort();
             cluster.run_controllers();
         }
-        eventually("the new size", || progress(&cluster, "data").1 == "2Gi").await;
+        eventually("the new size", || resize_status_and_pv_size(&cluster, "data").1 == "2Gi").await;
     }
 }
 
 #[tokio::test]
-async fn a_short_expansion_is_an_error_until_the_user_lowers_the_request() {
+async fn an_expansion_to_less_than_the_requested_size_fails_until_the_user_lowers_the_request() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
     cluster.driver.limit_volume_size(2 << 30);
     cluster.run_controllers();
     cluster.wait_for_event("VolumeResizeFailed", "of 5Gi, but the driver reports 2Gi").await;
-    assert_eq!(progress(&cluster, "data").1, "1Gi");
+    assert_eq!(resize_status_and_pv_size(&cluster, "data").1, "1Gi");
     assert_eq!(cluster.pvc("data")["status"]["capacity"]["storage"], "1Gi");
     let less = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &less);
-    eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("2Gi"))).await;
+    eventually("the new size", || {
+        resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("2Gi"))
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn a_pv_gets_the_reported_size_if_that_is_smaller_and_the_requested_size_for_0() {
+async fn a_pv_gets_a_smaller_size_that_the_driver_returns_but_the_requested_size_if_it_returns_0() {
     for (reported, expected) in [(512 << 20, "512Mi"), (0, "5Gi")] {
         let cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
         cluster.driver.limit_volume_size(reported);
         cluster.run_controllers();
-        eventually(expected, || progress(&cluster, "data").1 == expected).await;
+        eventually(expected, || resize_status_and_pv_size(&cluster, "data").1 == expected).await;
     }
 }
 
 #[tokio::test]
-async fn quotas_count_the_requested_size_if_the_driver_rounds_up() {
+async fn allocated_resources_keeps_the_requested_size_if_the_driver_rounds_the_size_up() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "1500Mi").await;
     cluster.run_controllers();
-    eventually("the new size", || progress(&cluster, "data") == (Value::Null, json!("2Gi"))).await;
+    eventually("the new size", || {
+        resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("2Gi"))
+    })
+    .await;
     let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
     assert_eq!(claim["status"]["capacity"]["storage"], "2Gi");
     assert_eq!(claim["status"]["allocatedResources"]["storage"], "1500Mi");
 }
 
 #[tokio::test]
-async fn a_modification_has_its_own_secret_or_the_secret_for_expansion() {
+async fn controller_modify_volume_gets_the_modify_secret_or_else_the_expand_secret() {
     let annotations = json!({
         "volume.kubernetes.io/controller-modify-secret-name": "modify",
         "volume.kubernetes.io/controller-modify-secret-namespace": "default",

@@ -40,7 +40,7 @@ struct ApiServerState {
     /// A request that never gets a response, as with a webhook that hangs.
     hanging: Option<&'static str>,
     /// Whether each patch changes an annotation, as with a mutating webhook.
-    stamps: bool,
+    annotates_each_patch: bool,
     /// Whether a watch from version 0 fails.
     has_old_etcd: bool,
     /// Resources and API groups that the server does not have.
@@ -76,8 +76,8 @@ impl FakeApiServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let router = Router::new()
-            .fallback(handle)
-            .layer(map_request_with_state(server.clone(), hang))
+            .fallback(handle_request)
+            .layer(map_request_with_state(server.clone(), hang_if_requested))
             .with_state(server.clone());
         tokio::spawn(async { axum::serve(listener, router).await });
         (server, address)
@@ -117,8 +117,8 @@ impl FakeApiServer {
         self.lock().hanging = Some(request);
     }
 
-    pub(crate) fn stamp_patches(&self) {
-        self.lock().stamps = true;
+    pub(crate) fn annotate_each_patch(&self) {
+        self.lock().annotates_each_patch = true;
     }
 
     pub(crate) fn use_old_etcd(&self) {
@@ -186,7 +186,7 @@ impl FakeApiServer {
 
     pub(crate) fn patch(&self, plural: &str, name: &str, patch: &Value) {
         let mut object = self.get(plural, name).unwrap();
-        merge(&mut object, patch);
+        apply_merge_patch(&mut object, patch);
         self.put(plural, object);
     }
 
@@ -228,7 +228,8 @@ impl FakeApiServer {
         let (mut first, mut from) = (Vec::new(), from);
         if from == 0 {
             from = self.lock().log.len();
-            let existing = self.list(&plural).into_iter().filter(|it| matches(it, &labels));
+            let existing =
+                self.list(&plural).into_iter().filter(|it| matches_label_selector(it, &labels));
             first.extend(existing.map(|it| json!({"type": "ADDED", "object": it})));
             let metadata = json!({"resourceVersion": from.to_string()});
             let bookmark = json!({"kind": "", "apiVersion": "", "metadata": metadata});
@@ -269,12 +270,12 @@ impl FakeApiServer {
         }
         if *next < store.oldest {
             *next = store.oldest;
-            let status = status(410, "Expired", "too old resource version");
+            let status = status_object(410, "Expired", "too old resource version");
             return Some(Some(json!({"type": "ERROR", "object": status})));
         }
         while let Some((it, change, object)) = store.log.get(*next) {
             *next += 1;
-            if it == plural && matches(object, labels) {
+            if it == plural && matches_label_selector(object, labels) {
                 return Some(Some(json!({"type": change, "object": object})));
             }
         }
@@ -282,7 +283,7 @@ impl FakeApiServer {
     }
 }
 
-async fn hang(State(server): State<FakeApiServer>, request: Request) -> Request {
+async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request) -> Request {
     let name = format!("{} {}", request.method(), request.uri().path().rsplit('/').next().unwrap());
     if server.lock().hanging == Some(&name) {
         server.lock().requests.push(name);
@@ -292,7 +293,7 @@ async fn hang(State(server): State<FakeApiServer>, request: Request) -> Request 
 }
 
 /// Lists the versions of the storage APIs that the test has not removed.
-fn api_groups(server: &FakeApiServer) -> Response {
+fn api_groups_response(server: &FakeApiServer) -> Response {
     let missing = server.lock().missing.clone();
     let names = ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
     let groups = names.iter().filter(|name| !missing.contains(name)).map(|name| {
@@ -306,7 +307,7 @@ fn api_groups(server: &FakeApiServer) -> Response {
 }
 
 /// Lists the optional resources that the test has not removed, for any API version.
-fn api_resources(server: &FakeApiServer) -> Response {
+fn api_resources_response(server: &FakeApiServer) -> Response {
     let missing = server.lock().missing.clone();
     let plurals = [
         "csistoragecapacities",
@@ -322,7 +323,7 @@ fn api_resources(server: &FakeApiServer) -> Response {
         .into_response()
 }
 
-async fn handle(
+async fn handle_request(
     State(server): State<FakeApiServer>,
     method: Method,
     uri: Uri,
@@ -333,8 +334,8 @@ async fn handle(
     // /api/VERSION or /apis/GROUP/VERSION, then [/namespaces/NAMESPACE]/PLURAL[/NAME]
     let mut path: Vec<&str> = uri.path().split('/').skip(1).collect();
     match path[..] {
-        ["apis"] => return api_groups(&server),
-        ["apis", _, _] => return api_resources(&server),
+        ["apis"] => return api_groups_response(&server),
+        ["apis", _, _] => return api_resources_response(&server),
         _ => {}
     }
     let (group, api) = (path[1], path[1..3].join("/"));
@@ -346,7 +347,7 @@ async fn handle(
     // Charts for the sidecars of Kubernetes allow only updates.
     let is_whole = ["persistentvolumeclaims", "volumesnapshots"].contains(&plural);
     if method == Method::PATCH && is_whole && path.get(2).is_none() {
-        return failure(403, "Forbidden", &format!("cannot patch {plural}"));
+        return error_response(403, "Forbidden", &format!("cannot patch {plural}"));
     }
     let request = format!("{} {plural}", if is_watch { "WATCH" } else { method.as_str() });
 
@@ -362,7 +363,7 @@ async fn handle(
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
     if store.missing.contains(&plural) {
-        return failure(404, "NotFound", "the server could not find the requested resource");
+        return error_response(404, "NotFound", "the server could not find the requested resource");
     }
     let counts = !is_watch && plural != "events";
     let fault = match &mut store.crash {
@@ -379,12 +380,12 @@ async fn handle(
     };
     drop(store);
     if let Some((code, false)) = fault {
-        return failure(code, "", "a fault that the test has asked for");
+        return error_response(code, "", "a fault that the test has asked for");
     }
     if is_watch {
         let from = query.get("resourceVersion").and_then(|it| it.parse().ok()).unwrap_or(0);
         if from == 0 && server.lock().has_old_etcd {
-            return failure(500, "InternalError", "RequestWatchProgress is disabled");
+            return error_response(500, "InternalError", "RequestWatchProgress is disabled");
         }
         return server.watch(plural, &labels, from);
     }
@@ -395,7 +396,7 @@ async fn handle(
         ("GET", None) if name.is_none() => {
             let version = server.lock().log.len().to_string();
             let mut items = server.list(plural);
-            items.retain(|object| matches(object, &labels));
+            items.retain(|object| matches_label_selector(object, &labels));
             json!({"metadata": {"resourceVersion": version}, "items": items})
         }
         ("POST", _) => {
@@ -408,7 +409,7 @@ async fn handle(
                 object["metadata"]["namespace"] = json!(namespace);
             }
             if server.get(plural, object["metadata"]["name"].as_str().unwrap()).is_some() {
-                return failure(409, "AlreadyExists", "already exists");
+                return error_response(409, "AlreadyExists", "already exists");
             }
             server.put(plural, object)
         }
@@ -416,17 +417,17 @@ async fn handle(
         ("PATCH" | "PUT", Some(mut object)) => {
             let mut change = body();
             if headers["content-type"] == "application/strategic-merge-patch+json" {
-                merge_finalizers(&object, &mut change["metadata"]);
+                convert_finalizer_patch(&object, &mut change["metadata"]);
             }
             for precondition in ["uid", "resourceVersion"] {
                 let wanted = &change["metadata"][precondition];
                 if !wanted.is_null() && *wanted != object["metadata"][precondition] {
-                    return failure(409, "Conflict", "the object has been modified");
+                    return error_response(409, "Conflict", "the object has been modified");
                 }
             }
             if method == Method::PATCH {
-                merge(&mut object, &change);
-                if server.lock().stamps {
+                apply_merge_patch(&mut object, &change);
+                if server.lock().annotates_each_patch {
                     object["metadata"]["annotations"]["stamp"] =
                         object["metadata"]["resourceVersion"].clone();
                 }
@@ -440,24 +441,24 @@ async fn handle(
             server.put(plural, object)
         }
         _ => {
-            let mut status = status(404, "NotFound", "not found");
+            let mut status = status_object(404, "NotFound", "not found");
             status["details"] = json!({"name": name});
             return (StatusCode::NOT_FOUND, axum::Json(status)).into_response();
         }
     };
     match fault {
-        Some((code, _)) => failure(code, "", "the answer is lost"),
+        Some((code, _)) => error_response(code, "", "the answer is lost"),
         None => axum::Json(answer).into_response(),
     }
 }
 
-fn failure(code: u16, reason: &str, message: &str) -> Response {
+fn error_response(code: u16, reason: &str, message: &str) -> Response {
     let headers = [("Retry-After", "1")];
-    let status = axum::Json(status(code, reason, message));
+    let status = axum::Json(status_object(code, reason, message));
     (StatusCode::from_u16(code).unwrap(), headers, status).into_response()
 }
 
-fn status(code: u16, reason: &str, message: &str) -> Value {
+fn status_object(code: u16, reason: &str, message: &str) -> Value {
     json!({
         "kind": "Status",
         "apiVersion": "v1",
@@ -470,7 +471,7 @@ fn status(code: u16, reason: &str, message: &str) -> Value {
 }
 
 /// Understands `key=value` and `!key`.
-fn matches(object: &Value, labels: &str) -> bool {
+fn matches_label_selector(object: &Value, labels: &str) -> bool {
     let has = &object["metadata"]["labels"];
     labels.split(',').filter(|it| !it.is_empty()).all(|label| match label.split_once('=') {
         Some((key, value)) => has[key] == value,
@@ -479,7 +480,7 @@ fn matches(object: &Value, labels: &str) -> bool {
 }
 
 /// Makes a JSON merge patch of a strategic one that adds or removes a finalizer.
-fn merge_finalizers(object: &Value, patch: &mut Value) {
+fn convert_finalizer_patch(object: &Value, patch: &mut Value) {
     let [added, removed] =
         ["finalizers", "$deleteFromPrimitiveList/finalizers"].map(|it| patch[it].take()[0].clone());
     let old = object["metadata"]["finalizers"].as_array().into_iter().flatten();
@@ -488,7 +489,7 @@ fn merge_finalizers(object: &Value, patch: &mut Value) {
 }
 
 /// Applies a JSON merge patch.
-fn merge(into: &mut Value, patch: &Value) {
+fn apply_merge_patch(into: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *into = patch.clone();
         return;
@@ -500,7 +501,7 @@ fn merge(into: &mut Value, patch: &Value) {
         if value.is_null() {
             into.as_object_mut().unwrap().remove(key);
         } else {
-            merge(&mut into[key], value);
+            apply_merge_patch(&mut into[key], value);
         }
     }
 }

@@ -179,7 +179,7 @@ impl FakeDriver {
     }
 
     /// Counts a call, waits until the gate is open, and fails if the test wants that.
-    async fn enter<T>(&self, call: &'static str, request: Request<T>) -> Result<T, Status> {
+    async fn begin_call<T>(&self, call: &'static str, request: Request<T>) -> Result<T, Status> {
         let limit = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
         self.lock().seen.insert("grpc-timeout", limit.to_owned());
         self.lock().calls.push(call);
@@ -198,7 +198,7 @@ impl Controller for FakeDriver {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
-        let request = self.enter("CreateVolume", request).await?;
+        let request = self.begin_call("CreateVolume", request).await?;
         let mut state = self.lock();
         state.secrets = request.secrets;
         state.attributes = request.mutable_parameters;
@@ -231,7 +231,7 @@ impl Controller for FakeDriver {
         &self,
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Result<Response<ControllerPublishVolumeResponse>, Status> {
-        let request = self.enter("ControllerPublishVolume", request).await?;
+        let request = self.begin_call("ControllerPublishVolume", request).await?;
         let mut state = self.lock();
         state.secrets = request.secrets;
         state.attached.insert(request.volume_id, request.node_id.clone());
@@ -335,7 +335,7 @@ impl Controller for FakeDriver {
         &self,
         request: Request<ControllerExpandVolumeRequest>,
     ) -> Result<Response<ControllerExpandVolumeResponse>, Status> {
-        let request = self.enter("ControllerExpandVolume", request).await?;
+        let request = self.begin_call("ControllerExpandVolume", request).await?;
         let required_bytes = request.capacity_range.unwrap().required_bytes;
         if required_bytes > 100 << 30 {
             return Err(Status::out_of_range("too large"));
@@ -391,7 +391,7 @@ impl GroupController for FakeDriver {
         request: Request<CreateVolumeGroupSnapshotRequest>,
     ) -> Result<Response<CreateVolumeGroupSnapshotResponse>, Status> {
         request.get_ref().source_volume_ids.iter().for_each(|volume| self.add_snapshot(volume));
-        let request = self.enter("CreateVolumeGroupSnapshot", request).await?;
+        let request = self.begin_call("CreateVolumeGroupSnapshot", request).await?;
         let snapshots = self.lock().snapshots.values().cloned().collect();
         let group_snapshot = Some(VolumeGroupSnapshot {
             group_snapshot_id: request.name,

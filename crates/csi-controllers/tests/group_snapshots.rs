@@ -8,11 +8,11 @@ use crate::{TestCluster, crash_at_each_request, eventually, fake_driver, shared_
 
 const CONTENTS: &str = "volumegroupsnapshotcontents";
 
-fn key(name: &str) -> String {
+fn group_snapshot_key(name: &str) -> String {
     format!("groupsnapshot.storage.kubernetes.io/{name}")
 }
 
-async fn start(source: Value) -> TestCluster {
+async fn start_with_group_snapshot(source: Value) -> TestCluster {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     let get = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
     let parameters = json!({get("name"): "attach", get("namespace"): "default"});
@@ -21,10 +21,10 @@ async fn start(source: Value) -> TestCluster {
     let content = json!({
         "metadata": {
             "name": "monday",
-            "finalizers": [key("volumegroupsnapshotcontent-bound-protection")],
+            "finalizers": [group_snapshot_key("volumegroupsnapshotcontent-bound-protection")],
             "annotations": {
-                key("deletion-secret-name"): "data",
-                key("deletion-secret-namespace"): "default",
+                group_snapshot_key("deletion-secret-name"): "data",
+                group_snapshot_key("deletion-secret-namespace"): "default",
             },
         },
         "spec": {
@@ -39,22 +39,22 @@ async fn start(source: Value) -> TestCluster {
     cluster
 }
 
-fn status(cluster: &TestCluster) -> Value {
+fn content_status(cluster: &TestCluster) -> Value {
     cluster.api.list(CONTENTS)[0]["status"].clone()
 }
 
-fn delete(cluster: &TestCluster) {
-    let annotations = json!({key("volumegroupsnapshot-being-deleted"): "yes"});
+fn delete_group_snapshot(cluster: &TestCluster) {
+    let annotations = json!({group_snapshot_key("volumegroupsnapshot-being-deleted"): "yes"});
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"annotations": annotations}}));
     cluster.api.delete(CONTENTS, "monday");
 }
 
 #[tokio::test]
-async fn a_group_becomes_ready_whenever_the_controllers_are_stopped() {
+async fn a_group_snapshot_becomes_ready_after_a_controller_crash_at_any_request() {
     crash_at_each_request(
-        async || start(json!({"volumeHandles": ["a", "b"]})).await,
+        async || start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await,
         |cluster| {
-            let status = status(cluster);
+            let status = content_status(cluster);
             status["readyToUse"] == true
                 && status["creationTime"].is_string()
                 && status["volumeGroupSnapshotHandle"] == "groupsnapshot-1"
@@ -65,26 +65,27 @@ async fn a_group_becomes_ready_whenever_the_controllers_are_stopped() {
 }
 
 #[tokio::test]
-async fn no_group_is_left_if_its_answer_is_lost() {
-    let cluster = start(json!({"volumeHandles": ["a", "b"]})).await;
+async fn deleting_a_group_snapshot_whose_creation_timed_out_leaks_no_snapshots() {
+    let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await;
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
     cluster.run_controllers();
     cluster.wait_for_event("GroupSnapshotCreationFailed", "slow").await;
-    delete(&cluster);
+    delete_group_snapshot(&cluster);
     eventually("its object is gone", || cluster.api.list(CONTENTS).is_empty()).await;
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }
 
 #[tokio::test]
-async fn an_imported_group_is_deleted_only_with_its_secret() {
+async fn deleting_an_imported_group_snapshot_waits_until_its_secret_exists() {
     let handles = json!({"volumeGroupSnapshotHandle": "old", "volumeSnapshotHandles": ["id of a"]});
-    let cluster = start(json!({"groupSnapshotHandles": handles})).await;
+    let cluster = start_with_group_snapshot(json!({"groupSnapshotHandles": handles})).await;
     // The cluster has only the older version of the API.
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.driver.add_snapshot("a");
     cluster.run_controllers();
-    eventually("it is ready", || status(&cluster)["volumeGroupSnapshotHandle"] == "old").await;
+    eventually("it is ready", || content_status(&cluster)["volumeGroupSnapshotHandle"] == "old")
+        .await;
     assert_eq!(
         (&*cluster.driver.last_request_value("snapshot_ids"), cluster.driver.last_secrets().len()),
         ("id of a", 1)
@@ -92,7 +93,7 @@ async fn an_imported_group_is_deleted_only_with_its_secret() {
 
     let secret = cluster.api.get("secrets", "data").unwrap();
     cluster.api.delete("secrets", "data");
-    delete(&cluster);
+    delete_group_snapshot(&cluster);
     cluster.wait_for_event("GroupSnapshotDeleteError", "secret default/data").await;
     assert_eq!(cluster.driver.snapshot_names(), ["a"]);
     cluster.api.put("secrets", secret);
@@ -101,16 +102,16 @@ async fn an_imported_group_is_deleted_only_with_its_secret() {
 }
 
 #[tokio::test]
-async fn one_failure_at_the_start_does_not_turn_groups_off() {
-    let cluster = start(json!({"volumeHandles": ["a"]})).await;
+async fn group_snapshots_work_even_if_the_first_capabilities_call_fails() {
+    let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     cluster.driver.fail_next_calls([Status::internal("not logged in yet")]);
     cluster.run_controllers();
-    eventually("it is ready", || status(&cluster)["readyToUse"] == true).await;
+    eventually("it is ready", || content_status(&cluster)["readyToUse"] == true).await;
 }
 
 #[tokio::test]
-async fn a_member_that_cannot_be_listed_is_ready_with_its_group() {
-    let mut cluster = start(json!({"volumeHandles": ["a"]})).await;
+async fn without_list_snapshots_a_member_snapshot_becomes_ready_when_its_group_is_ready() {
+    let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     let socket = cluster.directory.path().join("simple.sock");
     (cluster.driver, cluster.stop_driver) = fake_driver::FakeDriver::start_with_name(
         fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS,

@@ -8,7 +8,7 @@ use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually, shared_volumes};
 
 /// A cluster with local volumes and a cluster with shared storage. Each has the PVC `data`.
-async fn clusters() -> [TestCluster; 2] {
+async fn start_local_and_shared_clusters() -> [TestCluster; 2] {
     [
         TestCluster::start().await,
         shared_volumes::start_shared_cluster(Controller::Provisioner).await,
@@ -20,7 +20,7 @@ async fn clusters() -> [TestCluster; 2] {
     })
 }
 
-fn volume_name(cluster: &TestCluster) -> String {
+fn provisioned_pv_name(cluster: &TestCluster) -> String {
     format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap())
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn import_volume(cluster: &TestCluster, claim: &str, policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let spec = json!({
         "claimRef": {"name": claim, "uid": cluster.pvc(claim)["metadata"]["uid"]},
-        "csi": {"driver": DRIVER_NAME, "volumeHandle": format!("vol-{}", volume_name(cluster))},
+        "csi": {"driver": DRIVER_NAME, "volumeHandle": format!("vol-{}", provisioned_pv_name(cluster))},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
         "persistentVolumeReclaimPolicy": policy,
     });
@@ -37,10 +37,10 @@ pub(crate) fn import_volume(cluster: &TestCluster, claim: &str, policy: &str) {
 }
 
 #[tokio::test]
-async fn binding_a_pvc_by_hand_ends_the_retries_also_if_the_pvc_is_then_deleted() {
+async fn binding_a_pvc_by_hand_after_a_timeout_stops_create_volume_and_reports_a_possible_leak() {
     for is_deleted in [false, true] {
-        for cluster in clusters().await {
-            let name = volume_name(&cluster);
+        for cluster in start_local_and_shared_clusters().await {
+            let name = provisioned_pv_name(&cluster);
             cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
             cluster.run_controllers();
             cluster.wait_for_event("ProvisioningFailed", "slow").await;
@@ -56,9 +56,9 @@ async fn binding_a_pvc_by_hand_ends_the_retries_also_if_the_pvc_is_then_deleted(
 }
 
 #[tokio::test]
-async fn a_volume_that_is_bound_by_hand_during_the_call_stays() {
+async fn a_volume_that_gets_a_handwritten_pv_during_create_volume_is_not_deleted() {
     for stalled in [None, Some("persistentvolumeclaims")] {
-        for cluster in clusters().await {
+        for cluster in start_local_and_shared_clusters().await {
             cluster.driver.block_calls();
             cluster.run_controllers();
             eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
@@ -74,8 +74,8 @@ async fn a_volume_that_is_bound_by_hand_during_the_call_stays() {
 }
 
 #[tokio::test]
-async fn only_the_last_pv_of_a_volume_deletes_it() {
-    for cluster in clusters().await {
+async fn a_volume_with_two_pvs_is_deleted_only_with_its_last_pv() {
+    for cluster in start_local_and_shared_clusters().await {
         cluster.run_controllers();
         eventually("the PVC is bound", || cluster.is_bound("data")).await;
         cluster.create_pvc("second", &[("volumeName", json!("by-hand"))]);
@@ -89,8 +89,8 @@ async fn only_the_last_pv_of_a_volume_deletes_it() {
 }
 
 #[tokio::test]
-async fn after_a_restart_a_volume_that_may_have_had_a_pv_stays() {
-    let [local, mut shared] = clusters().await;
+async fn an_unfinished_volume_whose_pvc_is_deleted_during_a_restart_is_reported_and_not_deleted() {
+    let [local, mut shared] = start_local_and_shared_clusters().await;
     local.api.forbid("POST persistentvolumes");
     // Another pod can write the PV for shared storage.
     shared.options.state_dir = Some(shared.directory.path().to_owned());
@@ -109,7 +109,7 @@ async fn after_a_restart_a_volume_that_may_have_had_a_pv_stays() {
 }
 
 #[tokio::test]
-async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
+async fn a_second_pv_prevents_deleting_a_local_volume_unless_its_affinity_excludes_the_node() {
     let on = |key, node| {
         let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
         json!({"required": {"nodeSelectorTerms": [term]}})
@@ -149,8 +149,8 @@ async fn a_pv_protects_a_local_volume_unless_its_affinity_excludes_the_node() {
 }
 
 #[tokio::test]
-async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
-    let [_, cluster] = clusters().await;
+async fn a_volume_is_not_deleted_while_it_is_attached_through_a_second_released_pv() {
+    let [_, cluster] = start_local_and_shared_clusters().await;
     let spec = json!({"attacher": DRIVER_NAME, "source": {"persistentVolumeName": "by-hand"}});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     import_volume(&cluster, "gone", "Delete");
@@ -164,7 +164,8 @@ async fn a_volume_stays_while_it_is_attached_through_a_second_released_pv() {
 }
 
 #[tokio::test]
-async fn a_final_error_after_a_timeout_is_reported_if_the_pvc_is_gone() {
+async fn a_final_create_volume_error_after_a_timeout_reports_a_possible_leak_if_the_pvc_is_deleted()
+{
     let cluster = TestCluster::start().await;
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow"), Status::internal("broken")]);
     cluster.driver.block_calls();

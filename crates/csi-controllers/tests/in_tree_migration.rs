@@ -10,7 +10,7 @@ use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
 use crate::{TestCluster, eventually, shared_volumes};
 
 /// A driver that replaces a plugin, and a claim for that plugin.
-async fn start(driver: &str, plugin: &str) -> TestCluster {
+async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
     let socket = cluster.directory.path().join("cloud.sock");
@@ -34,7 +34,7 @@ async fn start(driver: &str, plugin: &str) -> TestCluster {
     cluster
 }
 
-async fn attach_and_expand(cluster: &TestCluster, driver: &str) {
+async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});
     let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
@@ -45,9 +45,9 @@ async fn attach_and_expand(cluster: &TestCluster, driver: &str) {
 }
 
 #[tokio::test]
-async fn a_disk_with_the_same_name_in_another_zone_is_reported_as_a_leak() {
+async fn a_new_gce_disk_is_reported_as_a_leak_if_its_pv_refers_to_the_same_name_in_another_zone() {
     let driver = "pd.csi.storage.gke.io";
-    let cluster = start(driver, driver).await;
+    let cluster = start_with_in_tree_pvc(driver, driver).await;
     cluster.driver.block_calls();
     eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
     let uid = cluster.pvc("data")["metadata"]["uid"].take();
@@ -62,9 +62,9 @@ async fn a_disk_with_the_same_name_in_another_zone_is_reported_as_a_leak() {
 }
 
 #[tokio::test]
-async fn the_life_of_an_ebs_volume() {
-    let cluster = start("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
-    attach_and_expand(&cluster, "ebs.csi.aws.com").await;
+async fn an_in_tree_ebs_volume_is_created_attached_expanded_and_deleted_through_csi() {
+    let cluster = start_with_in_tree_pvc("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
+    request_attach_and_expansion(&cluster, "ebs.csi.aws.com").await;
     let id = cluster.driver.volume_ids().concat();
     let source = cluster.api.list("persistentvolumes")[0]["spec"]["awsElasticBlockStore"].take();
     assert_eq!([&source["volumeID"], &source["fsType"]], [&*id, "xfs"]);
@@ -76,12 +76,12 @@ async fn the_life_of_an_ebs_volume() {
 }
 
 #[tokio::test]
-async fn the_attachment_of_a_replaced_ebs_pv_leaves_the_new_disk_alone() {
+async fn the_volume_attachment_of_a_replaced_ebs_pv_neither_attaches_nor_detaches_the_new_disk() {
     let driver = "ebs.csi.aws.com";
     // The name that Kubernetes gives to the attachment of `vol-old` to `node-1`
     let name = "csi-51dc15a07a207f1b16c98976fea36fbc1eda5c0d31829e3fd5567e0bb78f171e";
     for is_recorded in [true, false] {
-        let cluster = start(driver, "kubernetes.io/aws-ebs").await;
+        let cluster = start_with_in_tree_pvc(driver, "kubernetes.io/aws-ebs").await;
         let volume = |id: &str| {
             let source = json!({"volumeID": format!("aws://eu-west-1a/{id}")});
             let spec = json!({"awsElasticBlockStore": source, "claimRef": {"name": "old"}});
@@ -110,9 +110,9 @@ async fn the_attachment_of_a_replaced_ebs_pv_leaves_the_new_disk_alone() {
 }
 
 #[tokio::test]
-async fn other_kinds_get_an_event_and_no_call() {
+async fn volumes_of_an_unsupported_in_tree_plugin_get_a_warning_event_and_no_driver_call() {
     let (driver, plugin) = ("cinder.csi.openstack.org", "kubernetes.io/cinder");
-    let cluster = start(driver, plugin).await;
+    let cluster = start_with_in_tree_pvc(driver, plugin).await;
     cluster.wait_for_event("ProvisioningFailed", "keep the upstream").await;
     let volume = json!({
         "metadata": {"name": "old", "annotations": {"pv.kubernetes.io/provisioned-by": plugin}},
@@ -124,7 +124,7 @@ async fn other_kinds_get_an_event_and_no_call() {
         },
     });
     cluster.api.put("persistentvolumes", volume);
-    attach_and_expand(&cluster, driver).await;
+    request_attach_and_expansion(&cluster, driver).await;
     cluster.wait_for_event("AttachmentFailed", "keep the upstream").await;
     cluster.wait_for_event("VolumeResizeFailed", "keep the upstream").await;
     cluster.api.delete("volumeattachments", "a");

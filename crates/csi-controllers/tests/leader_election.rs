@@ -12,11 +12,11 @@ use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::FakeDriver;
 use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
 
-const FAST: &str = "--leader-election-retry-period=50ms";
-const GATE: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
+const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=50ms";
+const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
 /// A cluster, and a second driver for the same API server.
-async fn start(flags: &str) -> [TestCluster; 2] {
+async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     let mut first = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let mut second = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     first.options.cluster.as_mut().unwrap().leader_election = true;
@@ -27,7 +27,7 @@ async fn start(flags: &str) -> [TestCluster; 2] {
 }
 
 /// Starts a replica, and waits until it or another one leads.
-async fn run(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
+async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
     let TestCluster { plugin_options, options, settings, .. } = replica;
     let monitor = Monitor::new(plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
     let started =
@@ -52,10 +52,12 @@ async fn provision(cluster: &TestCluster, claim: &str) {
 }
 
 #[tokio::test]
-async fn one_replica_works_at_a_time() {
-    let [first, second] =
-        start("--leader-election-lease-duration=137s --leader-election-labels=app:disk").await;
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+async fn only_the_leader_provisions_and_another_replica_takes_over_when_it_stops() {
+    let [first, second] = start_two_replicas(
+        "--leader-election-lease-duration=137s --leader-election-labels=app:disk",
+    )
+    .await;
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     eventually("the second wants the Lease", || first.api.request_count("GET leases") > 2).await;
     provision(&first, "a").await;
     assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
@@ -69,9 +71,9 @@ async fn one_replica_works_at_a_time() {
 }
 
 #[tokio::test]
-async fn neither_a_conflict_nor_a_stop_ends_a_call() {
-    let [first, second] = start(FAST).await;
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+async fn a_stopping_leader_keeps_its_lease_despite_conflicts_until_its_running_call_finishes() {
+    let [first, second] = start_two_replicas(FAST_RETRY_FLAG).await;
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     first.driver.block_calls();
     first.create_pvc("data", &[]);
     eventually("the call has begun", || first.driver.call_count("CreateVolume") == 1).await;
@@ -92,9 +94,9 @@ async fn neither_a_conflict_nor_a_stop_ends_a_call() {
 }
 
 #[tokio::test]
-async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
-    let [mut first, second] = start(FAST).await;
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+async fn the_leader_keeps_its_lease_if_its_driver_restarts_but_not_if_the_driver_stays_down() {
+    let [mut first, second] = start_two_replicas(FAST_RETRY_FLAG).await;
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     provision(&first, "data").await;
     let source = json!({"kind": "PersistentVolumeClaim", "name": "data"});
     first.create_pvc("clone", &[("dataSource", source)]);
@@ -117,12 +119,13 @@ async fn the_lease_stays_through_a_restart_of_the_driver_but_not_without_it() {
 }
 
 #[tokio::test]
-async fn a_replica_with_a_ready_driver_takes_over() {
-    let [first, second] = start(&format!("{FAST} {GATE}")).await;
+async fn a_replica_with_a_ready_driver_takes_the_lease_from_a_leader_whose_driver_is_not_ready() {
+    let [first, second] =
+        start_two_replicas(&format!("{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS}")).await;
     for replica in [&first, &second] {
         replica.driver.readiness.set("array", Readiness::broken("down"));
     }
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "down").await;
     second.driver.readiness.set("array", Readiness::Ready);
@@ -132,9 +135,12 @@ async fn a_replica_with_a_ready_driver_takes_over() {
 }
 
 #[tokio::test]
-async fn the_volume_of_a_pvc_that_is_deleted_after_a_handover_is_only_reported() {
-    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+async fn an_unfinished_volume_whose_pvc_is_deleted_after_a_leader_change_is_reported_as_a_leak() {
+    let [first, second] = start_two_replicas(&format!(
+        "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
+    ))
+    .await;
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
     second.driver.fail_next_calls([Status::unauthenticated("wrong password")]);
     first.create_pvc("data", &[]);
@@ -150,9 +156,12 @@ async fn the_volume_of_a_pvc_that_is_deleted_after_a_handover_is_only_reported()
 }
 
 #[tokio::test]
-async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
-    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+async fn the_unfinished_volume_of_a_deleted_pvc_is_cleaned_up_and_does_not_block_a_leader_change() {
+    let [first, second] = start_two_replicas(&format!(
+        "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
+    ))
+    .await;
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
     first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
@@ -167,9 +176,12 @@ async fn the_volume_of_a_deleted_claim_neither_stays_nor_keeps_the_lease() {
 }
 
 #[tokio::test]
-async fn a_former_leader_that_saw_the_deletion_of_a_pvc_need_not_read_it() {
-    let [first, second] = start(&format!("{FAST} {GATE} --retry-interval-start=5m")).await;
-    let (leader, other) = (run(&first, &first).await, run(&second, &first).await);
+async fn a_former_leader_retries_create_volume_for_a_deleted_pvc_even_if_pvcs_cannot_be_read() {
+    let [first, second] = start_two_replicas(&format!(
+        "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
+    ))
+    .await;
+    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
     first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
     first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;

@@ -7,7 +7,7 @@ use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually};
 
 /// The controllers are those of `node-1`.
-async fn start() -> TestCluster {
+async fn start_with_two_nodes() -> TestCluster {
     let cluster =
         TestCluster::start_with_capabilities(&[csi_identity::ControllerCapability::CloneVolume])
             .await;
@@ -15,7 +15,7 @@ async fn start() -> TestCluster {
     cluster
 }
 
-async fn bind_on(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
+async fn bind_pvc_on_node(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
     let uid = cluster.pvc(claim)["metadata"]["uid"].take();
     let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
     let volume = json!({
@@ -31,12 +31,12 @@ async fn bind_on(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
 }
 
 /// A clone on `node-1`, which the driver refuses once.
-async fn refuse_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
-    let mut cluster = start().await;
+async fn start_with_refused_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
+    let mut cluster = start_with_two_nodes().await;
     cluster.options.cluster = is_central.then(Default::default);
     cluster.set_flags("--retry-interval-start=5m");
     cluster.create_pvc("source", &[]);
-    bind_on(&cluster, "source", home, "source").await;
+    bind_pvc_on_node(&cluster, "source", home, "source").await;
     let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
     cluster.create_pvc("clone", &[("dataSource", source)]);
     cluster.driver.fail_next_calls([Status::new(code, "refused")]);
@@ -44,7 +44,7 @@ async fn refuse_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
 }
 
 #[tokio::test]
-async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
+async fn a_refused_clone_moves_to_the_node_of_its_source_only_for_errors_about_the_location() {
     let (moved, failed) = ("SourceNodeSelected", "ProvisioningFailed");
     for (home, is_central, code, selected, event, text) in [
         ("node-2", false, Code::ResourceExhausted, json!("node-2"), moved, "on node node-2"),
@@ -54,7 +54,7 @@ async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
         ("node-2", true, Code::Internal, json!("node-1"), failed, "INTERNAL: refused"),
         ("node-2", true, Code::ResourceExhausted, Value::Null, failed, "asking the scheduler"),
     ] {
-        let cluster = refuse_clone(home, is_central, code).await;
+        let cluster = start_with_refused_clone(home, is_central, code).await;
         cluster.run_controllers();
         cluster.wait_for_event(event, text).await;
         assert_eq!(cluster.selected_node("clone"), selected);
@@ -62,9 +62,9 @@ async fn a_clone_goes_to_the_node_of_its_source_if_the_driver_means_that() {
 }
 
 #[tokio::test]
-async fn in_place_of_the_original_a_clone_leaves_a_full_node() {
+async fn with_node_deployment_a_clone_on_a_full_node_goes_back_to_the_scheduler() {
     for home in ["node-1", "removed"] {
-        let mut cluster = refuse_clone(home, false, Code::ResourceExhausted).await;
+        let mut cluster = start_with_refused_clone(home, false, Code::ResourceExhausted).await;
         cluster.set_flags("--node-deployment --retry-interval-start=5m");
         cluster.run_controllers();
         cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
@@ -73,8 +73,8 @@ async fn in_place_of_the_original_a_clone_leaves_a_full_node() {
 }
 
 #[tokio::test]
-async fn a_clone_follows_soon_when_the_node_of_its_source_is_uncordoned() {
-    let mut cluster = refuse_clone("node-2", false, Code::InvalidArgument).await;
+async fn a_clone_moves_to_the_node_of_its_source_once_that_node_is_uncordoned() {
+    let mut cluster = start_with_refused_clone("node-2", false, Code::InvalidArgument).await;
     cluster.set_flags("--retry-interval-start=50ms");
     cluster.driver.fail_next_calls((0..20).map(|_| Status::invalid_argument("refused")));
     cluster.api.patch("nodes", "node-2", &json!({"spec": {"unschedulable": true}}));
@@ -85,7 +85,8 @@ async fn a_clone_follows_soon_when_the_node_of_its_source_is_uncordoned() {
 }
 
 #[tokio::test]
-async fn a_clone_does_not_go_where_it_must_not_be() {
+async fn a_clone_does_not_move_to_a_node_that_is_not_ready_cordoned_or_outside_allowed_topologies()
+{
     let only_first =
         json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
     let unreachable = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
@@ -99,7 +100,7 @@ async fn a_clone_does_not_go_where_it_must_not_be() {
             "not allow node node-2",
         ),
     ] {
-        let cluster = refuse_clone("node-2", false, Code::NotFound).await;
+        let cluster = start_with_refused_clone("node-2", false, Code::NotFound).await;
         cluster.api.patch(plural, name, &change);
         cluster.run_controllers();
         cluster.wait_for_event("ProvisioningFailed", text).await;
@@ -108,8 +109,8 @@ async fn a_clone_does_not_go_where_it_must_not_be() {
 }
 
 #[tokio::test]
-async fn a_claim_leaves_another_node_only_if_that_is_gone() {
-    let cluster = start().await;
+async fn a_node_clears_the_selected_node_of_another_nodes_pvc_only_if_that_node_was_deleted() {
+    let cluster = start_with_two_nodes().await;
     // With fewer nodes, the turn of this one comes sooner.
     cluster.api.delete("csinodes", "node-1");
     for node in ["node-2", "removed"] {
@@ -126,9 +127,9 @@ async fn a_claim_leaves_another_node_only_if_that_is_gone() {
 }
 
 #[tokio::test]
-async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
+async fn a_restarted_node_deletes_its_unused_volume_if_the_pvc_was_bound_on_another_node() {
     for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
-        let cluster = start().await;
+        let cluster = start_with_two_nodes().await;
         cluster.driver.block_calls();
         let controllers = cluster.run_controllers();
         cluster.create_pvc("data", &[]);
@@ -140,7 +141,8 @@ async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
             crate::imported_volumes::import_volume(&cluster, "other", "Retain");
         }
         let own = cluster.driver.volume_ids().concat();
-        bind_on(&cluster, "data", "node-2", if has_same_id { &own } else { "other" }).await;
+        bind_pvc_on_node(&cluster, "data", "node-2", if has_same_id { &own } else { "other" })
+            .await;
         cluster.run_controllers();
         eventually("the request is finished", || cluster.unfinished_volume_count() == 0).await;
         assert_eq!(cluster.driver.volume_ids().len(), usize::from(has_same_id || is_imported));
@@ -148,8 +150,8 @@ async fn a_node_that_comes_back_deletes_the_volume_that_another_has_replaced() {
 }
 
 #[tokio::test]
-async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
-    let cluster = start().await;
+async fn a_full_node_neither_updates_nor_warns_about_a_pvc_that_another_node_has_reported() {
+    let cluster = start_with_two_nodes().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
     cluster.create_pvc("large", &[("resources", json!({"requests": {"storage": "1Ei"}}))]);
     cluster.select_node("large", None);
@@ -168,8 +170,8 @@ async fn a_full_node_sends_no_request_once_another_has_told_the_user() {
 }
 
 #[tokio::test]
-async fn an_idle_node_reads_its_capacity_only_after_a_foreign_change() {
-    let mut cluster = start().await;
+async fn an_idle_node_rereads_its_csi_storage_capacity_only_after_another_client_changes_it() {
+    let mut cluster = start_with_two_nodes().await;
     cluster.set_flags("--capacity-poll-interval=10ms");
     cluster.run_controllers();
     let reads_after = async |polls| {
@@ -187,8 +189,9 @@ async fn an_idle_node_reads_its_capacity_only_after_a_foreign_change() {
 }
 
 #[tokio::test]
-async fn a_claim_learns_why_no_node_has_room_for_its_class() {
-    let cluster = start().await;
+async fn a_pvc_gets_an_event_with_the_drivers_reason_if_no_node_has_capacity_for_its_storage_class()
+{
+    let cluster = start_with_two_nodes().await;
     for (class, parameters) in [("fast", json!({"refusal": "no such pool"})), ("slow", json!({}))] {
         let mode = "WaitForFirstConsumer";
         let metadata = json!({"name": class});

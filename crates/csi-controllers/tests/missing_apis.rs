@@ -13,11 +13,11 @@ use crate::fake_api_server::FakeApiServer;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TEST_TIMEOUT, eventually};
 
-const NO_CSI_NODES: &str = "the API server does not serve csinodes in storage.k8s.io/v1; this API \
+const MISSING_CSI_NODES_MESSAGE: &str = "the API server does not serve csinodes in storage.k8s.io/v1; this API \
                             needs Kubernetes 1.17 or later";
 
 #[tokio::test]
-async fn missing_apis_are_logged_once_and_stop_nothing_else() {
+async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_provisioning() {
     let log = NamedTempFile::new().unwrap();
     // With only one subscriber, tracing would let another test's thread turn our messages off.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
@@ -64,7 +64,7 @@ async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots
 }
 
 #[tokio::test]
-async fn a_pvc_names_the_api_that_it_waits_for() {
+async fn a_pvc_that_needs_a_missing_api_gets_an_event_that_names_the_api() {
     let snapshot =
         json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"});
     for (api, spec, missing_api, missing_object) in [
@@ -93,35 +93,35 @@ async fn a_pvc_names_the_api_that_it_waits_for() {
 }
 
 #[tokio::test]
-async fn without_csi_nodes_a_pvc_keeps_its_node_and_waits() {
+async fn without_the_csi_node_api_a_pvc_keeps_its_selected_node_and_is_provisioned_later() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-max=50ms");
     cluster.api.remove_api("csinodes");
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
-    cluster.wait_for_event("ProvisioningFailed", NO_CSI_NODES).await;
+    cluster.wait_for_event("ProvisioningFailed", MISSING_CSI_NODES_MESSAGE).await;
     cluster.api.clear_faults();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }
 
 #[tokio::test]
-async fn without_csi_nodes_an_attachment_says_why_it_waits() {
+async fn without_the_csi_node_api_a_volume_attachment_gets_an_error_that_names_the_api() {
     let cluster = start_with_attachment().await;
     cluster.api.remove_api("csinodes");
     cluster.run_controllers();
     let message = || attachment(&cluster)["status"]["attachError"]["message"].to_string();
-    eventually(NO_CSI_NODES, || message().contains(NO_CSI_NODES)).await;
+    eventually(MISSING_CSI_NODES_MESSAGE, || message().contains(MISSING_CSI_NODES_MESSAGE)).await;
 }
 
 #[tokio::test]
-async fn status_names_a_missing_api_and_reads_the_others() {
+async fn status_reports_a_missing_api_as_unchecked_and_still_reads_the_other_apis() {
     let (api, address) = FakeApiServer::start().await;
     api.put("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": "disk.acme.io"}));
     api.remove_api("csinodes");
     api.remove_api("snapshot.storage.k8s.io");
     let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();
     let report = csi_controllers::status::read(client.clone(), None, TEST_TIMEOUT).await.unwrap();
-    assert_eq!(report.unchecked, [NO_CSI_NODES]);
+    assert_eq!(report.unchecked, [MISSING_CSI_NODES_MESSAGE]);
     assert_eq!((&*report.drivers[0].name, report.drivers[0].registered), ("disk.acme.io", None));
 
     // Every cluster has nodes.
@@ -131,7 +131,7 @@ async fn status_names_a_missing_api_and_reads_the_others() {
 }
 
 #[tokio::test]
-async fn other_users_of_the_client_still_get_not_found() {
+async fn get_opt_on_the_public_client_returns_none_if_the_api_is_missing() {
     let (api, address) = FakeApiServer::start().await;
     api.remove_api("csinodes");
     let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();

@@ -21,13 +21,13 @@ use crate::fake_api_server::{FakeApiServer, InjectedFault};
 use crate::fake_driver::DRIVER_NAME;
 
 const NODE: &str = "node-1";
-const KEY: &str = "csi-identity.github.io/disk.acme.io";
-const TAINT: &str = "disk.acme.io/not-ready";
+const IDENTITY_ANNOTATION: &str = "csi-identity.github.io/disk.acme.io";
+const STARTUP_TAINT: &str = "disk.acme.io/not-ready";
 
 struct TestNode {
     api: FakeApiServer,
     server: kube::Config,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 struct RunningDriver {
@@ -40,14 +40,14 @@ impl TestNode {
     async fn new() -> Self {
         let (api, address) = FakeApiServer::start().await;
         let server = kube::Config::new(address.parse().unwrap());
-        let node = Self { api, server, folder: tempfile::tempdir().unwrap() };
+        let node = Self { api, server, directory: tempfile::tempdir().unwrap() };
         node.put_node("first");
         node.put_csi_node("first");
         node
     }
 
     fn put_node(&self, uid: &str) {
-        let spec = json!({"taints": [{"key": TAINT}, {"key": "other"}]});
+        let spec = json!({"taints": [{"key": STARTUP_TAINT}, {"key": "other"}]});
         self.api.put("nodes", json!({"metadata": {"name": NODE, "uid": uid}, "spec": spec}));
     }
 
@@ -61,7 +61,7 @@ impl TestNode {
     }
 
     fn plugin_options(&self) -> csi_identity::Options {
-        let endpoint = Endpoint::from_path(self.folder.path().join("csi.sock")).unwrap();
+        let endpoint = Endpoint::from_path(self.directory.path().join("csi.sock")).unwrap();
         csi_identity::Options { endpoint, ..Default::default() }
     }
 
@@ -78,7 +78,7 @@ impl TestNode {
         let agent = AgentOptions {
             register: true,
             register_when: RegisterWhen::Serving,
-            plugin_registration_path: self.folder.path().to_owned(),
+            plugin_registration_path: self.directory.path().to_owned(),
             ..AgentOptions::default()
         };
         let plugin = csi_identity::Options { agent, ..self.plugin_options() };
@@ -93,13 +93,13 @@ impl TestNode {
         let mut settings = Settings::default();
         settings.probe_interval = Duration::from_millis(20);
         settings.identity.publish_identity = true;
-        settings.identity.startup_taint = Some(TAINT.to_owned());
+        settings.identity.startup_taint = Some(STARTUP_TAINT.to_owned());
         csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap()
     }
 
     /// Does the kubelet's last step.
     async fn confirm_registration(&self) {
-        let socket = self.folder.path().join(format!("{DRIVER_NAME}-reg.sock"));
+        let socket = self.directory.path().join(format!("{DRIVER_NAME}-reg.sock"));
         eventually("the registration socket", || socket.exists()).await;
         let channel =
             Channel::new(Endpoint::from_path(socket).unwrap(), &ConnectOptions::default());
@@ -111,9 +111,11 @@ impl TestNode {
         self.api.get("csinodes", NODE).unwrap()["metadata"]["annotations"].take()
     }
 
-    async fn shows(&self, text: &str) {
-        eventually(text, || self.annotations()[KEY].as_str().is_some_and(|it| it.contains(text)))
-            .await;
+    async fn wait_for_annotation(&self, text: &str) {
+        eventually(text, || {
+            self.annotations()[IDENTITY_ANNOTATION].as_str().is_some_and(|it| it.contains(text))
+        })
+        .await;
     }
 
     fn is_untainted(&self) -> bool {
@@ -129,15 +131,18 @@ impl RunningDriver {
 }
 
 #[tokio::test]
-async fn the_annotation_follows_the_driver_until_a_clean_stop() {
+async fn the_csi_node_annotation_shows_the_drivers_state_and_is_removed_at_a_clean_stop() {
     let node = TestNode::new().await;
     let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
-    node.shows("version: 1.2.3\ncapabilities: VOLUME_EXPANSION_ONLINE\nreadiness: ready").await;
-    node.shows("pod: default/disk-x7k2p").await;
+    node.wait_for_annotation(
+        "version: 1.2.3\ncapabilities: VOLUME_EXPANSION_ONLINE\nreadiness: ready",
+    )
+    .await;
+    node.wait_for_annotation("pod: default/disk-x7k2p").await;
     node.confirm_registration().await;
-    node.shows("registration: registered").await;
+    node.wait_for_annotation("registration: registered").await;
     driver.readiness.set("array", Readiness::broken("down"));
-    node.shows("down").await;
+    node.wait_for_annotation("down").await;
     node.api.inject_fault(InjectedFault {
         request: "PATCH csinodes",
         status: 409,
@@ -149,14 +154,14 @@ async fn the_annotation_follows_the_driver_until_a_clean_stop() {
 }
 
 #[tokio::test]
-async fn the_next_process_may_have_another_version_or_name() {
+async fn the_annotation_is_replaced_when_the_driver_restarts_with_another_version_or_name() {
     for (name, version) in [(DRIVER_NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
         let node = TestNode::new().await;
         let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
-        node.shows("version: 1.2.3").await;
+        node.wait_for_annotation("version: 1.2.3").await;
         driver.stop().await;
         let _driver = node.start_driver(name, version);
-        let key = KEY.replace(DRIVER_NAME, name);
+        let key = IDENTITY_ANNOTATION.replace(DRIVER_NAME, name);
         eventually(version, || node.annotations()[&key].to_string().contains(version)).await;
         assert_eq!(node.annotations().as_object().unwrap().len(), 2);
         agent.stop().await;
@@ -164,17 +169,21 @@ async fn the_next_process_may_have_another_version_or_name() {
 }
 
 #[tokio::test]
-async fn the_annotation_of_a_successor_stays() {
+async fn a_stopping_agent_does_not_remove_an_annotation_that_another_process_has_written() {
     let node = TestNode::new().await;
     let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
-    node.shows("waiting_for_kubelet").await;
-    node.api.patch("csinodes", NODE, &json!({"metadata": {"annotations": {KEY: "successor"}}}));
+    node.wait_for_annotation("waiting_for_kubelet").await;
+    node.api.patch(
+        "csinodes",
+        NODE,
+        &json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: "successor"}}}),
+    );
     agent.stop().await;
-    assert_eq!(node.annotations()[KEY], "successor");
+    assert_eq!(node.annotations()[IDENTITY_ANNOTATION], "successor");
 }
 
 #[tokio::test]
-async fn refused_requests_are_retried() {
+async fn writing_the_annotation_and_removing_the_taint_are_retried_after_a_403() {
     let node = TestNode::new().await;
     for request in ["WATCH csinodes", "PATCH csinodes", "GET nodes", "PATCH nodes"] {
         node.api.inject_fault(InjectedFault {
@@ -186,15 +195,15 @@ async fn refused_requests_are_retried() {
     }
     let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
     node.confirm_registration().await;
-    node.shows("registration: registered").await;
+    node.wait_for_annotation("registration: registered").await;
     eventually("the taint is removed", || node.is_untainted()).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_login_that_fails_at_the_start_is_retried() {
+async fn a_login_to_the_api_server_that_fails_at_startup_is_retried() {
     let mut node = TestNode::new().await;
-    let answer = node.folder.path().join("answer");
+    let answer = node.directory.path().join("answer");
     let exec = json!({"command": "cat", "args": [answer], "interactiveMode": "Never"});
     node.server.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
     let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
@@ -205,14 +214,14 @@ async fn a_login_that_fails_at_the_start_is_retried() {
 }
 
 #[tokio::test]
-async fn the_taint_waits_for_the_kubelet_and_for_probe() {
+async fn the_startup_taint_is_removed_only_when_the_driver_is_registered_and_ready() {
     let node = TestNode::new().await;
     let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
-    node.shows("readiness: ready").await;
+    node.wait_for_annotation("readiness: ready").await;
     driver.readiness.set("array", Readiness::waiting("down"));
-    node.shows("readiness: not_ready").await;
+    node.wait_for_annotation("readiness: not_ready").await;
     node.confirm_registration().await;
-    node.shows("registration: registered").await;
+    node.wait_for_annotation("registration: registered").await;
     node.api.end_watches(false);
     eventually("another look at the Node", || node.api.request_count("WATCH nodes") > 1).await;
     assert_eq!(node.api.request_count("PATCH nodes"), 0);
@@ -222,7 +231,7 @@ async fn the_taint_waits_for_the_kubelet_and_for_probe() {
 }
 
 #[tokio::test]
-async fn a_new_node_needs_a_new_csi_node() {
+async fn a_recreated_node_keeps_its_startup_taint_until_its_csi_node_is_recreated_too() {
     // For the whole process, because the agent has a separate thread.
     let log = tempfile::NamedTempFile::new().unwrap();
     let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
@@ -236,21 +245,22 @@ async fn a_new_node_needs_a_new_csi_node() {
     eventually(reason, || std::fs::read_to_string(&log).unwrap().contains(reason)).await;
     assert!(!node.is_untainted());
     node.put_csi_node("second");
-    node.shows("registration: registered").await;
+    node.wait_for_annotation("registration: registered").await;
     eventually("the taint is removed again", || node.is_untainted()).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn publishing_can_be_turned_off_and_on_again() {
+async fn turning_publish_identity_off_removes_the_annotation_and_turning_it_on_restores_it() {
     let node = TestNode::new().await;
     let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
-    node.shows("version: 1.2.3").await;
+    node.wait_for_annotation("version: 1.2.3").await;
     let mut settings = Settings::default();
     agent.update(&settings);
-    eventually("the annotation is removed", || node.annotations()[KEY].is_null()).await;
+    eventually("the annotation is removed", || node.annotations()[IDENTITY_ANNOTATION].is_null())
+        .await;
     settings.identity.publish_identity = true;
     agent.update(&settings);
-    node.shows("version: 1.2.3").await;
+    node.wait_for_annotation("version: 1.2.3").await;
     agent.stop().await;
 }

@@ -7,7 +7,7 @@ use crate::fake_api_server::InjectedFault;
 use crate::{TestCluster, eventually};
 
 #[tokio::test]
-async fn claims_get_volumes_and_take_them_along() {
+async fn creating_a_pvc_creates_a_volume_and_deleting_the_pvc_deletes_the_volume() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     let names = ["a", "b", "c", "d", "e"];
@@ -29,7 +29,7 @@ async fn claims_get_volumes_and_take_them_along() {
 }
 
 #[tokio::test]
-async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
+async fn a_volume_is_created_once_and_deleted_despite_transient_api_server_errors() {
     let cluster = TestCluster::start().await;
     for (request, status, applies_request) in [
         ("GET persistentvolumeclaims", 500, false),
@@ -59,7 +59,7 @@ async fn errors_of_the_api_server_delay_the_work_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn watches_go_on_after_they_end() {
+async fn provisioning_continues_after_the_api_server_ends_the_watches() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     for (name, forget) in [("a", false), ("b", true), ("c", false)] {
@@ -72,7 +72,7 @@ async fn watches_go_on_after_they_end() {
 }
 
 #[tokio::test]
-async fn a_restart_during_create_volume_leaves_nothing_behind() {
+async fn a_restart_during_create_volume_leaks_no_volume_if_the_pvc_is_deleted() {
     let cluster = TestCluster::start().await;
     cluster.driver.block_calls();
     let controllers = cluster.run_controllers();
@@ -91,7 +91,7 @@ async fn a_restart_during_create_volume_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
+async fn a_new_volume_is_reported_as_a_leak_if_its_pv_already_refers_to_another_volume() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_pvc("first", &[]);
@@ -111,7 +111,7 @@ async fn a_volume_is_reported_if_its_pv_refers_to_another_volume() {
 }
 
 #[tokio::test]
-async fn a_file_of_the_first_release_is_finished() {
+async fn an_unfinished_volume_in_a_state_file_of_the_first_release_is_reported_and_cleaned_up() {
     let cluster = TestCluster::start().await;
     let dir = cluster.directory.path().join("unfinished-volumes");
     std::fs::create_dir(&dir).unwrap();
@@ -131,7 +131,7 @@ async fn a_file_of_the_first_release_is_finished() {
 }
 
 #[tokio::test]
-async fn a_damaged_file_stops_nothing_and_stays() {
+async fn a_corrupt_state_file_is_kept_and_does_not_stop_provisioning() {
     let cluster = TestCluster::start().await;
     let dir = cluster.directory.path().join("unfinished-volumes");
     std::fs::create_dir(&dir).unwrap();
@@ -146,7 +146,7 @@ async fn a_damaged_file_stops_nothing_and_stays() {
 }
 
 /// A cluster whose claim was deleted before it was known whether there is a volume for it.
-async fn start_with_uncertain_volume() -> TestCluster {
+async fn start_with_pvc_deleted_after_timeout() -> TestCluster {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     // The first call goes on in the driver after this answer.
@@ -158,8 +158,8 @@ async fn start_with_uncertain_volume() -> TestCluster {
 }
 
 #[tokio::test]
-async fn a_claim_deleted_during_an_uncertain_call_leaves_nothing_behind() {
-    let cluster = start_with_uncertain_volume().await;
+async fn deleting_a_pvc_after_create_volume_timed_out_leaks_no_volume() {
+    let cluster = start_with_pvc_deleted_after_timeout().await;
     eventually("another call", || cluster.driver.call_count("CreateVolume") == 2).await;
     eventually("the volume is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
     eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
@@ -167,7 +167,8 @@ async fn a_claim_deleted_during_an_uncertain_call_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_claim_created_again_gets_its_own_volume() {
+async fn a_pvc_that_is_recreated_during_provisioning_gets_a_new_volume_and_the_old_one_is_deleted()
+{
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::aborted("still busy")]);
@@ -184,7 +185,7 @@ async fn a_claim_created_again_gets_its_own_volume() {
 }
 
 #[tokio::test]
-async fn claims_say_in_two_ways_which_class_and_volume_they_want() {
+async fn a_pvc_with_the_beta_storage_class_annotation_is_provisioned_but_a_prebound_pvc_is_not() {
     let cluster = TestCluster::start().await;
     cluster.create_pvc("old", &[("storageClassName", json!(null))]);
     let class = json!({"volume.beta.kubernetes.io/storage-class": "disk"});
@@ -197,7 +198,7 @@ async fn claims_say_in_two_ways_which_class_and_volume_they_want() {
 }
 
 #[tokio::test]
-async fn a_full_node_asks_for_another() {
+async fn resource_exhausted_from_create_volume_sends_the_pvc_back_to_the_scheduler() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.driver.fail_next_calls([Status::resource_exhausted("1 GiB is too much")]);
@@ -218,7 +219,7 @@ async fn a_full_node_asks_for_another() {
 }
 
 #[tokio::test]
-async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
+async fn a_pvc_with_immediate_binding_is_provisioned_only_on_a_node_with_enough_free_space() {
     let cluster = TestCluster::start().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
     for (claim, size) in [("data", "1Gi"), ("large", "1Ei")] {
@@ -237,7 +238,7 @@ async fn claims_that_do_not_wait_for_a_pod_get_a_node() {
 }
 
 #[tokio::test]
-async fn a_better_storage_class_ends_the_wait() {
+async fn replacing_the_storage_class_ends_the_backoff_of_a_failing_pvc() {
     for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
     {
         let mut cluster = TestCluster::start().await;
@@ -254,7 +255,7 @@ async fn a_better_storage_class_ends_the_wait() {
 }
 
 #[tokio::test]
-async fn the_scheduler_knows_the_free_space() {
+async fn a_node_keeps_one_up_to_date_csi_storage_capacity_for_each_storage_class() {
     let mut cluster = TestCluster::start().await;
     (cluster.options.pod_name, cluster.options.pod_uid) = (Some("pod".into()), Some("new".into()));
     // An earlier pod has left these.
@@ -290,7 +291,7 @@ async fn the_scheduler_knows_the_free_space() {
 }
 
 #[tokio::test]
-async fn snapshots_are_protected_while_they_are_restored() {
+async fn a_volume_snapshot_has_a_finalizer_while_pvcs_are_restored_from_it() {
     let cluster = TestCluster::start().await;
     let group = "snapshot.storage.k8s.io";
     cluster.api.put(
@@ -327,7 +328,7 @@ async fn snapshots_are_protected_while_they_are_restored() {
 }
 
 #[tokio::test]
-async fn volumes_of_the_go_sidecar_are_deleted_too() {
+async fn a_released_pv_that_external_provisioner_created_is_deleted_with_its_volume() {
     let cluster = TestCluster::start().await;
     // Old releases left no annotation for the secret, and this one cannot be found without the claim.
     let key = |part| format!("csi.storage.k8s.io/node-publish-secret-{part}");
@@ -360,7 +361,7 @@ async fn volumes_of_the_go_sidecar_are_deleted_too() {
 }
 
 #[tokio::test]
-async fn metrics_have_the_names_of_the_go_sidecar() {
+async fn provisioning_metrics_have_the_same_names_as_in_external_provisioner() {
     let cluster = TestCluster::start().await;
     let endpoints = cluster.run_with_agent().await;
 
@@ -408,7 +409,7 @@ async fn start_with_failed_clone(error: Status) -> TestCluster {
 }
 
 #[tokio::test]
-async fn a_source_stays_between_the_attempts_of_its_clone() {
+async fn a_deleted_source_pvc_is_kept_until_the_retry_of_its_clone_succeeds() {
     let cluster = start_with_failed_clone(Status::internal("busy")).await;
     cluster.run_controllers();
     eventually("the clone is bound", || cluster.is_bound("clone")).await;
@@ -416,7 +417,8 @@ async fn a_source_stays_between_the_attempts_of_its_clone() {
 }
 
 #[tokio::test]
-async fn an_uncertain_clone_does_not_keep_its_namespace() {
+async fn deleting_an_unfinished_clone_and_its_secret_does_not_block_the_deletion_of_the_source_pvc()
+{
     let cluster = start_with_failed_clone(Status::aborted("busy")).await;
     cluster.delete_pvc("clone");
     cluster.api.delete("secrets", "login");
@@ -426,7 +428,7 @@ async fn an_uncertain_clone_does_not_keep_its_namespace() {
 }
 
 #[tokio::test]
-async fn a_volume_of_the_old_class_is_used_if_it_exists_after_all() {
+async fn a_pv_uses_the_old_storage_class_if_its_volume_was_created_before_the_class_was_replaced() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.run_controllers();

@@ -9,8 +9,9 @@ use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
 /// What Kubernetes calls the attachment of the handle `data` to `node-1`.
-const HASHED: &str = "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
-const LEAK: &str = "volume data may still be attached to id of node-1";
+const HASHED_ATTACHMENT_NAME: &str =
+    "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
+const LEAK_WARNING: &str = "volume data may still be attached to id of node-1";
 
 pub(crate) fn force_delete(cluster: &TestCluster, plural: &str, name: &str) {
     let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
@@ -22,7 +23,7 @@ fn replace_node(cluster: &TestCluster) {
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
 }
 
-fn replace_volume(cluster: &TestCluster) {
+fn replace_pv(cluster: &TestCluster) {
     force_delete(cluster, "persistentvolumes", "data");
     let metadata = json!({"name": "data", "finalizers": ["external-attacher/disk-acme-io"]});
     let csi = json!({"driver": DRIVER_NAME, "volumeHandle": "restored"});
@@ -30,7 +31,7 @@ fn replace_volume(cluster: &TestCluster) {
     cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
 }
 
-async fn attach(cluster: &TestCluster) -> tokio::task::AbortHandle {
+async fn run_until_attached(cluster: &TestCluster) -> tokio::task::AbortHandle {
     let controllers = cluster.run_controllers();
     eventually("it is attached", || attachment(cluster)["status"]["attached"] == true).await;
     controllers
@@ -46,11 +47,10 @@ pub(crate) async fn delete_attachment_and_wait(
 }
 
 #[tokio::test]
-async fn a_detach_names_the_disk_that_was_attached() {
-    for change in [replace_volume, |it: &TestCluster| force_delete(it, "persistentvolumes", "data")]
-    {
+async fn a_detach_uses_the_original_volume_handle_if_the_pv_was_replaced_or_deleted() {
+    for change in [replace_pv, |it: &TestCluster| force_delete(it, "persistentvolumes", "data")] {
         let cluster = start_with_attachment().await;
-        attach(&cluster).await;
+        run_until_attached(&cluster).await;
         change(&cluster);
         assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "id of node-1"]]);
         assert_eq!(cluster.driver.last_secrets()["password"], "secret");
@@ -58,19 +58,22 @@ async fn a_detach_names_the_disk_that_was_attached() {
 }
 
 #[tokio::test]
-async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
+async fn a_volume_attachment_from_external_attacher_is_not_detached_if_its_pv_was_replaced() {
     for is_replaced in [false, true] {
         let cluster = start_with_attachment().await;
         let mut old = attachment(&cluster);
         cluster.api.delete("volumeattachments", "a");
-        old["metadata"] = json!({"name": HASHED, "finalizers": ["external-attacher/disk-acme-io"]});
+        old["metadata"] = json!({"name": HASHED_ATTACHMENT_NAME, "finalizers": ["external-attacher/disk-acme-io"]});
         old["status"] = json!({"attached": true});
         cluster.api.put("volumeattachments", old);
         if is_replaced {
-            replace_volume(&cluster);
+            replace_pv(&cluster);
         }
         cluster.run_controllers();
-        assert_eq!(delete_attachment_and_wait(&cluster, HASHED).await.is_empty(), is_replaced);
+        assert_eq!(
+            delete_attachment_and_wait(&cluster, HASHED_ATTACHMENT_NAME).await.is_empty(),
+            is_replaced
+        );
         if is_replaced {
             cluster.wait_for_event("PossibleLeak", "the original volume of PV data").await;
         }
@@ -78,7 +81,8 @@ async fn an_attachment_of_external_attacher_never_detaches_another_disk() {
 }
 
 #[tokio::test]
-async fn an_unfinished_attach_of_external_attacher_on_a_stopped_node_is_reported_with_its_volume() {
+async fn an_unfinished_attach_from_external_attacher_is_reported_as_a_leak_if_the_csi_node_is_gone()
+{
     let cluster = start_with_attachment().await;
     let metadata = json!({
         "finalizers": ["external-attacher/disk-acme-io"],
@@ -88,15 +92,15 @@ async fn an_unfinished_attach_of_external_attacher_on_a_stopped_node_is_reported
     cluster.api.delete("csinodes", "node-1");
     cluster.run_controllers();
     assert!(delete_attachment_and_wait(&cluster, "a").await.is_empty());
-    let warning = format!("{LEAK}, because the previous attacher never finished");
+    let warning = format!("{LEAK_WARNING}, because the previous attacher never finished");
     cluster.wait_for_event("PossibleLeak", &warning).await;
 }
 
 #[tokio::test]
-async fn the_secret_of_another_drivers_pv_is_never_sent() {
+async fn the_driver_never_gets_the_secret_of_a_pv_that_now_belongs_to_another_driver() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
-    attach(&cluster).await;
+    run_until_attached(&cluster).await;
     let secret = json!({"name": "of-the-other-driver", "namespace": "default"});
     let csi = json!({"driver": "other.acme.io", "controllerPublishSecretRef": secret});
     cluster.api.patch("persistentvolumes", "data", &json!({"spec": {"csi": csi}}));
@@ -107,19 +111,20 @@ async fn the_secret_of_another_drivers_pv_is_never_sent() {
 }
 
 #[tokio::test]
-async fn a_replaced_node_gets_its_volume_and_the_old_machine_is_reported() {
+async fn after_a_node_id_change_the_volume_is_attached_again_and_the_old_id_is_reported_as_a_leak()
+{
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
-    attach(&cluster).await;
+    run_until_attached(&cluster).await;
     replace_node(&cluster);
     let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
     eventually("the new machine has it", || machine() == "new machine").await;
     assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "new machine"]]);
-    cluster.wait_for_event("PossibleLeak", LEAK).await;
+    cluster.wait_for_event("PossibleLeak", LEAK_WARNING).await;
 }
 
 #[tokio::test]
-async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
+async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_reports_a_leak() {
     type ClusterChange = fn(&TestCluster);
     let restore: ClusterChange = |cluster| {
         cluster.api.patch(
@@ -139,20 +144,20 @@ async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
     let remove_node: ClusterChange = |cluster| cluster.api.delete("csinodes", "node-1");
     // The changes, the machine that loses the disk, and the warning
     let cases: [(&[ClusterChange], _, _); 10] = [
-        (&[replace_node], Some("new machine"), LEAK),
-        (&[replace_node, replace_volume], None, LEAK),
-        (&[restore, replace_node], Some("new machine"), LEAK),
-        (&[restore, remove_node], None, LEAK),
-        (&[restore, replace_volume], None, LEAK),
-        (&[restore, replace_volume, remove_node], None, LEAK),
-        (&[older_release, restore, replace_volume, remove_node], None, "first and id of node-1"),
+        (&[replace_node], Some("new machine"), LEAK_WARNING),
+        (&[replace_node, replace_pv], None, LEAK_WARNING),
+        (&[restore, replace_node], Some("new machine"), LEAK_WARNING),
+        (&[restore, remove_node], None, LEAK_WARNING),
+        (&[restore, replace_pv], None, LEAK_WARNING),
+        (&[restore, replace_pv, remove_node], None, LEAK_WARNING),
+        (&[older_release, restore, replace_pv, remove_node], None, "first and id of node-1"),
         (&[older_release, restore, remove_node], None, "may be a copy"),
         (&[older_release, remove_node], Some("id of node-1"), "attached to first,"),
-        (&[older_release, replace_volume], Some("id of node-1"), "attached to first,"),
+        (&[older_release, replace_pv], Some("id of node-1"), "attached to first,"),
     ];
     for (index, (changes, machine, warning)) in cases.into_iter().enumerate() {
         let cluster = start_with_attachment().await;
-        attach(&cluster).await.abort();
+        run_until_attached(&cluster).await.abort();
         changes.iter().for_each(|change| change(&cluster));
         cluster.run_controllers();
         let expected = machine.map(|machine| ["data", machine]);
@@ -162,19 +167,19 @@ async fn annotations_cause_a_detach_only_for_their_own_object_and_machine() {
 }
 
 #[tokio::test]
-async fn a_lost_inline_volume_is_attached_again() {
+async fn an_inline_volume_is_attached_again_if_the_storage_has_lost_the_attachment() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     let spec = cluster.api.get("persistentvolumes", "data").unwrap()["spec"].take();
     let source = json!({"persistentVolumeName": null, "inlineVolumeSpec": spec});
     cluster.api.patch("volumeattachments", "a", &json!({"spec": {"source": source}}));
-    attach(&cluster).await;
+    run_until_attached(&cluster).await;
     cluster.driver.detach_without_call("data");
     eventually("it is attached again", || cluster.driver.is_attached("data")).await;
 }
 
 #[tokio::test]
-async fn removing_the_finalizer_of_an_attachment_causes_a_warning_and_no_detach() {
+async fn force_deleting_a_volume_attachment_during_its_attach_causes_a_warning_and_no_detach() {
     for fails in [false, true] {
         let cluster = start_with_attachment().await;
         cluster.driver.block_calls();
@@ -183,7 +188,7 @@ async fn removing_the_finalizer_of_an_attachment_causes_a_warning_and_no_detach(
         eventually("the call", || cluster.driver.call_count("ControllerPublishVolume") == 1).await;
         force_delete(&cluster, "volumeattachments", "a");
         cluster.driver.unblock_calls();
-        cluster.wait_for_event("PossibleLeak", LEAK).await;
+        cluster.wait_for_event("PossibleLeak", LEAK_WARNING).await;
         eventually("the attempt ends", || {
             cluster.api.request_count("PATCH volumeattachments") == 2
         })
@@ -194,7 +199,9 @@ async fn removing_the_finalizer_of_an_attachment_causes_a_warning_and_no_detach(
 }
 
 /// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.
-async fn move_claim(errors: impl IntoIterator<Item = Status>) -> TestCluster {
+async fn start_with_pvc_moved_after_timeout(
+    errors: impl IntoIterator<Item = Status>,
+) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster
@@ -207,33 +214,33 @@ async fn move_claim(errors: impl IntoIterator<Item = Status>) -> TestCluster {
     cluster
 }
 
-fn zone(volume: &Value) -> &Value {
+fn pv_zone(volume: &Value) -> &Value {
     let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
     &terms[0]["matchExpressions"][0]["values"][0]
 }
 
 #[tokio::test]
-async fn another_node_counts_after_a_timeout_unless_the_first_call_has_worked() {
+async fn after_a_timeout_a_pvc_gets_its_volume_on_the_new_node_unless_the_first_call_succeeded() {
     for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
-        let cluster = move_claim(error).await;
+        let cluster = start_with_pvc_moved_after_timeout(error).await;
         eventually("the claim is bound", || cluster.is_bound("data")).await;
-        assert_eq!(zone(&cluster.api.list("persistentvolumes")[0]), expected);
+        assert_eq!(pv_zone(&cluster.api.list("persistentvolumes")[0]), expected);
     }
 }
 
 #[tokio::test]
-async fn a_timeout_on_the_second_node_does_not_hide_the_first_call() {
+async fn after_timeouts_on_two_nodes_the_pv_gets_the_zone_in_which_the_first_call_succeeded() {
     let errors = [Status::deadline_exceeded("slow too"), Status::already_exists("in zone a")];
-    let cluster = move_claim(errors).await;
+    let cluster = start_with_pvc_moved_after_timeout(errors).await;
     cluster.wait_for_event("ProvisioningFailed", "slow too").await;
     let edit = json!({"metadata": {"labels": {"retry": "now"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &edit);
     eventually("the claim is bound", || cluster.is_bound("data")).await;
-    assert_eq!(zone(&cluster.api.list("persistentvolumes")[0]), "a");
+    assert_eq!(pv_zone(&cluster.api.list("persistentvolumes")[0]), "a");
 }
 
 #[tokio::test]
-async fn a_node_deletes_a_volume_that_was_written_again_with_the_labels_of_another() {
+async fn a_node_deletes_a_released_local_volume_even_if_its_pv_has_the_labels_of_another_node() {
     let cluster = TestCluster::start().await;
     let labels = json!({
         "csi.storage.k8s.io/drivername": DRIVER_NAME,

@@ -12,7 +12,7 @@ use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
-const ATTACH: &str = "ControllerPublishVolume";
+const ATTACH_METHOD: &str = "ControllerPublishVolume";
 
 /// Runs an attacher that compares often, and whose backoff outlasts the test.
 async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster {
@@ -24,56 +24,56 @@ async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster
     cluster
 }
 
-async fn wait_for_comparisons(cluster: &TestCluster) {
+async fn wait_for_list_volumes_calls(cluster: &TestCluster) {
     let before = cluster.driver.call_count("ListVolumes");
     eventually("more comparisons", || cluster.driver.call_count("ListVolumes") > before + 5).await;
 }
 
-async fn wait_for_status(cluster: &TestCluster, field: &str) {
+async fn wait_for_attachment_status(cluster: &TestCluster, field: &str) {
     eventually(field, || !attachment(cluster)["status"][field].is_null()).await;
 }
 
 #[tokio::test]
-async fn the_calls_for_a_lost_attachment_end_when_the_list_shows_it_again() {
+async fn retries_of_a_lost_attachment_stop_when_list_volumes_shows_the_volume_as_attached() {
     for error in [Status::internal("already attached"), Status::deadline_exceeded("slow")] {
         let cluster = start_attacher([]).await;
-        wait_for_status(&cluster, "attached").await;
+        wait_for_attachment_status(&cluster, "attached").await;
         cluster.driver.fail_next_calls(repeat_n(error, 100));
         cluster.driver.detach_without_call("data");
-        wait_for_status(&cluster, "attachError").await;
+        wait_for_attachment_status(&cluster, "attachError").await;
         cluster.driver.attach_without_call("data", "id of node-1");
         eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
-        wait_for_comparisons(&cluster).await;
-        assert_eq!(cluster.driver.call_count(ATTACH), 3);
+        wait_for_list_volumes_calls(&cluster).await;
+        assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 3);
     }
 }
 
 #[tokio::test]
-async fn an_attach_or_detach_that_ends_after_its_call_does_not_wait_for_the_backoff() {
+async fn an_attach_or_detach_that_completes_after_its_timeout_does_not_wait_for_the_backoff() {
     let cluster = start_attacher([Status::deadline_exceeded("slow")]).await;
-    wait_for_status(&cluster, "attachError").await;
+    wait_for_attachment_status(&cluster, "attachError").await;
     cluster.driver.attach_without_call("data", "id of node-1");
-    wait_for_status(&cluster, "attached").await;
+    wait_for_attachment_status(&cluster, "attached").await;
 
     cluster.driver.fail_next_calls([Status::deadline_exceeded("cannot detach")]);
     cluster.api.delete("volumeattachments", "a");
-    wait_for_status(&cluster, "detachError").await;
+    wait_for_attachment_status(&cluster, "detachError").await;
     cluster.driver.detach_without_call("data");
     eventually("it is gone", || attachment(&cluster).is_null()).await;
 }
 
 #[tokio::test]
-async fn an_attach_that_keeps_failing_for_a_listed_volume_keeps_its_backoff() {
+async fn a_failing_attach_skips_its_backoff_only_once_when_list_volumes_shows_it_as_attached() {
     let cluster = start_attacher(repeat_n(Status::internal("already attached"), 100)).await;
-    wait_for_status(&cluster, "attachError").await;
+    wait_for_attachment_status(&cluster, "attachError").await;
     cluster.driver.attach_without_call("data", "id of node-1");
-    eventually("a retry", || cluster.driver.call_count(ATTACH) > 1).await;
-    wait_for_comparisons(&cluster).await;
-    assert_eq!(cluster.driver.call_count(ATTACH), 2);
+    eventually("a retry", || cluster.driver.call_count(ATTACH_METHOD) > 1).await;
+    wait_for_list_volumes_calls(&cluster).await;
+    assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 2);
 }
 
 #[tokio::test]
-async fn a_refused_deletion_has_a_backoff_from_its_first_call() {
+async fn delete_volume_waits_for_the_backoff_after_its_first_failed_precondition() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=2m");
     cluster.run_controllers();
@@ -90,7 +90,7 @@ async fn a_refused_deletion_has_a_backoff_from_its_first_call() {
 }
 
 #[tokio::test]
-async fn a_refused_pv_is_written_again_without_another_create_volume() {
+async fn creating_a_pv_is_retried_after_a_403_without_another_create_volume() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=10ms");
     let request = "POST persistentvolumes";
@@ -110,7 +110,7 @@ async fn a_refused_pv_is_written_again_without_another_create_volume() {
 }
 
 #[tokio::test]
-async fn under_a_rate_limit_a_new_pvc_does_not_wait_for_the_retries_of_others() {
+async fn under_an_api_rate_limit_a_new_pvc_is_provisioned_before_the_retries_of_other_pvcs() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().strict_topology = false;
     cluster.set_flags("--kube-api-qps=10 --kube-api-burst=20 --retry-interval-start=10ms");

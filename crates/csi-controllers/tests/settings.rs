@@ -13,7 +13,7 @@ use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
 #[tokio::test]
-async fn calls_at_once() {
+async fn worker_threads_limits_the_number_of_pvcs_that_are_provisioned_concurrently() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--worker-threads=2");
     cluster.driver.block_calls();
@@ -27,7 +27,7 @@ async fn calls_at_once() {
 }
 
 #[tokio::test]
-async fn a_short_time_limit_counts_and_reaches_the_driver() {
+async fn a_short_call_timeout_is_enforced_and_sent_to_the_driver_as_grpc_timeout() {
     let mut cluster = start_with_attachment().await;
     cluster.plugin_options.agent.timeout = Duration::from_millis(500);
     cluster.driver.block_calls();
@@ -38,7 +38,7 @@ async fn a_short_time_limit_counts_and_reaches_the_driver() {
 }
 
 #[tokio::test]
-async fn requests_are_throttled() {
+async fn kube_api_qps_throttles_the_requests_to_the_api_server() {
     let (mut cluster, start) = (start_with_attachment().await, Instant::now());
     cluster.set_flags("--kube-api-qps=5 --kube-api-burst=1");
     cluster.run_controllers();
@@ -47,7 +47,7 @@ async fn requests_are_throttled() {
 }
 
 #[tokio::test]
-async fn a_node_deployment_needs_no_directory() {
+async fn with_node_deployment_the_provisioner_works_without_a_state_directory() {
     let mut cluster = TestCluster::start().await;
     cluster.options.state_dir = None;
     cluster
@@ -60,7 +60,7 @@ async fn a_node_deployment_needs_no_directory() {
 }
 
 #[tokio::test]
-async fn proxy_and_impersonation_of_a_kubeconfig() {
+async fn the_client_uses_the_proxy_and_the_impersonated_user_of_its_kubeconfig() {
     let ((api, address), proxy) =
         (FakeApiServer::start().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
     let mut config = kube::Config::new("http://cluster.invalid:80".parse().unwrap());

@@ -34,7 +34,7 @@ pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster 
 }
 
 #[tokio::test]
-async fn volumes_are_created_where_the_scheduler_wants_them() {
+async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_of_its_class() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "${pvc.name}",
@@ -62,7 +62,7 @@ async fn volumes_are_created_where_the_scheduler_wants_them() {
 }
 
 #[tokio::test]
-async fn a_claim_leaves_a_node_that_is_gone_or_has_no_csinode() {
+async fn a_pvc_goes_back_to_the_scheduler_if_its_selected_node_or_csi_node_is_deleted() {
     for plural in ["nodes", "csinodes"] {
         let cluster = start_shared_cluster(Controller::Provisioner).await;
         cluster.api.delete(plural, "node-1");
@@ -74,7 +74,7 @@ async fn a_claim_leaves_a_node_that_is_gone_or_has_no_csinode() {
 }
 
 #[tokio::test]
-async fn a_volume_is_deleted_without_a_secret_that_is_gone() {
+async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "data",
@@ -90,7 +90,7 @@ async fn a_volume_is_deleted_without_a_secret_that_is_gone() {
 
 /// Another replica may have protected them, and be gone.
 #[tokio::test]
-async fn sources_go_when_nothing_needs_them() {
+async fn a_deleted_source_pvc_or_snapshot_loses_its_finalizer_unless_needed_or_of_another_driver() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let cloning = "provisioner.storage.kubernetes.io/cloning-protection";
     let restoring = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
@@ -161,7 +161,7 @@ pub(crate) fn attachment(cluster: &TestCluster) -> Value {
 }
 
 #[tokio::test]
-async fn a_node_is_not_read_for_each_attachment() {
+async fn the_attacher_caches_the_node_id_across_attachments_but_notices_a_new_id() {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
@@ -185,7 +185,7 @@ async fn a_node_is_not_read_for_each_attachment() {
 }
 
 #[tokio::test]
-async fn an_attachment_costs_as_many_requests_as_with_the_original() {
+async fn an_attach_and_detach_take_as_many_api_requests_as_with_external_attacher() {
     let cluster = start_with_attachment().await;
     cluster.run_controllers();
     eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
@@ -199,7 +199,7 @@ async fn an_attachment_costs_as_many_requests_as_with_the_original() {
 }
 
 #[tokio::test]
-async fn a_volume_that_has_the_finalizer_is_not_written_again() {
+async fn a_second_attach_does_not_patch_a_pv_that_already_has_the_attacher_finalizer() {
     let cluster = start_with_attachment().await;
     let spec = attachment(&cluster)["spec"].take();
     cluster.run_controllers();
@@ -212,7 +212,7 @@ async fn a_volume_that_has_the_finalizer_is_not_written_again() {
 }
 
 #[tokio::test]
-async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
+async fn a_volume_attachment_that_is_deleted_during_its_attach_is_detached() {
     let cluster = start_with_attachment().await;
     cluster.driver.block_calls();
     cluster.run_controllers();
@@ -227,7 +227,7 @@ async fn an_attachment_that_is_deleted_during_its_call_is_detached() {
 
 /// As when an admission webhook is down.
 #[tokio::test]
-async fn a_result_that_cannot_be_saved_has_a_backoff() {
+async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried() {
     let cluster = start_with_attachment().await;
     cluster.driver.block_calls();
     cluster.run_controllers();
@@ -247,7 +247,7 @@ async fn a_result_that_cannot_be_saved_has_a_backoff() {
 }
 
 #[tokio::test]
-async fn volumes_are_attached_and_detached() {
+async fn a_volume_attachment_is_attached_after_an_error_and_detached_when_it_is_deleted() {
     let cluster = start_with_attachment().await;
     cluster.driver.fail_next_calls([Status::internal("no free slot")]);
     cluster.run_controllers();
@@ -282,7 +282,7 @@ async fn volumes_are_attached_and_detached() {
 }
 
 #[tokio::test]
-async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
+async fn an_attach_or_detach_finishes_after_a_controller_crash_at_any_request() {
     let is_attached = |cluster: &TestCluster| attachment(cluster)["status"]["attached"] == true;
     crash_at_each_request(start_with_attachment, is_attached).await;
     let prepare = async || {
@@ -299,7 +299,7 @@ async fn a_crash_while_a_volume_is_attached_or_detached_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_volume_is_attached_again_if_the_driver_has_lost_it() {
+async fn a_volume_is_attached_again_if_list_volumes_no_longer_shows_it_as_attached() {
     let mut cluster = start_with_attachment().await;
     let reconcile_sync = Duration::from_millis(50);
     cluster.options.cluster = Some(ClusterOptions { reconcile_sync, ..Default::default() });
@@ -322,7 +322,7 @@ async fn a_volume_is_attached_again_if_the_driver_has_lost_it() {
 }
 
 #[tokio::test]
-async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
+async fn a_lost_attachment_is_still_repaired_after_list_volumes_returned_endless_pages() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
     cluster.settings.timeout = Some(Duration::from_secs(1));
@@ -334,7 +334,7 @@ async fn an_endless_list_of_volumes_does_not_stop_later_comparisons() {
 }
 
 #[tokio::test]
-async fn the_error_of_an_attached_volume_is_cleared_by_a_successful_call() {
+async fn the_attach_error_of_an_attached_volume_is_cleared_after_a_successful_attach() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
     cluster.driver.attach_without_call("data", "id of node-1");
@@ -346,7 +346,7 @@ async fn the_error_of_an_attached_volume_is_cleared_by_a_successful_call() {
 }
 
 #[tokio::test]
-async fn a_volume_is_deleted_after_it_is_detached() {
+async fn a_released_volume_is_deleted_only_after_its_volume_attachment_is_gone() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let controllers = cluster.run_controllers();
     cluster.create_pvc("data", &[]);
@@ -367,7 +367,7 @@ async fn a_volume_is_deleted_after_it_is_detached() {
 }
 
 #[tokio::test]
-async fn volumes_get_other_attributes() {
+async fn changing_the_volume_attributes_class_modifies_the_volume_after_any_unfinished_change() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     for (name, speed) in [("silver", "1"), ("gold", "2")] {
         let class = json!({"metadata": {"name": name}, "driverName": DRIVER_NAME, "parameters": {"speed": speed}});
@@ -415,7 +415,7 @@ async fn volumes_get_other_attributes() {
 }
 
 #[tokio::test]
-async fn the_scheduler_knows_the_space_in_each_place() {
+async fn capacity_is_published_for_each_zone_and_refreshed_only_for_the_zone_of_a_new_volume() {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster =
         Some(ClusterOptions { enable_capacity: true, strict_topology: true, ..Default::default() });
@@ -441,7 +441,7 @@ async fn the_scheduler_knows_the_space_in_each_place() {
 }
 
 #[tokio::test]
-async fn claims_that_wait_at_the_start_cost_no_reads() {
+async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_pv_read_for_each() {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
     let request = "GET persistentvolumes";
@@ -459,7 +459,7 @@ async fn claims_that_wait_at_the_start_cost_no_reads() {
 }
 
 #[tokio::test]
-async fn a_late_watch_does_not_create_the_deleted_volume_of_an_earlier_leader_again() {
+async fn a_delayed_pvc_watch_event_does_not_recreate_the_deleted_volume_of_an_earlier_leader() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.create_pvc("data", &[]);
     let name = format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap());
@@ -483,7 +483,7 @@ async fn a_late_watch_does_not_create_the_deleted_volume_of_an_earlier_leader_ag
 }
 
 #[tokio::test]
-async fn a_late_watch_does_not_create_a_deleted_volume_again() {
+async fn a_delayed_pvc_watch_event_does_not_recreate_a_deleted_volume() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.driver.block_calls();
     cluster.create_pvc("data", &[]);
@@ -505,7 +505,7 @@ async fn a_late_watch_does_not_create_a_deleted_volume_again() {
 }
 
 #[tokio::test]
-async fn a_claim_costs_one_request_and_its_events() {
+async fn provisioning_a_pvc_makes_no_get_requests_for_pvcs_pvs_or_storage_classes() {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
     cluster.run_controllers();

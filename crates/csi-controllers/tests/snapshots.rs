@@ -7,8 +7,8 @@ use tonic::Status;
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
-const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
-const BEING_CREATED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
+const MANAGED_BY_LABEL: &str = "snapshot.storage.kubernetes.io/managed-by";
+const BEING_CREATED_KEY: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 
 /// A snapshot as the snapshot-controller wants it, with changes.
 pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCluster {
@@ -18,7 +18,7 @@ pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCl
     let mut content = json!({
         "metadata": {
             "name": "monday",
-            "labels": {MANAGED_BY: "node-1"},
+            "labels": {MANAGED_BY_LABEL: "node-1"},
             // The snapshot-controller adds its finalizer a moment later.
             "finalizers": [],
             "annotations": {},
@@ -46,7 +46,7 @@ fn is_ready(cluster: &TestCluster) -> bool {
 }
 
 /// Does what the snapshot-controller does when a user deletes the VolumeSnapshot.
-fn delete(cluster: &TestCluster) {
+fn delete_snapshot(cluster: &TestCluster) {
     let annotation = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
     let metadata = json!({
         "deletionTimestamp": "2026-01-02T03:04:05Z",
@@ -56,7 +56,7 @@ fn delete(cluster: &TestCluster) {
 }
 
 #[tokio::test]
-async fn snapshots_come_and_go_whenever_the_controllers_are_stopped() {
+async fn creating_or_deleting_a_snapshot_finishes_after_a_controller_crash_at_any_request() {
     crash_at_each_request(
         async || start_snapshotter(|_| {}).await,
         |cluster| {
@@ -71,7 +71,7 @@ async fn snapshots_come_and_go_whenever_the_controllers_are_stopped() {
         let controllers = cluster.run_controllers();
         eventually("the snapshot is ready", || is_ready(&cluster)).await;
         controllers.abort();
-        delete(&cluster);
+        delete_snapshot(&cluster);
         cluster
     };
     crash_at_each_request(deleted, |cluster| {
@@ -81,7 +81,7 @@ async fn snapshots_come_and_go_whenever_the_controllers_are_stopped() {
 }
 
 #[tokio::test]
-async fn no_snapshot_is_left_if_its_answer_is_lost() {
+async fn deleting_a_snapshot_whose_creation_timed_out_leaks_no_snapshot() {
     let cluster = start_snapshotter(|_| {}).await;
     cluster
         .driver
@@ -89,9 +89,9 @@ async fn no_snapshot_is_left_if_its_answer_is_lost() {
     cluster.run_controllers();
     let message = || content(&cluster)["status"]["error"]["message"].clone();
     eventually("the user sees why", || message() == "DEADLINE_EXCEEDED: slow").await;
-    assert_eq!(content(&cluster)["metadata"]["annotations"][BEING_CREATED], "yes");
+    assert_eq!(content(&cluster)["metadata"]["annotations"][BEING_CREATED_KEY], "yes");
 
-    delete(&cluster);
+    delete_snapshot(&cluster);
     eventually("its object is gone", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
     assert_eq!(
@@ -101,7 +101,7 @@ async fn no_snapshot_is_left_if_its_answer_is_lost() {
 }
 
 #[tokio::test]
-async fn snapshots_that_somebody_has_made_find_their_node() {
+async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_snapshot() {
     let import = |id: &'static str| {
         move |content: &mut Value| {
             content["metadata"]["labels"] = json!({});
@@ -116,7 +116,7 @@ async fn snapshots_that_somebody_has_made_find_their_node() {
     crash_at_each_request(here, |cluster| {
         let content = content(cluster);
         is_ready(cluster)
-            && content["metadata"]["labels"][MANAGED_BY] == "node-1"
+            && content["metadata"]["labels"][MANAGED_BY_LABEL] == "node-1"
             && content["status"]["snapshotHandle"] == "id of old"
     })
     .await;
@@ -137,7 +137,7 @@ async fn snapshots_that_somebody_has_made_find_their_node() {
 
 /// The snapshot-controller labels new ones only with `--enable-distributed-snapshotting`.
 #[tokio::test]
-async fn unlabelled_snapshots_are_made_where_their_volume_is() {
+async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its_volume() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let before = content(&cluster);
     cluster.run_controllers();
@@ -166,7 +166,7 @@ async fn unlabelled_snapshots_are_made_where_their_volume_is() {
 }
 
 #[tokio::test]
-async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
+async fn a_node_does_not_adopt_the_snapshot_of_a_volume_whose_pv_was_deleted() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let put_volume = |name: &str| {
@@ -198,7 +198,7 @@ async fn a_node_does_not_take_the_snapshot_of_a_volume_that_it_had() {
 }
 
 #[tokio::test]
-async fn an_imported_member_keeps_its_id_and_its_group() {
+async fn an_imported_member_of_a_group_snapshot_keeps_its_handle_and_gets_no_delete_snapshot() {
     let cluster = start_snapshotter(|content| {
         // The driver answers with another spelling.
         content["spec"]["source"] = json!({"snapshotHandle": "old"});
@@ -211,15 +211,15 @@ async fn an_imported_member_keeps_its_id_and_its_group() {
     cluster.run_controllers();
     eventually("the snapshot is ready", || is_ready(&cluster)).await;
     assert_eq!(content(&cluster)["status"]["snapshotHandle"], "old");
-    delete(&cluster);
+    delete_snapshot(&cluster);
     eventually("its object is gone", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.call_count("DeleteSnapshot"), 0);
 }
 
 #[tokio::test]
-async fn a_lost_snapshot_is_taken_again_only_after_an_edit_and_can_be_deleted() {
+async fn a_snapshot_that_the_driver_has_lost_is_retried_only_after_an_edit_and_can_be_deleted() {
     let mut cluster = start_snapshotter(|content| {
-        content["metadata"]["labels"][BEING_CREATED] = json!("yes");
+        content["metadata"]["labels"][BEING_CREATED_KEY] = json!("yes");
         content["status"] = json!({"snapshotHandle": "lost", "readyToUse": false});
     })
     .await;
@@ -229,7 +229,7 @@ async fn a_lost_snapshot_is_taken_again_only_after_an_edit_and_can_be_deleted() 
     assert_eq!(content(&cluster)["status"]["readyToUse"], false);
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"labels": {"retry": "1"}}}));
     eventually("another call", || cluster.driver.call_count("CreateSnapshot") > 1).await;
-    delete(&cluster);
+    delete_snapshot(&cluster);
     eventually("the content is gone", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.call_count("CreateSnapshot"), 2);
 }

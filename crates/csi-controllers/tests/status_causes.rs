@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::{TEST_TIMEOUT, TestCluster, eventually};
 
 #[tokio::test]
-async fn the_wording_of_an_event_does_not_decide_whether_a_pvc_is_stuck() {
+async fn status_decides_whether_a_pvc_is_stuck_from_the_cause_of_its_event_and_not_the_text() {
     let cluster = TestCluster::start().await;
     cluster
         .api

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::{TestCluster, eventually, shared_volumes};
 
 #[tokio::test]
-async fn a_claim_that_cannot_be_parsed_stops_no_other() {
+async fn a_pvc_that_cannot_be_parsed_does_not_stop_the_provisioning_of_other_pvcs() {
     for cluster in [
         TestCluster::start().await,
         shared_volumes::start_shared_cluster(Controller::Provisioner).await,
@@ -28,7 +28,7 @@ async fn a_claim_that_cannot_be_parsed_stops_no_other() {
 }
 
 #[tokio::test]
-async fn a_name_from_a_user_is_no_label_and_stays_on_one_short_line() {
+async fn an_unknown_storage_class_name_is_escaped_in_events_and_is_not_used_as_a_metric_label() {
     let cluster = TestCluster::start().await;
     let class = format!("odd\n{}", "x".repeat(5000));
     let source = json!({"apiGroup": "example.com", "kind": "OddKind", "name": "a"});
@@ -40,7 +40,7 @@ async fn a_name_from_a_user_is_no_label_and_stays_on_one_short_line() {
 }
 
 #[tokio::test]
-async fn state_files_are_private() {
+async fn the_state_directory_and_its_files_are_accessible_only_to_their_owner() {
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");
     fs::create_dir(&directory).unwrap();

@@ -11,7 +11,7 @@ use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{TestCluster, eventually, snapshots};
 
 #[tokio::test]
-async fn hanging_writes_of_pvs_stop_neither_the_attacher_nor_events() {
+async fn hanging_requests_to_create_pvs_block_neither_the_attacher_nor_events() {
     let mut cluster = start_with_attachment().await;
     cluster.options.controllers.push(Controller::Provisioner);
     let spec = attachment(&cluster)["spec"].take();
@@ -28,7 +28,7 @@ async fn hanging_writes_of_pvs_stop_neither_the_attacher_nor_events() {
 }
 
 #[tokio::test]
-async fn a_write_waits_longer_than_the_api_server_and_then_causes_a_warning() {
+async fn a_hanging_request_to_create_a_pv_causes_a_warning_only_after_the_api_servers_timeout() {
     let cluster = TestCluster::start().await;
     cluster.api.hang_request("POST persistentvolumes");
     cluster.create_pvc("data", &[]);
@@ -46,13 +46,13 @@ async fn a_write_waits_longer_than_the_api_server_and_then_causes_a_warning() {
 }
 
 #[tokio::test]
-async fn stamps_on_our_writes_do_not_remove_the_backoff() {
+async fn a_webhook_that_annotates_each_patch_of_the_controllers_does_not_cancel_the_backoff() {
     for (mut cluster, call) in [
         (start_with_attachment().await, "ControllerPublishVolume"),
         (snapshots::start_snapshotter(|_| {}).await, "CreateSnapshot"),
     ] {
         cluster.set_flags("--retry-interval-start=5m");
-        cluster.api.stamp_patches();
+        cluster.api.annotate_each_patch();
         cluster.driver.fail_next_calls(vec![Status::internal("the cloud is down"); 10]);
         cluster.run_controllers();
         // The first stamp looks like an operator's edit.

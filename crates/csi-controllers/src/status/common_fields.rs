@@ -7,11 +7,11 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 /// Without an error, a wait up to this long is ordinary work.
-pub(super) const PATIENCE_SECONDS: i64 = 60;
+pub(super) const NORMAL_WAIT_SECONDS: i64 = 60;
 
 /// Whether a time is within the last minute. A node's clock may be ahead by as much.
-pub(super) fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
-    time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= PATIENCE_SECONDS)
+pub(super) fn is_within_a_minute(time: Option<Timestamp>, now: Timestamp) -> bool {
+    time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= NORMAL_WAIT_SECONDS)
 }
 
 #[derive(Default, Deserialize)]
@@ -101,7 +101,7 @@ impl<'de> Deserialize<'de> for LenientTime {
 
 impl PartialMetadata {
     /// As `namespace/name`, or only the name if the object has no namespace.
-    pub(super) fn key(&self) -> String {
+    pub(super) fn full_name(&self) -> String {
         match self.namespace.as_str() {
             "" => self.name.clone(),
             namespace => format!("{namespace}/{}", self.name),
@@ -109,7 +109,7 @@ impl PartialMetadata {
     }
 
     /// When any program last changed the object.
-    pub(super) fn last_write(&self) -> Option<Timestamp> {
+    pub(super) fn last_write_time(&self) -> Option<Timestamp> {
         self.managed_fields.iter().filter_map(|manager| manager.time.0).max()
     }
 }
@@ -119,11 +119,11 @@ impl ManagedFields {
         self.metadata.annotations.keys().any(|it| it.strip_prefix("f:") == Some(key))
     }
 
-    pub(super) fn has_size(&self) -> bool {
+    pub(super) fn has_requested_size(&self) -> bool {
         self.spec.resources.contains_key("f:requests")
     }
 
-    pub(super) fn has_attributes(&self) -> bool {
+    pub(super) fn has_attributes_class(&self) -> bool {
         self.spec.attributes.is_some()
     }
 }

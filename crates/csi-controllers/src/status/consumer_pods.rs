@@ -5,19 +5,19 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
-use super::events::{AggregatedEvent, REPEAT_SECONDS};
+use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The events of a pod about one of its volumes, in the order in which they come.
-const VOLUME_EVENTS: [&str; 4] =
+const VOLUME_EVENT_REASONS: [&str; 4] =
     ["FailedAttachVolume", "SuccessfulAttachVolume", "FailedMount", "FailedMapVolume"];
 /// The kubelet gets this far only when all volumes are mounted.
-const LATER_EVENTS: [&str; 2] = ["FailedCreatePodSandBox", "Pulling"];
+const AFTER_MOUNT_EVENT_REASONS: [&str; 2] = ["FailedCreatePodSandBox", "Pulling"];
 /// The kubelet tries again within a second, so one or two errors have delayed nothing.
-const REPEATED: u32 = 3;
+const MIN_REPEATED_ERRORS: u32 = 3;
 /// The scheduler looks at these only on nodes that fit the pod otherwise.
-const NOT_INSTALLED: &str = "CSI driver is not installed";
-const NO_SLOT: &str = "exceed max volume count";
+const DRIVER_NOT_INSTALLED_MESSAGE: &str = "CSI driver is not installed";
+const VOLUME_LIMIT_MESSAGE: &str = "exceed max volume count";
 
 /// A pod with volumes that may be a driver's.
 pub(super) struct ConsumerPod {
@@ -29,7 +29,7 @@ pub(super) struct ConsumerPod {
     /// When the stage began.
     pub(super) since: Option<Timestamp>,
     /// When it lost its sandbox after it had run. Earlier events are over.
-    restarted: Option<Timestamp>,
+    restarted_at: Option<Timestamp>,
     pub(super) volumes: Vec<PodVolumeSource>,
 }
 
@@ -128,9 +128,9 @@ struct ContainerState {
 
 impl PartialConsumerPod {
     /// None if it has no such volumes, or needs them no more.
-    pub(super) fn into_workload(self) -> Option<ConsumerPod> {
+    pub(super) fn into_consumer_pod(self) -> Option<ConsumerPod> {
         let (stage, since) = self.stage()?;
-        let restarted =
+        let restarted_at =
             since.filter(|_| stage == PodStage::Mounting && self.status.phase == "Running");
         let Self { metadata: PartialMetadata { namespace, name, uid, .. }, spec, .. } = self;
         let source = |it: PodVolume| match (it.persistent_volume_claim, it.csi, it.ephemeral) {
@@ -155,7 +155,7 @@ impl PartialConsumerPod {
             node,
             stage,
             since,
-            restarted,
+            restarted_at,
             volumes,
         })
     }
@@ -195,7 +195,7 @@ impl PartialConsumerPod {
 }
 
 impl ConsumerPod {
-    pub(super) fn claims(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn pvc_names(&self) -> impl Iterator<Item = &str> {
         self.volumes.iter().filter_map(|it| match it {
             PodVolumeSource::Pvc(name) | PodVolumeSource::Ephemeral(name, _) => Some(name.as_str()),
             PodVolumeSource::Inline(_) => None,
@@ -203,7 +203,7 @@ impl ConsumerPod {
     }
 
     /// The template of a PVC, if the PVC is an ephemeral volume of this pod.
-    pub(super) fn template(&self, claim: &str) -> Option<&PvcTemplate> {
+    pub(super) fn pvc_template(&self, claim: &str) -> Option<&PvcTemplate> {
         self.volumes.iter().find_map(|source| match source {
             PodVolumeSource::Ephemeral(name, template) if name == claim => Some(template),
             _ => None,
@@ -217,42 +217,43 @@ impl ConsumerPod {
 
     /// The reasons of the events that [`Self::wait`] looks at.
     pub(super) fn reasons() -> Vec<&'static str> {
-        [&VOLUME_EVENTS[..], &LATER_EVENTS].concat()
+        [&VOLUME_EVENT_REASONS[..], &AFTER_MOUNT_EVENT_REASONS].concat()
     }
 
     /// Whether it is on its node, and nothing shows that a volume has been attached there.
-    pub(super) fn is_before_mount(
+    pub(super) fn is_waiting_for_attachment(
         &self,
         volume: &DriverVolume,
         events: &[AggregatedEvent],
     ) -> bool {
         let is_own = |it: &AggregatedEvent| it.volume.as_ref() == Some(&volume.name);
         let is_later = |it: &AggregatedEvent| {
-            LATER_EVENTS.contains(&&*it.reason) || is_own(it) && it.reason != "FailedAttachVolume"
+            AFTER_MOUNT_EVENT_REASONS.contains(&&*it.reason)
+                || is_own(it) && it.reason != "FailedAttachVolume"
         };
         self.stage == PodStage::Mounting
-            && !events.iter().any(|it| is_later(it) && it.last >= self.restarted)
+            && !events.iter().any(|it| is_later(it) && it.last >= self.restarted_at)
     }
 
     /// The scheduler refuses it because of the driver of a claim.
-    pub(super) fn refusal(&self, claim: &str, driver: &str) -> Option<ObservedWait> {
+    pub(super) fn scheduling_wait(&self, claim: &str, driver: &str) -> Option<ObservedWait> {
         let PodStage::Unscheduled(reason) = &self.stage else { return None };
-        let limit = match reason.contains(&format!(" {driver} {NOT_INSTALLED}")) {
+        let limit = match reason.contains(&format!(" {driver} {DRIVER_NOT_INSTALLED_MESSAGE}")) {
             // The nodes with the driver may just be full.
             true if reason.contains("Insufficient") => StuckAfter::Never,
-            true => StuckAfter::AfterPatience,
-            false if reason.contains(NO_SLOT) => StuckAfter::Never,
+            true => StuckAfter::OneMinute,
+            false if reason.contains(VOLUME_LIMIT_MESSAGE) => StuckAfter::Never,
             false => return None,
         };
         Some(
             self.new_wait(driver, Operation::Schedule, claim)
                 .since(self.since)
-                .because(limit, reason),
+                .with_reason(limit, reason),
         )
     }
 
     /// It needs a volume that is attached to another node, where the pod `holder` uses it.
-    pub(super) fn blocked(
+    pub(super) fn wait_for_other_node(
         &self,
         claim: &str,
         driver: &str,
@@ -261,10 +262,12 @@ impl ConsumerPod {
     ) -> ObservedWait {
         let wait = self.new_wait(driver, Operation::Attach, claim).since(self.since);
         match holder {
-            Some(pod) => wait.because(StuckAfter::Never, &format!("pod {pod} uses it on {node}")),
+            Some(pod) => {
+                wait.with_reason(StuckAfter::Never, &format!("pod {pod} uses it on {node}"))
+            }
             // Kubernetes detaches it only after NodeUnstageVolume, whose errors cause no event.
-            None => wait.because(
-                StuckAfter::AfterPatience,
+            None => wait.with_reason(
+                StuckAfter::OneMinute,
                 &format!(
                     "it stays attached to {node}, where no pod uses it; see that kubelet's log"
                 ),
@@ -288,18 +291,20 @@ impl ConsumerPod {
             return Some(
                 wait(Operation::Unmount)
                     .since(self.since)
-                    .because(StuckAfter::AfterPatience, reason),
+                    .with_reason(StuckAfter::OneMinute, reason),
             );
         }
         let own = events.iter().filter(|it| it.volume.as_ref() == Some(&volume.name));
-        let order =
-            |event: &AggregatedEvent| VOLUME_EVENTS.iter().position(|it| *it == event.reason);
+        let order = |event: &AggregatedEvent| {
+            VOLUME_EVENT_REASONS.iter().position(|it| *it == event.reason)
+        };
         let event = own.max_by_key(|it| (it.last, order(it))).filter(|it| it.is_warning)?;
-        if event.last < self.restarted {
+        if event.last < self.restarted_at {
             return None;
         }
-        let is_later =
-            |it: &AggregatedEvent| LATER_EVENTS.contains(&&*it.reason) && it.last >= event.last;
+        let is_later = |it: &AggregatedEvent| {
+            AFTER_MOUNT_EVENT_REASONS.contains(&&*it.reason) && it.last >= event.last
+        };
         if self.stage != PodStage::Mounting || events.iter().any(is_later) {
             return None;
         }
@@ -313,10 +318,11 @@ impl ConsumerPod {
         let is_over = !is_attach
             && events
                 .iter()
-                .any(|it| it.is_warning && second(it) - second(event) > REPEAT_SECONDS / 2);
-        let limit = if is_taken || is_over { StuckAfter::Never } else { StuckAfter::AfterPatience };
-        let is_refused = says("rpc error") && event.count >= REPEATED && !is_over;
-        let wait = wait.since(event.first.max(self.restarted)).because(limit, &event.message);
+                .any(|it| it.is_warning && second(it) - second(event) > EVENT_REPEAT_SECONDS / 2);
+        let limit = if is_taken || is_over { StuckAfter::Never } else { StuckAfter::OneMinute };
+        let is_refused = says("rpc error") && event.count >= MIN_REPEATED_ERRORS && !is_over;
+        let wait =
+            wait.since(event.first.max(self.restarted_at)).with_reason(limit, &event.message);
         Some(wait.with_error(is_refused.then_some(&event.message)))
     }
 

@@ -9,15 +9,15 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use super::common_fields::{LenientTime, PATIENCE_SECONDS, PartialObject, is_recent};
-use super::events::recent_subjects;
-use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::common_fields::{LenientTime, NORMAL_WAIT_SECONDS, PartialObject, is_within_a_minute};
+use super::events::objects_with_recent_event;
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 
 /// For more pods than this, one list of their namespace is faster than a request for each.
-const MAX_SINGLE_PODS: usize = 200;
+const MAX_SINGLE_POD_REQUESTS: usize = 200;
 const CONCURRENT_REQUESTS: usize = 4;
 /// A container runtime notes the start time when the process already runs.
-const START_SLACK_SECONDS: i64 = 2;
+const START_TIME_TOLERANCE_SECONDS: i64 = 2;
 
 /// What became of the process that wrote an annotation.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,8 +25,8 @@ pub(super) enum PublisherState {
     Running,
     /// It runs, but its container fails the readiness probe.
     Unready,
-    Ended(String),
-    PodGone,
+    Terminated(String),
+    PodDeleted,
     Unknown(&'static str),
 }
 
@@ -55,8 +55,8 @@ struct NamespacePods {
 
 enum DriverPodState {
     /// All its containers are ready, and none was ever restarted.
-    Undisturbed,
-    Unreadable,
+    Healthy,
+    Unparsable,
     Details {
         /// The containers that may have written the annotation.
         containers: Vec<ContainerStatus>,
@@ -122,7 +122,7 @@ impl DriverPods {
     ) -> Result<Self, ReadError> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, bool>>::new();
         for (pod, needs_details) in pods {
-            if let Some((namespace, name)) = split(pod) {
+            if let Some((namespace, name)) = split_pod_name(pod) {
                 *wanted.entry(namespace).or_default().entry(name).or_default() |= needs_details;
             }
         }
@@ -136,23 +136,23 @@ impl DriverPods {
     }
 
     /// Judges a process that ran in `pod` at the time `ran_at`.
-    pub(super) fn writer(&self, pod: Option<&str>, ran_at: Timestamp) -> PublisherState {
-        let Some((namespace, name)) = pod.and_then(split) else {
+    pub(super) fn publisher_state(&self, pod: Option<&str>, ran_at: Timestamp) -> PublisherState {
+        let Some((namespace, name)) = pod.and_then(split_pod_name) else {
             return PublisherState::Unknown(
                 "the annotation has no pod; set POD_NAME in the driver's container",
             );
         };
         match self.0.get(namespace).map(|it| it.pods.get(name)) {
-            None | Some(Some(DriverPodState::Unreadable)) => {
+            None | Some(Some(DriverPodState::Unparsable)) => {
                 PublisherState::Unknown("its pod cannot be read")
             }
-            Some(None) => PublisherState::PodGone,
-            Some(Some(DriverPodState::Undisturbed)) => PublisherState::Running,
+            Some(None) => PublisherState::PodDeleted,
+            Some(Some(DriverPodState::Healthy)) => PublisherState::Running,
             Some(Some(DriverPodState::Details { containers: all, .. })) => {
-                match all.iter().find_map(|it| it.end(ran_at)) {
-                    Some(end) => PublisherState::Ended(end),
+                match all.iter().find_map(|it| it.termination_reason(ran_at)) {
+                    Some(end) => PublisherState::Terminated(end),
                     None if all.is_empty() => {
-                        PublisherState::Ended("its pod is not running".to_owned())
+                        PublisherState::Terminated("its pod is not running".to_owned())
                     }
                     None if all.iter().all(|it| it.ready) => PublisherState::Running,
                     None => PublisherState::Unready,
@@ -162,16 +162,16 @@ impl DriverPods {
     }
 
     /// The latest change of a pod on a `node`, in which a process ran at the time `ran_at`.
-    pub(super) fn change(
+    pub(super) fn recent_change(
         &self,
         pod: &str,
         node: Option<&str>,
         ran_at: Option<Timestamp>,
     ) -> Option<RecentPodChange> {
-        let (namespace, name) = split(pod)?;
+        let (namespace, name) = split_pod_name(pod)?;
         let NamespacePods { pods, stopped, new } = self.0.get(namespace)?;
         match pods.get(name) {
-            Some(DriverPodState::Undisturbed | DriverPodState::Unreadable) => None,
+            Some(DriverPodState::Healthy | DriverPodState::Unparsable) => None,
             // The process ran in an earlier pod with the same name.
             Some(DriverPodState::Details { change: Some(_), created, .. })
                 if created.zip(ran_at).is_some_and(|(created, ran_at)| created > ran_at) =>
@@ -192,7 +192,7 @@ impl PartialDriverPod {
     /// Keeps the containers that have the flag. A configuration file turns the option on in the
     /// container that registers the driver. Keeps all if the driver sets the option in its code.
     fn into_entry(self, now: Timestamp) -> (String, DriverPodState) {
-        let change = self.change(now);
+        let change = self.recent_change(now);
         let with_flag = |flag: &str| -> Vec<_> {
             let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
             let has_flag = |container: &&ContainerCommand| {
@@ -214,32 +214,32 @@ impl PartialDriverPod {
         (self.metadata.name, DriverPodState::Details { containers: statuses, created, change })
     }
 
-    fn change(&self, now: Timestamp) -> Option<RecentPodChange> {
+    fn recent_change(&self, now: Timestamp) -> Option<RecentPodChange> {
         if let Some(deadline) = self.metadata.deletion_timestamp.0 {
             let grace = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
             let began = deadline.checked_sub(SignedDuration::from_secs(grace)).ok();
-            return is_recent(began, now).then_some(RecentPodChange::Replaced);
+            return is_within_a_minute(began, now).then_some(RecentPodChange::Replaced);
         }
         // The minute starts again after the images are pulled, but not after a crash.
         let containers =
             self.status.container_statuses.iter().chain(&self.status.init_container_statuses);
         let first_runs = containers.filter(|container| container.last_state.terminated.is_none());
         let started = first_runs.filter_map(|it| it.state.running.as_ref()?.started_at.0).max();
-        is_recent(started.or(self.metadata.creation_timestamp.0), now)
+        is_within_a_minute(started.or(self.metadata.creation_timestamp.0), now)
             .then_some(RecentPodChange::Started)
     }
 }
 
 impl ContainerStatus {
     /// How the process ended that ran at some time. All times are from the clock of the same node.
-    fn end(&self, ran_at: Timestamp) -> Option<String> {
+    fn termination_reason(&self, ran_at: Timestamp) -> Option<String> {
         let Self { name, state, last_state, .. } = self;
         let Some(running) = &state.running else {
             let details = state.waiting.as_ref().or(state.terminated.as_ref());
             let reason = details.and_then(|it| it.reason.as_deref()).unwrap_or("no reason");
             return Some(format!("container {name} is not running ({reason})"));
         };
-        let started = running.started_at.0.map(|it| it.as_second() - START_SLACK_SECONDS);
+        let started = running.started_at.0.map(|it| it.as_second() - START_TIME_TOLERANCE_SECONDS);
         let finished = last_state.terminated.as_ref().and_then(|it| it.finished_at.0);
         (started > Some(ran_at.as_second()) || finished > Some(ran_at))
             .then(|| format!("container {name} was restarted and has published nothing since"))
@@ -252,12 +252,12 @@ async fn read_namespace(
     namespace: &str,
     names: &BTreeMap<&str, bool>,
 ) -> Result<Option<NamespacePods>, ReadError> {
-    let list = ListRequest::new(CORE, "pods").namespace(namespace);
+    let list = ListRequest::new(CORE_API, "pods").namespace(namespace);
     let (mut pods, mut doubtful, mut new) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     let sort = |[name, ready, status, restarts, age, node]: [&str; 6], _: &_| {
         // Up to two minutes, the table has the age in seconds.
         let seconds = age.strip_suffix('s').and_then(|number| number.parse::<i64>().ok());
-        if seconds.is_some_and(|seconds| seconds <= PATIENCE_SECONDS) {
+        if seconds.is_some_and(|seconds| seconds <= NORMAL_WAIT_SECONDS) {
             new.insert((stem(name).to_owned(), node.to_owned()));
         }
         let Some(needs_details) = names.get(name) else { return };
@@ -266,18 +266,23 @@ async fn read_namespace(
             && is_ready
             && status == "Running"
             && restarts == "0"
-            && is_generated(name)
+            && has_random_suffix(name)
         {
-            pods.insert(name.to_owned(), DriverPodState::Undisturbed);
+            pods.insert(name.to_owned(), DriverPodState::Healthy);
         } else {
             doubtful.insert(name.to_owned());
         }
     };
-    if !reader.rows(list, ["Name", "Ready", "Status", "Restarts", "Age", "Node"], sort).await? {
+    if !reader
+        .for_each_row(list, ["Name", "Ready", "Status", "Restarts", "Age", "Node"], sort)
+        .await?
+    {
         return Ok(None);
     }
     let selectors = match doubtful.len() {
-        ..=MAX_SINGLE_PODS => doubtful.iter().map(|name| format!("metadata.name={name}")).collect(),
+        ..=MAX_SINGLE_POD_REQUESTS => {
+            doubtful.iter().map(|name| format!("metadata.name={name}")).collect()
+        }
         _ => vec![String::new()],
     };
     let doubtful = &doubtful;
@@ -288,17 +293,17 @@ async fn read_namespace(
                 doubtful.contains(&pod.metadata.name).then(|| pod.into_entry(reader.now())),
             );
         };
-        reader.objects(list.fields(&selector), add).await?;
+        reader.for_each_object(list.field_selector(&selector), add).await?;
         Ok(found)
     });
     pods.extend(lists.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?);
     for name in doubtful {
-        if reader.is_unreadable("pods", &format!("{namespace}/{name}")) {
-            pods.insert(name.clone(), DriverPodState::Unreadable);
+        if reader.is_unparsable("pods", &format!("{namespace}/{name}")) {
+            pods.insert(name.clone(), DriverPodState::Unparsable);
         }
     }
     let stopped = match pods.len() < names.len() {
-        true => recent_subjects(reader, namespace, "Pod", &["Killing"]).await?,
+        true => objects_with_recent_event(reader, namespace, "Pod", &["Killing"]).await?,
         false => BTreeSet::new(),
     };
     Ok(Some(NamespacePods { pods, stopped, new }))
@@ -310,13 +315,13 @@ fn stem(name: &str) -> &str {
 }
 
 /// Whether a name has Kubernetes' random suffix. Any other name may belong to a newer pod by now.
-fn is_generated(name: &str) -> bool {
+fn has_random_suffix(name: &str) -> bool {
     let suffix = name.rsplit_once('-').map_or("", |(_, suffix)| suffix);
     suffix.len() == 5 && !suffix.contains(|it| "aeiouy013.".contains(it))
 }
 
 /// The namespace becomes part of a URL, so it has to be a valid one.
-fn split(pod: &str) -> Option<(&str, &str)> {
+fn split_pod_name(pod: &str) -> Option<(&str, &str)> {
     let is_valid = |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
     pod.split_once('/').filter(|(namespace, _)| !namespace.is_empty() && is_valid(namespace))
 }

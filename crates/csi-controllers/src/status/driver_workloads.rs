@@ -15,12 +15,12 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
-use super::events::recent_subjects;
-use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::events::objects_with_recent_event;
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 
-const APPS: &str = "/apis/apps/v1";
+const APPS_API: &str = "/apis/apps/v1";
 /// The events of a DaemonSet that has deleted or created a pod.
-const POD_CHANGES: [&str; 2] = ["SuccessfulDelete", "SuccessfulCreate"];
+const POD_CHANGE_EVENT_REASONS: [&str; 2] = ["SuccessfulDelete", "SuccessfulCreate"];
 
 /// A DaemonSet, Deployment or StatefulSet.
 pub(super) struct DriverWorkload {
@@ -90,14 +90,18 @@ impl CandidateWorkloads {
         let is_node_plugin = |pod: &Value| {
             pod["volumes"].as_array().is_some_and(|volumes| has_plugin_directory(volumes))
         };
-        let node_plugins =
-            read_apps(reader, "DaemonSet", ListRequest::new(APPS, "daemonsets"), is_node_plugin)
-                .await?;
+        let node_plugins = read_workloads(
+            reader,
+            "DaemonSet",
+            ListRequest::new(APPS_API, "daemonsets"),
+            is_node_plugin,
+        )
+        .await?;
         Ok(Self { node_plugins, controllers: BTreeMap::new() })
     }
 
     /// Returns the workloads of one of the cluster's `drivers`. `declared` has its known namespaces.
-    pub(super) async fn of_driver(
+    pub(super) async fn find_installation(
         &mut self,
         reader: &ClusterReader,
         driver: &str,
@@ -125,7 +129,8 @@ impl CandidateWorkloads {
         let images: BTreeSet<_> = own.iter().flat_map(|app| app.driver_images()).collect();
         let is_own = |app: &&DriverWorkload| {
             let has_image = app.driver_images().any(|image| images.contains(image));
-            app.mentions(driver) || (has_image && !drivers.iter().any(|other| app.mentions(other)))
+            app.mentions_driver(driver)
+                || (has_image && !drivers.iter().any(|other| app.mentions_driver(other)))
         };
         let controllers = namespaces.iter().flat_map(|namespace| &self.controllers[namespace]);
         own.extend(controllers.filter(is_own));
@@ -142,10 +147,15 @@ impl DriverInstallation<'_> {
         for DriverWorkload { metadata, .. } in
             self.apps.iter().filter(|app| app.kind == "DaemonSet")
         {
-            let changed =
-                recent_subjects(reader, &metadata.namespace, "DaemonSet", &POD_CHANGES).await?;
+            let changed = objects_with_recent_event(
+                reader,
+                &metadata.namespace,
+                "DaemonSet",
+                &POD_CHANGE_EVENT_REASONS,
+            )
+            .await?;
             if changed.contains(&metadata.name) {
-                return Ok(Some(metadata.key()));
+                return Ok(Some(metadata.full_name()));
             }
         }
         Ok(None)
@@ -153,14 +163,15 @@ impl DriverInstallation<'_> {
 
     /// Returns the image `csi-identity` of a workload whose pods all run. The user may start that image in
     /// a privileged pod, so it has to come from an administrator.
-    pub(super) fn our_image(&self) -> Option<String> {
+    pub(super) fn csi_identity_image(&self) -> Option<String> {
         if !self.is_trusted {
             return None;
         }
         let running =
-            self.apps.iter().filter(|app| app.counts.ready > 0 && app.counts.are_complete());
-        let ours =
-            running.flat_map(|app| app.containers()).find(|container| runs_our_image(container))?;
+            self.apps.iter().filter(|app| app.counts.ready > 0 && app.counts.is_rollout_complete());
+        let ours = running
+            .flat_map(|app| app.containers())
+            .find(|container| runs_csi_identity_image(container))?;
         Some(ours["image"].as_str()?.to_owned())
     }
 }
@@ -187,7 +198,7 @@ impl DriverWorkload {
     }
 
     /// Whether the pod has the driver's name, and not only a longer name that contains it.
-    fn mentions(&self, driver: &str) -> bool {
+    fn mentions_driver(&self, driver: &str) -> bool {
         let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter);
         self.pod.to_string().split(is_separator).any(|word| word == driver)
     }
@@ -195,13 +206,13 @@ impl DriverWorkload {
 
 impl PodCounts {
     /// Whether all pods exist, are ready, and have the current template.
-    pub(super) fn are_complete(&self) -> bool {
+    pub(super) fn is_rollout_complete(&self) -> bool {
         self.ready >= self.desired.max(self.existing) && self.updated >= self.desired
     }
 }
 
 /// The namespaces of the node plugins on a node. Empty if the pods cannot be read.
-pub(super) async fn plugin_namespaces(
+pub(super) async fn node_plugin_namespaces(
     reader: &ClusterReader,
     node: &str,
 ) -> Result<BTreeSet<String>, ReadError> {
@@ -212,7 +223,10 @@ pub(super) async fn plugin_namespaces(
         }
     };
     reader
-        .objects(ListRequest::new(CORE, "pods").fields(&format!("spec.nodeName={node}")), add)
+        .for_each_object(
+            ListRequest::new(CORE_API, "pods").field_selector(&format!("spec.nodeName={node}")),
+            add,
+        )
         .await?;
     Ok(namespaces)
 }
@@ -223,9 +237,9 @@ fn node_plugins_of<'a>(
     csi_driver: &PartialMetadata,
     drivers: &BTreeSet<String>,
 ) -> Vec<&'a DriverWorkload> {
-    let is_named = |driver: &str| all.iter().any(|app| app.mentions(driver));
+    let is_named = |driver: &str| all.iter().any(|app| app.mentions_driver(driver));
     if is_named(driver) {
-        return all.iter().filter(|app| app.mentions(driver)).collect();
+        return all.iter().filter(|app| app.mentions_driver(driver)).collect();
     }
     let is_only_unnamed = drivers.iter().all(|other| other == driver || is_named(other));
     let is_own = |app: &&DriverWorkload| match helm_release(csi_driver) {
@@ -235,7 +249,8 @@ fn node_plugins_of<'a>(
     let has_registrar = |app: &&DriverWorkload| {
         app.containers().any(|container| has_flag(container, "-kubelet-registration-path"))
     };
-    let unnamed = all.iter().filter(|app| !drivers.iter().any(|driver| app.mentions(driver)));
+    let unnamed =
+        all.iter().filter(|app| !drivers.iter().any(|driver| app.mentions_driver(driver)));
     unnamed.filter(has_registrar).filter(is_own).collect()
 }
 
@@ -256,10 +271,10 @@ async fn read_controllers(
     let mut apps = Vec::new();
     for (kind, plural) in [("Deployment", "deployments"), ("StatefulSet", "statefulsets")] {
         apps.extend(
-            read_apps(
+            read_workloads(
                 reader,
                 kind,
-                ListRequest::new(APPS, plural).namespace(namespace),
+                ListRequest::new(APPS_API, plural).namespace(namespace),
                 has_sidecar,
             )
             .await?,
@@ -268,7 +283,7 @@ async fn read_controllers(
     Ok(apps)
 }
 
-async fn read_apps(
+async fn read_workloads(
     reader: &ClusterReader,
     kind: &'static str,
     list: ListRequest<'_>,
@@ -298,7 +313,7 @@ async fn read_apps(
         let selector = Vec::from_iter(labels).join(",");
         apps.push(DriverWorkload { kind, metadata, selector, pod, counts, replica_failure });
     };
-    reader.objects(list, add).await?;
+    reader.for_each_object(list, add).await?;
     Ok(apps)
 }
 
@@ -307,7 +322,7 @@ fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn is_sidecar(container: &Value) -> bool {
-    has_flag(container, "-csi-address") || runs_our_image(container)
+    has_flag(container, "-csi-address") || runs_csi_identity_image(container)
 }
 
 fn has_flag(container: &Value, flag: &str) -> bool {
@@ -317,7 +332,7 @@ fn has_flag(container: &Value, flag: &str) -> bool {
 }
 
 /// Whether `switch` has changed a container, or the container runs the agent from an image with our name.
-fn runs_our_image(container: &Value) -> bool {
+fn runs_csi_identity_image(container: &Value) -> bool {
     let image = container["image"].as_str().unwrap_or_default();
     let mut variables = container["env"].as_array().into_iter().flatten();
     let is_switched = variables

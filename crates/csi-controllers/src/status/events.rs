@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::common_fields::{LenientTime, PartialMetadata, is_recent};
-use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::common_fields::{LenientTime, PartialMetadata, is_within_a_minute};
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use crate::api::event_cause::{self, FailureCause};
 
 /// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
-const NOT_ROUTINE: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
+const NON_ROUTINE_EVENTS_SELECTOR: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
     reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
-const POD_WARNINGS: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,reason!=Unhealthy,\
+const POD_WARNINGS_SELECTOR: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,reason!=Unhealthy,\
     reason!=FailedScheduling";
 /// A mount that keeps failing has an event this often: the kubelet sends one in five minutes at least.
-pub(super) const REPEAT_SECONDS: i64 = 600;
+pub(super) const EVENT_REPEAT_SECONDS: i64 = 600;
 
 /// The longest backoff of Kubernetes' workload controllers is 1,000 s.
-const CREATION_RETRY_SECONDS: i64 = 1100;
+const WORKLOAD_RETRY_SECONDS: i64 = 1100;
 
 /// All events of an object that have the same reason and volume.
 #[derive(Clone, Default)]
@@ -101,19 +101,24 @@ impl EventsByUid {
         };
         if !wanted.is_empty() {
             reader
-                .objects(ListRequest::new(CORE, "events").or_own().fields(NOT_ROUTINE), add)
+                .for_each_object(
+                    ListRequest::new(CORE_API, "events")
+                        .or_default_namespace()
+                        .field_selector(NON_ROUTINE_EVENTS_SELECTOR),
+                    add,
+                )
                 .await?;
         }
         Ok(events)
     }
 
-    pub(super) fn of(&self, uid: &str) -> &[AggregatedEvent] {
+    pub(super) fn for_object(&self, uid: &str) -> &[AggregatedEvent] {
         self.0.get(uid).map_or(&[], Vec::as_slice)
     }
 
     fn add(&mut self, object: PartialEvent) {
         let created = object.metadata.creation_timestamp.0;
-        let (volume, message) = match split_volume(&object.message) {
+        let (volume, message) = match split_volume_name(&object.message) {
             Some((volume, rest)) => (Some(volume.to_owned()), rest),
             None => (None, object.message),
         };
@@ -149,12 +154,14 @@ impl EventsByUid {
 }
 
 /// The pods, as `namespace/name`, that have lately failed to mount a volume that may be a driver's.
-pub(super) async fn failing_pods(reader: &ClusterReader) -> Result<BTreeSet<String>, ReadError> {
+pub(super) async fn pods_with_mount_failures(
+    reader: &ClusterReader,
+) -> Result<BTreeSet<String>, ReadError> {
     let mut pods = BTreeSet::new();
     let add = |it: PartialEvent| {
         let last = it.last_timestamp.0.or(it.metadata.creation_timestamp.0);
-        let is_current =
-            last.is_some_and(|it| reader.now().as_second() - it.as_second() <= REPEAT_SECONDS);
+        let is_current = last
+            .is_some_and(|it| reader.now().as_second() - it.as_second() <= EVENT_REPEAT_SECONDS);
         // Tokens, Secrets and ConfigMaps of running pods fail often.
         let is_other = ["kube-api-access", "secret cache", "configmap cache"]
             .iter()
@@ -167,12 +174,19 @@ pub(super) async fn failing_pods(reader: &ClusterReader) -> Result<BTreeSet<Stri
             pods.insert(format!("{}/{name}", it.metadata.namespace));
         }
     };
-    reader.objects(ListRequest::new(CORE, "events").or_own().fields(POD_WARNINGS), add).await?;
+    reader
+        .for_each_object(
+            ListRequest::new(CORE_API, "events")
+                .or_default_namespace()
+                .field_selector(POD_WARNINGS_SELECTOR),
+            add,
+        )
+        .await?;
     Ok(pods)
 }
 
 /// The names of the objects of a kind that had an event with one of the `reasons` in the last minute.
-pub(super) async fn recent_subjects(
+pub(super) async fn objects_with_recent_event(
     reader: &ClusterReader,
     namespace: &str,
     kind: &str,
@@ -182,13 +196,16 @@ pub(super) async fn recent_subjects(
     for reason in reasons {
         let add = |event: PartialEvent| {
             let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
-            if event.reason == *reason && is_recent(last, reader.now()) {
+            if event.reason == *reason && is_within_a_minute(last, reader.now()) {
                 names.insert(event.involved_object.name);
             }
         };
         let fields = format!("involvedObject.kind={kind},reason={reason}");
         reader
-            .objects(ListRequest::new(CORE, "events").namespace(namespace).fields(&fields), add)
+            .for_each_object(
+                ListRequest::new(CORE_API, "events").namespace(namespace).field_selector(&fields),
+                add,
+            )
             .await?;
     }
     Ok(names)
@@ -210,15 +227,20 @@ pub(super) async fn latest_warning(
     };
     let fields = format!("involvedObject.uid={},type=Warning", object.uid);
     reader
-        .objects(ListRequest::new(CORE, "events").namespace(&object.namespace).fields(&fields), add)
+        .for_each_object(
+            ListRequest::new(CORE_API, "events")
+                .namespace(&object.namespace)
+                .field_selector(&fields),
+            add,
+        )
         .await?;
     let is_current =
-        |time: &Timestamp| reader.now().duration_since(*time).as_secs() <= CREATION_RETRY_SECONDS;
+        |time: &Timestamp| reader.now().duration_since(*time).as_secs() <= WORKLOAD_RETRY_SECONDS;
     Ok(latest.filter(|(time, _)| is_current(time)).map(|(_, message)| message))
 }
 
 /// Takes the name out of `MountVolume.SetUp failed for volume "name" : cause`.
-fn split_volume(message: &str) -> Option<(&str, String)> {
+fn split_volume_name(message: &str) -> Option<(&str, String)> {
     let (step, rest) = message.split_once(" for volume \"")?;
     let (volume, cause) = rest.split_once("\" ")?;
     Some((volume, format!("{step}: {}", cause.trim_start_matches([':', ' ']))))

@@ -6,22 +6,22 @@ use clap::ValueEnum;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{LenientTime, PATIENCE_SECONDS, PartialMetadata};
+use super::common_fields::{LenientTime, NORMAL_WAIT_SECONDS, PartialMetadata};
 use super::driver_pods::DriverPods;
-use super::driver_workloads::plugin_namespaces;
+use super::driver_workloads::node_plugin_namespaces;
 use super::reader::{ClusterReader, ListRequest, ReadError};
 use crate::Controller;
 use crate::api::well_known_names::sanitize_name;
 
 /// A holder writes the time of its own clock, which may differ from the API server's.
-const CLOCK_SLACK_SECONDS: i64 = 30;
+const CLOCK_SKEW_SECONDS: i64 = 30;
 /// Names the holder of a Lease while its driver is not ready.
-const NOT_READY: &str = "csi-identity/holder-not-ready";
+const NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
 /// Names a replica with a ready driver that waits for the Lease.
-const SUCCESSOR: &str = "csi-identity/successor";
+const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 
 /// Only administrators write here, so its Leases count for every driver.
-const SYSTEM: &str = "kube-system";
+const SYSTEM_NAMESPACE: &str = "kube-system";
 
 /// The Lease of a controller.
 #[derive(Debug, Serialize)]
@@ -66,15 +66,15 @@ impl ClusterLeases {
     /// None if they are forbidden.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Option<Self>, ReadError> {
         let list = ListRequest::new("/apis/coordination.k8s.io/v1", "leases");
-        let list = list.fields("metadata.namespace!=kube-node-lease");
+        let list = list.field_selector("metadata.namespace!=kube-node-lease");
         let mut all = Vec::new();
-        let is_allowed = reader.objects(list, |lease| all.push(lease)).await?;
+        let is_allowed = reader.for_each_object(list, |lease| all.push(lease)).await?;
         Ok(is_allowed.then(|| Self { all, now: reader.now() }))
     }
 
     /// Any user can create a Lease with the right name, so a Lease counts only in the namespaces of the
     /// driver. These are the known `namespaces`, and the namespaces of the node plugins on its `node`.
-    pub(super) async fn leaders(
+    pub(super) async fn find_leaders(
         &self,
         reader: &ClusterReader,
         driver: &str,
@@ -87,49 +87,49 @@ impl ClusterLeases {
         };
         let controllers = Controller::value_variants();
         if let Some(node) = node
-            && !controllers.iter().flat_map(candidates).all(|lease| lease.is_in(&namespaces))
+            && !controllers.iter().flat_map(candidates).all(|lease| lease.is_trusted(&namespaces))
         {
-            namespaces.extend(plugin_namespaces(reader, node).await?);
+            namespaces.extend(node_plugin_namespaces(reader, node).await?);
         }
         let mut leaders = Vec::new();
         for controller in controllers {
             let (own, mut others): (Vec<_>, Vec<_>) =
-                candidates(controller).partition(|lease| lease.is_in(&namespaces));
+                candidates(controller).partition(|lease| lease.is_trusted(&namespaces));
             // An earlier installation may have left a Lease in another namespace.
-            let mut lease = own.into_iter().max_by_key(|lease| lease.expiry());
+            let mut lease = own.into_iter().max_by_key(|lease| lease.expiry_second());
             if lease.is_none() && namespaces.is_empty() {
                 // Nobody can create a Lease that is older than the real one.
                 others.sort_by_key(|lease| lease.metadata.creation_timestamp.0);
                 lease = (!others.is_empty()).then(|| others.remove(0));
             }
             for other in others {
-                let name = other.metadata.key();
+                let name = other.metadata.full_name();
                 reader.add_unchecked(format!(
                     "Lease {name} is ignored: nothing shows that {driver} runs in that namespace"
                 ));
             }
             if let (Some(lease), Some(controller)) = (lease, controller.to_possible_value()) {
-                leaders.push(self.judge(reader, lease, controller.get_name()).await?);
+                leaders.push(self.judge_lease(reader, lease, controller.get_name()).await?);
             }
         }
         Ok(leaders)
     }
 
-    async fn judge(
+    async fn judge_lease(
         &self,
         reader: &ClusterReader,
         lease: &PartialLease,
         controller: &str,
     ) -> Result<Leader, ReadError> {
-        let is_held = lease.expiry() + CLOCK_SLACK_SECONDS >= self.now.as_second();
+        let is_held = lease.expiry_second() + CLOCK_SKEW_SECONDS >= self.now.as_second();
         let holder = lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty());
-        let named = lease.metadata.annotations.get(NOT_READY);
+        let named = lease.metadata.annotations.get(NOT_READY_ANNOTATION);
         let not_ready = holder.is_some() && named == holder.as_ref();
-        let is_overdue = self.now.as_second() - lease.expiry() > PATIENCE_SECONDS;
+        let is_overdue = self.now.as_second() - lease.expiry_second() > NORMAL_WAIT_SECONDS;
         // A holder that is not ready lets go now and then, also if no other replica exists.
         let is_given_up = holder.is_none()
             && named.is_some()
-            && !lease.metadata.annotations.contains_key(SUCCESSOR);
+            && !lease.metadata.annotations.contains_key(SUCCESSOR_ANNOTATION);
         let mut updating = false;
         if let Some(identity) = named.filter(|_| not_ready || (is_given_up && !is_overdue)) {
             // The identity is the name of the pod and a random suffix.
@@ -137,12 +137,12 @@ impl ClusterLeases {
             let pod = format!("{}/{name}", lease.metadata.namespace);
             updating = DriverPods::read(reader, vec![(&pod, true)])
                 .await?
-                .change(&pod, None, None)
+                .recent_change(&pod, None, None)
                 .is_some();
         }
         Ok(Leader {
             controller: controller.to_owned(),
-            lease: lease.metadata.key(),
+            lease: lease.metadata.full_name(),
             not_ready,
             abandoned: holder.is_none() && (is_overdue || (is_given_up && !updating)),
             updating,
@@ -152,11 +152,11 @@ impl ClusterLeases {
 }
 
 impl PartialLease {
-    fn is_in(&self, namespaces: &BTreeSet<String>) -> bool {
-        self.metadata.namespace == SYSTEM || namespaces.contains(&self.metadata.namespace)
+    fn is_trusted(&self, namespaces: &BTreeSet<String>) -> bool {
+        self.metadata.namespace == SYSTEM_NAMESPACE || namespaces.contains(&self.metadata.namespace)
     }
 
-    fn expiry(&self) -> i64 {
+    fn expiry_second(&self) -> i64 {
         let renewed = self.spec.renew_time.0.map_or(0, |it| it.as_second());
         renewed + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))
     }

@@ -6,10 +6,10 @@ use csi_identity::State;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{PATIENCE_SECONDS, PartialMetadata};
+use super::common_fields::{NORMAL_WAIT_SECONDS, PartialMetadata};
 use super::driver_pods::{DriverPods, PublisherState, RecentPodChange};
 use super::node_topology::{NodeHealth, NodeTopology};
-use super::reader::{ClusterReader, ListRequest, ReadError, STORAGE};
+use super::reader::{ClusterReader, ListRequest, ReadError, STORAGE_API};
 use crate::node_status::annotation::{IDENTITY_ANNOTATION_PREFIX, Identity};
 
 /// A driver on a node.
@@ -91,13 +91,15 @@ impl DriverNodes {
     ) -> Result<Option<Self>, ReadError> {
         let (mut names, mut entries) = (Vec::new(), Vec::new());
         let add = |it: PartialCsiNode| {
-            let wanted =
-                it.entries(reader.now()).into_iter().filter(|(driver, _)| is_wanted(driver));
+            let wanted = it
+                .entries_by_driver(reader.now())
+                .into_iter()
+                .filter(|(driver, _)| is_wanted(driver));
             let node = &it.metadata.name;
             entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
             names.push(it.metadata.name);
         };
-        if !reader.objects(ListRequest::new(STORAGE, "csinodes"), add).await? {
+        if !reader.for_each_object(ListRequest::new(STORAGE_API, "csinodes"), add).await? {
             return Ok(None);
         }
         let pods = entries.iter().filter_map(|(.., entry)| {
@@ -110,17 +112,18 @@ impl DriverNodes {
         let mut by_driver = BTreeMap::<_, Vec<_>>::new();
         let mut namespaces = BTreeMap::<_, BTreeSet<_>>::new();
         for (driver, name, entry) in entries {
-            let writer =
-                entry.identity().map(|it| pods.writer(it.pod.as_deref(), it.last_change_time()));
+            let writer = entry
+                .identity()
+                .map(|it| pods.publisher_state(it.pod.as_deref(), it.last_change_time()));
             // Uninstalling a chart takes the driver's rights away before it can clean up.
-            if !entry.is_listed && writer == Some(PublisherState::PodGone) {
+            if !entry.is_listed && writer == Some(PublisherState::PodDeleted) {
                 continue;
             }
             let (state, reason) = entry.judge(topology.health(&name), writer);
             let pod = entry.identity().and_then(|it| it.pod.as_deref());
             let ran_at = entry.identity().map(Identity::last_change_time);
-            let updating =
-                entry.is_updating(state, pod.and_then(|it| pods.change(it, Some(&name), ran_at)));
+            let updating = entry
+                .is_updating(state, pod.and_then(|it| pods.recent_change(it, Some(&name), ran_at)));
             if let Some((namespace, _)) = pod.and_then(|it| it.split_once('/')) {
                 namespaces.entry(driver.clone()).or_default().insert(namespace.to_owned());
             }
@@ -133,14 +136,14 @@ impl DriverNodes {
         Ok(Some(Self { by_driver, namespaces, names }))
     }
 
-    pub(super) fn other_than(&self, nodes: &[Node]) -> Vec<String> {
+    pub(super) fn node_names_except(&self, nodes: &[Node]) -> Vec<String> {
         let own: BTreeSet<_> = nodes.iter().map(|it| &it.name).collect();
         self.names.iter().filter(|name| !own.contains(name)).cloned().collect()
     }
 }
 
 impl PartialCsiNode {
-    fn entries(&self, now: Timestamp) -> BTreeMap<&str, CsiNodeEntry> {
+    fn entries_by_driver(&self, now: Timestamp) -> BTreeMap<&str, CsiNodeEntry> {
         let mut entries = BTreeMap::<&str, CsiNodeEntry>::new();
         for driver in self.spec.drivers.iter().flatten() {
             entries.entry(&driver.name).or_default().is_listed = true;
@@ -151,7 +154,7 @@ impl PartialCsiNode {
             }
         }
         let age = self.metadata.creation_timestamp.0.map(|it| now.as_second() - it.as_second());
-        let is_new = age.is_some_and(|it| it <= PATIENCE_SECONDS);
+        let is_new = age.is_some_and(|it| it <= NORMAL_WAIT_SECONDS);
         entries.values_mut().for_each(|it| it.is_new = is_new);
         entries
     }
@@ -168,7 +171,7 @@ impl CsiNodeEntry {
         match (change, state) {
             (Some(RecentPodChange::Replaced), NotReady | NotRegistered | Stale) => true,
             (Some(RecentPodChange::Started), NotReady | NotRegistered) => {
-                self.identity().is_some_and(|identity| !has_failed(identity))
+                self.identity().is_some_and(|identity| !reports_failure(identity))
             }
             _ => false,
         }
@@ -179,10 +182,10 @@ impl CsiNodeEntry {
         use NodeState::*;
         let (identity, writer) = match (health, &self.annotation, writer) {
             // A driver can register before the node's network is up, or after the Nodes were read.
-            (NodeHealth::Gone | NodeHealth::NotReady, ..) if self.is_new => {
+            (NodeHealth::Missing | NodeHealth::NotReady, ..) if self.is_new => {
                 return (Unknown, "the Node is new and not ready yet".to_owned());
             }
-            (NodeHealth::Gone, ..) => return (NodeDown, "the Node was deleted".to_owned()),
+            (NodeHealth::Missing, ..) => return (NodeDown, "the Node was deleted".to_owned()),
             (NodeHealth::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
             (_, Some(Ok(identity)), Some(writer)) => (identity, writer),
             (_, Some(Err(error)), _) => return (Unknown, format!("invalid annotation: {error}")),
@@ -190,10 +193,10 @@ impl CsiNodeEntry {
         };
         let unconfirmed = |why| (Unknown, format!("its last report is unconfirmed: {why}"));
         match (writer, &identity.registration) {
-            (PublisherState::PodGone, _) => {
+            (PublisherState::PodDeleted, _) => {
                 (Stale, "the pod that published the identity was deleted".to_owned())
             }
-            (PublisherState::Ended(reason), _) => (Stale, reason),
+            (PublisherState::Terminated(reason), _) => (Stale, reason),
             _ if !identity.is_ready() => (NotReady, identity.readiness.reason.clone()),
             (_, Some(it)) if !identity.has_registration_state(State::Registered) => {
                 let colon = if it.reason.is_empty() { "" } else { ": " };
@@ -213,7 +216,7 @@ impl CsiNodeEntry {
 }
 
 /// Whether a report shows more than a driver that is still starting.
-fn has_failed(identity: &Identity) -> bool {
+fn reports_failure(identity: &Identity) -> bool {
     let registered = identity
         .registration
         .as_ref()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 
 use super::common_fields::{LenientTime, PartialMetadata};
-use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use crate::api::health_report::{
     HEALTH_ANNOTATION, HEALTH_EVENT_NAMESPACE, HEALTH_EVENT_REASON, HEALTH_HEARTBEAT_INTERVAL,
     HealthReport, Outage, Pause,
@@ -34,7 +34,7 @@ pub(super) async fn read(
     let mut drivers = BTreeMap::<_, DriverHealthReports>::new();
     let add = |HealthEvent { metadata, involved_object, last_timestamp }| {
         // The first time is from the API server's clock.
-        let written = metadata.last_write().or(last_timestamp.0).unwrap_or_default();
+        let written = metadata.last_write_time().or(last_timestamp.0).unwrap_or_default();
         let is_current =
             reader.now().duration_since(written).unsigned_abs() <= 3 * HEALTH_HEARTBEAT_INTERVAL;
         let Some(text) = metadata.annotations.get(HEALTH_ANNOTATION).filter(|_| is_current) else {
@@ -51,12 +51,14 @@ pub(super) async fn read(
             Err(_) => {
                 reader.add_unchecked(format!(
                     "event {}: invalid {HEALTH_ANNOTATION}",
-                    metadata.key()
+                    metadata.full_name()
                 ));
             }
         }
     };
     let fields = format!("involvedObject.kind=CSIDriver,reason={HEALTH_EVENT_REASON}");
-    let list = ListRequest::new(CORE, "events").namespace(HEALTH_EVENT_NAMESPACE).fields(&fields);
-    Ok(reader.objects(list, add).await?.then_some(drivers))
+    let list = ListRequest::new(CORE_API, "events")
+        .namespace(HEALTH_EVENT_NAMESPACE)
+        .field_selector(&fields);
+    Ok(reader.for_each_object(list, add).await?.then_some(drivers))
 }

@@ -16,10 +16,10 @@ use crate::api::well_known_names::{
 use crate::api::{quantity, snapshot_types};
 
 /// Kubernetes writes the driver here when a claim grows.
-const RESIZER: &str = "volume.kubernetes.io/storage-resizer";
-const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const RESIZER_ANNOTATION: &str = "volume.kubernetes.io/storage-resizer";
+const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 /// The scheduler looks at the free capacity only on nodes that fit the pod otherwise.
-const NO_CAPACITY: &str = "did not have enough free storage";
+const NO_CAPACITY_MESSAGE: &str = "did not have enough free storage";
 
 /// StorageClasses by name.
 pub(super) type StorageClassesByName = BTreeMap<String, PartialStorageClass>;
@@ -85,9 +85,15 @@ struct ModifyVolumeStatus {
 }
 
 /// Kubernetes takes the newest default StorageClass if there are several.
-pub(super) fn default_class(classes: &StorageClassesByName) -> Option<&PartialStorageClass> {
+pub(super) fn default_storage_class(
+    classes: &StorageClassesByName,
+) -> Option<&PartialStorageClass> {
     let is_default = |class: &&PartialStorageClass| {
-        class.metadata.annotations.get(DEFAULT_CLASS).is_some_and(|value| value == "true")
+        class
+            .metadata
+            .annotations
+            .get(DEFAULT_CLASS_ANNOTATION)
+            .is_some_and(|value| value == "true")
     };
     classes.values().filter(is_default).max_by_key(|class| class.metadata.creation_timestamp.0)
 }
@@ -95,7 +101,7 @@ pub(super) fn default_class(classes: &StorageClassesByName) -> Option<&PartialSt
 impl PartialPvc {
     /// As `namespace/name`.
     pub(super) fn name(&self) -> String {
-        self.metadata.key()
+        self.metadata.full_name()
     }
 
     /// The VolumeSnapshot that it has yet to be restored from, as `namespace/name`.
@@ -127,14 +133,15 @@ impl PartialPvc {
             let reason =
                 format!("its PVC keeps the finalizer {finalizer} until all clones are done");
             return Some(
-                new(Operation::Delete).since(since).because(StuckAfter::AfterPatience, &reason),
+                new(Operation::Delete).since(since).with_reason(StuckAfter::OneMinute, &reason),
             );
         }
         let mut wait = match self.spec.volume_name.is_empty() {
-            true => self.creation(new, classes, pod),
+            true => self.unbound_wait(new, classes, pod),
             false => {
                 // Both can be pending. The one that becomes stuck first is shown.
-                let changes = self.modification(new).into_iter().chain(self.expansion(new));
+                let changes =
+                    self.modification_wait(new).into_iter().chain(self.expansion_wait(new));
                 changes.max_by_key(|wait| wait.limit)?
             }
         };
@@ -143,7 +150,7 @@ impl PartialPvc {
         Some(wait)
     }
 
-    fn creation(
+    fn unbound_wait(
         &self,
         new: impl Fn(Operation) -> ObservedWait,
         classes: &StorageClassesByName,
@@ -153,35 +160,36 @@ impl PartialPvc {
         // A claim that went back to the scheduler keeps the name of its provisioner.
         let needs_node = self.annotation(SELECTED_NODE_ANNOTATION).is_none()
             && self
-                .class(classes)
+                .storage_class(classes)
                 .is_some_and(|it| it.volume_binding_mode == "WaitForFirstConsumer");
         if needs_node || PROVISIONER_ANNOTATIONS.iter().all(|it| self.annotation(it).is_none()) {
             let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
-            let refusal = pod.and_then(|it| it.refusal("", &wait.driver));
+            let refusal = pod.and_then(|it| it.scheduling_wait("", &wait.driver));
             let is_immediate =
-                self.class(classes).is_some_and(|it| it.volume_binding_mode == "Immediate");
+                self.storage_class(classes).is_some_and(|it| it.volume_binding_mode == "Immediate");
             return match pod.map(|it| &it.stage) {
                 Some(PodStage::Unscheduled(_) | PodStage::Mounting) if is_immediate => {
-                    let since = wait.waiting.since.max(self.metadata.last_write()).max(created);
+                    let since =
+                        wait.waiting.since.max(self.metadata.last_write_time()).max(created);
                     let reason = "the kube-controller-manager has not asked for a volume";
-                    wait.since(since).because(StuckAfter::AfterPatience, reason)
+                    wait.since(since).with_reason(StuckAfter::OneMinute, reason)
                 }
-                Some(PodStage::Unscheduled(reason)) if reason.contains(NO_CAPACITY) => {
-                    wait.because(StuckAfter::AfterPatience, reason)
+                Some(PodStage::Unscheduled(reason)) if reason.contains(NO_CAPACITY_MESSAGE) => {
+                    wait.with_reason(StuckAfter::OneMinute, reason)
                 }
                 Some(PodStage::Unscheduled(reason)) => {
-                    wait.because(refusal.map_or(StuckAfter::Never, |it| it.limit), reason)
+                    wait.with_reason(refusal.map_or(StuckAfter::Never, |it| it.limit), reason)
                 }
-                Some(PodStage::Mounting) if needs_node => wait.because(
-                    StuckAfter::AfterPatience,
+                Some(PodStage::Mounting) if needs_node => wait.with_reason(
+                    StuckAfter::OneMinute,
                     "its pod has a nodeName, so the scheduler selects no node for the PVC",
                 ),
-                _ => wait.because(StuckAfter::Never, ""),
+                _ => wait.with_reason(StuckAfter::Never, ""),
             };
         }
         // The claim may be much older than its first pod.
         let keys = [SELECTED_NODE_ANNOTATION, PROVISIONER_ANNOTATIONS[0]];
-        let asked = self.written(|it| keys.iter().any(|key| it.has_annotation(key))).or(created);
+        let asked = self.write_time(|it| keys.iter().any(|key| it.has_annotation(key))).or(created);
         let is_foreign = |it: &&PvcDataSourceRef| {
             it.api_group
                 .as_deref()
@@ -190,40 +198,44 @@ impl PartialPvc {
         match self.spec.data_source_ref.as_ref().filter(is_foreign) {
             Some(PvcDataSourceRef { kind, name, .. }) => {
                 let reason = format!("a volume populator fills it from {kind} {name}");
-                new(Operation::Populate).since(asked).because(StuckAfter::Never, &reason)
+                new(Operation::Populate).since(asked).with_reason(StuckAfter::Never, &reason)
             }
             None => new(Operation::Provision).since(asked),
         }
     }
 
-    fn expansion(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
+    fn expansion_wait(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
         let bytes = |size: &StorageSize| quantity::quantity_to_bytes(size.storage.as_ref()?);
         if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
             return None;
         }
         let began = |name| self.condition(name)?.last_transition_time.0;
         let wait = match self.condition("FileSystemResizePending") {
-            Some(it) => new(Operation::Expand).since(it.last_transition_time.0).because(
+            Some(it) => new(Operation::Expand).since(it.last_transition_time.0).with_reason(
                 StuckAfter::WhileInUse,
                 "the kubelet finishes the expansion when a pod uses the PVC",
             ),
-            None => new(Operation::Expand)
-                .since(self.written(ManagedFields::has_size).or_else(|| began("Resizing"))),
+            None => new(Operation::Expand).since(
+                self.write_time(ManagedFields::has_requested_size).or_else(|| began("Resizing")),
+            ),
         };
-        let error = self.error("ControllerResizeError").or(self.error("NodeResizeError"));
+        let error = self
+            .condition_message("ControllerResizeError")
+            .or(self.condition_message("NodeResizeError"));
         // Kubernetes before 1.31 says ControllerResizeFailed or NodeResizeFailed, and has no condition.
         let state = self.status.allocated_resource_statuses.get("storage").map(String::as_str);
         let refusal = state.filter(|it| it.ends_with("Infeasible") || it.ends_with("Failed"));
         Some(wait.with_error(error.or(refusal)))
     }
 
-    fn modification(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
+    fn modification_wait(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
         let wanted = &self.spec.volume_attributes_class_name;
         let is_bound = self.status.capacity.storage.is_some();
         let differs =
             !wanted.is_empty() && *wanted != self.status.current_volume_attributes_class_name;
         (is_bound && differs).then(|| {
-            let wait = new(Operation::Modify).since(self.written(ManagedFields::has_attributes));
+            let wait =
+                new(Operation::Modify).since(self.write_time(ManagedFields::has_attributes_class));
             let ModifyVolumeStatus { target_volume_attributes_class_name: target, status } =
                 &self.status.modify_volume_status;
             let wait = match status.as_str() {
@@ -231,34 +243,38 @@ impl PartialPvc {
                     let reason = format!(
                         "VolumeAttributesClass {wanted} does not exist, or is for another driver"
                     );
-                    wait.because(StuckAfter::AfterPatience, &reason)
+                    wait.with_reason(StuckAfter::OneMinute, &reason)
                 }
-                "Infeasible" if target == wanted => wait.because(
-                    StuckAfter::Now,
+                "Infeasible" if target == wanted => wait.with_reason(
+                    StuckAfter::Immediately,
                     &format!("the driver refuses VolumeAttributesClass {wanted}"),
                 ),
                 _ => wait,
             };
-            wait.with_error(self.error("ModifyVolumeError"))
+            wait.with_error(self.condition_message("ModifyVolumeError"))
         })
     }
 
     pub(super) fn driver<'a>(&'a self, classes: &'a StorageClassesByName) -> Option<&'a str> {
-        let mut keys = [MIGRATED_TO_ANNOTATION, RESIZER].into_iter().chain(PROVISIONER_ANNOTATIONS);
+        let mut keys =
+            [MIGRATED_TO_ANNOTATION, RESIZER_ANNOTATION].into_iter().chain(PROVISIONER_ANNOTATIONS);
         keys.find_map(|key| self.annotation(key))
-            .or_else(|| Some(&self.class(classes)?.provisioner))
+            .or_else(|| Some(&self.storage_class(classes)?.provisioner))
     }
 
-    fn class<'a>(&self, classes: &'a StorageClassesByName) -> Option<&'a PartialStorageClass> {
-        classes.get(self.class_name()?)
+    fn storage_class<'a>(
+        &self,
+        classes: &'a StorageClassesByName,
+    ) -> Option<&'a PartialStorageClass> {
+        classes.get(self.storage_class_name()?)
     }
 
-    pub(super) fn class_name(&self) -> Option<&str> {
+    pub(super) fn storage_class_name(&self) -> Option<&str> {
         self.annotation(STORAGE_CLASS_ANNOTATION).or(self.spec.storage_class_name.as_deref())
     }
 
     /// When some fields were written, at the latest. Only `managedFields` records that.
-    fn written(&self, is_meant: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
+    fn write_time(&self, is_meant: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
         let managers = self.metadata.managed_fields.iter().filter(|it| is_meant(&it.fields_v1));
         managers.filter_map(|it| it.time.0).max()
     }
@@ -271,7 +287,7 @@ impl PartialPvc {
         self.status.conditions.iter().find(|it| it.r#type == name)
     }
 
-    fn error(&self, condition: &str) -> Option<&str> {
+    fn condition_message(&self, condition: &str) -> Option<&str> {
         Some(&self.condition(condition)?.message)
     }
 }

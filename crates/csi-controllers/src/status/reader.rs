@@ -26,21 +26,21 @@ use tower::BoxError;
 use crate::api::error::format_with_causes;
 use crate::api::missing_api::is_missing_api;
 
-pub(super) const CORE: &str = "/api/v1";
-pub(super) const STORAGE: &str = "/apis/storage.k8s.io/v1";
+pub(super) const CORE_API: &str = "/api/v1";
+pub(super) const STORAGE_API: &str = "/apis/storage.k8s.io/v1";
 
-const OBJECTS: ResponseFormat =
+const OBJECTS_FORMAT: ResponseFormat =
     ResponseFormat { accept: "application/json", query: "", page_size: 500 };
-const TABLE: ResponseFormat = ResponseFormat {
+const TABLE_FORMAT: ResponseFormat = ResponseFormat {
     accept: "application/json;as=Table;v=v1;g=meta.k8s.io",
     query: "&includeObject=None",
     page_size: 5000,
 };
-const LABELED_TABLE: ResponseFormat =
-    ResponseFormat { query: "&includeObject=Metadata", page_size: 500, ..TABLE };
+const TABLE_WITH_METADATA_FORMAT: ResponseFormat =
+    ResponseFormat { query: "&includeObject=Metadata", page_size: 500, ..TABLE_FORMAT };
 
 /// How many unreadable objects of a resource are named.
-const MAX_NAMES: usize = 10;
+const MAX_UNPARSABLE_NAMES: usize = 10;
 
 /// Error returned when the API server cannot be reached, fails, or allows nothing.
 #[derive(Debug, thiserror::Error)]
@@ -68,9 +68,9 @@ pub(super) struct ClusterReader {
     server_time: OnceLock<Timestamp>,
     unchecked: Mutex<BTreeSet<String>>,
     /// The resources that RBAC has hidden, in all or in some namespaces.
-    hidden: Mutex<BTreeSet<&'static str>>,
+    unlisted_resources: Mutex<BTreeSet<&'static str>>,
     /// The objects that could not be parsed, as `namespace/name` for each resource.
-    unreadable: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
+    unparsable_objects: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
 }
 
 /// The result of listing a custom resource.
@@ -129,7 +129,7 @@ struct TableRowObject {
     metadata: RowMetadata,
 }
 
-/// The metadata of a row. It is empty without [`ListRequest::with_labels`].
+/// The metadata of a row. It is empty without [`ListRequest::with_row_metadata`].
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RowMetadata {
@@ -156,21 +156,21 @@ impl<'a> ListRequest<'a> {
         Self { namespace: Some(namespace), ..self }
     }
 
-    pub(super) fn fields(self, selector: &'a str) -> Self {
+    pub(super) fn field_selector(self, selector: &'a str) -> Self {
         Self { fields: Some(selector), ..self }
     }
 
-    pub(super) fn labels(self, selector: &'a str) -> Self {
+    pub(super) fn label_selector(self, selector: &'a str) -> Self {
         Self { labels: Some(selector), ..self }
     }
 
     /// Falls back to the namespace of the user's context if all namespaces are forbidden.
-    pub(super) fn or_own(self) -> Self {
+    pub(super) fn or_default_namespace(self) -> Self {
         Self { or_own: true, ..self }
     }
 
     /// Fills the labels of each row.
-    pub(super) fn with_labels(self) -> Self {
+    pub(super) fn with_row_metadata(self) -> Self {
         Self { with_labels: true, ..self }
     }
 
@@ -199,8 +199,8 @@ impl ClusterReader {
             limit,
             server_time: OnceLock::new(),
             unchecked: Mutex::default(),
-            hidden: Mutex::default(),
-            unreadable: Mutex::default(),
+            unlisted_resources: Mutex::default(),
+            unparsable_objects: Mutex::default(),
         }
     }
 
@@ -209,26 +209,27 @@ impl ClusterReader {
         self.server_time.get().copied().unwrap_or_else(Timestamp::now)
     }
 
-    pub(super) async fn objects<T: DeserializeOwned>(
+    pub(super) async fn for_each_object<T: DeserializeOwned>(
         &self,
         list: ListRequest<'_>,
         mut handle: impl FnMut(T),
     ) -> Result<bool, ReadError> {
         let mut handle = |_: &[Value], object| handle(object);
-        let mut access = self.pages(list, &OBJECTS, &mut handle).await?;
+        let mut access = self.read_pages(list, &OBJECTS_FORMAT, &mut handle).await?;
         if access == ListAccess::Forbidden && list.or_own {
-            self.hidden.lock().insert(list.plural);
+            self.unlisted_resources.lock().insert(list.plural);
             let namespace = self.client.default_namespace();
-            access = self.pages(list.namespace(namespace), &OBJECTS, &mut handle).await?;
+            access =
+                self.read_pages(list.namespace(namespace), &OBJECTS_FORMAT, &mut handle).await?;
             if access == ListAccess::Allowed {
-                self.forbidden(&format!("{} outside namespace {namespace}", list.plural));
+                self.record_forbidden(&format!("{} outside namespace {namespace}", list.plural));
             }
         }
-        Ok(self.note(list, access))
+        Ok(self.record_access(list, access))
     }
 
     /// Lists a custom resource in the first of some versions that exists.
-    pub(super) async fn custom<T: DeserializeOwned>(
+    pub(super) async fn for_each_custom_object<T: DeserializeOwned>(
         &self,
         groups: &[&'static str],
         plural: &'static str,
@@ -236,10 +237,10 @@ impl ClusterReader {
     ) -> Result<CrdListResult, ReadError> {
         for group in groups {
             let list = ListRequest { is_custom: true, ..ListRequest::new(group, plural) };
-            match self.pages(list, &OBJECTS, |_, object| handle(object)).await? {
+            match self.read_pages(list, &OBJECTS_FORMAT, |_, object| handle(object)).await? {
                 ListAccess::MissingApi(_) => {}
                 access => {
-                    let is_allowed = self.note(list, access);
+                    let is_allowed = self.record_access(list, access);
                     return Ok(if is_allowed {
                         CrdListResult::Listed
                     } else {
@@ -252,7 +253,7 @@ impl ClusterReader {
     }
 
     /// Hands over some columns of each row. A column that the server does not have is empty.
-    pub(super) async fn rows<const N: usize>(
+    pub(super) async fn for_each_row<const N: usize>(
         &self,
         list: ListRequest<'_>,
         names: [&str; N],
@@ -266,22 +267,23 @@ impl ClusterReader {
             let labels = row.object.unwrap_or_default().metadata;
             handle(indices.map(|index| cell(index).unwrap_or_default()), &labels);
         };
-        let format = if list.with_labels { &LABELED_TABLE } else { &TABLE };
-        Ok(self.note(list, self.pages(list, format, handle).await?))
+        let format = if list.with_labels { &TABLE_WITH_METADATA_FORMAT } else { &TABLE_FORMAT };
+        Ok(self.record_access(list, self.read_pages(list, format, handle).await?))
     }
 
     /// Whether the lists of a resource so far have shown every object.
-    pub(super) fn is_complete(&self, plural: &str) -> bool {
-        !self.hidden.lock().contains(plural) && !self.unreadable.lock().contains_key(plural)
+    pub(super) fn has_read_all(&self, plural: &str) -> bool {
+        !self.unlisted_resources.lock().contains(plural)
+            && !self.unparsable_objects.lock().contains_key(plural)
     }
 
     /// Whether an object that no list has shown may exist all the same.
     pub(super) fn may_have_missed(&self, plural: &str, key: &str) -> bool {
-        self.hidden.lock().contains(plural) || self.is_unreadable(plural, key)
+        self.unlisted_resources.lock().contains(plural) || self.is_unparsable(plural, key)
     }
 
-    pub(super) fn is_unreadable(&self, plural: &str, key: &str) -> bool {
-        self.unreadable.lock().get(plural).is_some_and(|keys| keys.contains(key))
+    pub(super) fn is_unparsable(&self, plural: &str, key: &str) -> bool {
+        self.unparsable_objects.lock().get(plural).is_some_and(|keys| keys.contains(key))
     }
 
     /// Adds a line to what could not be checked.
@@ -296,8 +298,9 @@ impl ClusterReader {
             return Err(ReadError(message.to_owned()));
         }
         let mut lines = self.unchecked.into_inner();
-        for (plural, keys) in self.unreadable.into_inner() {
-            let names: Vec<_> = keys.iter().take(MAX_NAMES).map(String::as_str).collect();
+        for (plural, keys) in self.unparsable_objects.into_inner() {
+            let names: Vec<_> =
+                keys.iter().take(MAX_UNPARSABLE_NAMES).map(String::as_str).collect();
             let more = match keys.len() - names.len() {
                 0 => String::new(),
                 more => format!(" and {more} more"),
@@ -310,24 +313,24 @@ impl ClusterReader {
         Ok(Vec::from_iter(lines))
     }
 
-    fn note(&self, list: ListRequest<'_>, access: ListAccess) -> bool {
+    fn record_access(&self, list: ListRequest<'_>, access: ListAccess) -> bool {
         match (access, list.namespace) {
             (ListAccess::Allowed, _) => return true,
             (ListAccess::MissingApi(message), _) => _ = self.unchecked.lock().insert(message),
             (ListAccess::Forbidden, Some(namespace)) => {
-                self.forbidden(&format!("{} in namespace {namespace}", list.plural));
+                self.record_forbidden(&format!("{} in namespace {namespace}", list.plural));
             }
-            (ListAccess::Forbidden, None) => self.forbidden(list.plural),
+            (ListAccess::Forbidden, None) => self.record_forbidden(list.plural),
         }
-        self.hidden.lock().insert(list.plural);
+        self.unlisted_resources.lock().insert(list.plural);
         false
     }
 
-    fn forbidden(&self, what: &str) {
+    fn record_forbidden(&self, what: &str) {
         self.unchecked.lock().insert(format!("{what}: not allowed to list them"));
     }
 
-    async fn pages<T: DeserializeOwned>(
+    async fn read_pages<T: DeserializeOwned>(
         &self,
         list: ListRequest<'_>,
         format: &ResponseFormat,
@@ -350,7 +353,11 @@ impl ClusterReader {
                 match serde_json::from_str(item.get()) {
                     Ok(object) => handle(&columns, object),
                     Err(_) => {
-                        self.unreadable.lock().entry(list.plural).or_default().insert(key(item));
+                        self.unparsable_objects
+                            .lock()
+                            .entry(list.plural)
+                            .or_default()
+                            .insert(key(item));
                     }
                 }
             }
@@ -383,7 +390,8 @@ impl ClusterReader {
             code => {
                 let status: Status = serde_json::from_slice(&body).unwrap_or_default();
                 // A server without the core API is not an API server.
-                let is_optional = list.is_custom || (list.group != CORE && is_missing_api(&status));
+                let is_optional =
+                    list.is_custom || (list.group != CORE_API && is_missing_api(&status));
                 if code == StatusCode::NOT_FOUND && is_optional {
                     return Ok(Err(ListAccess::MissingApi(status.message)));
                 }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 
 use super::consumer_pods::{ConsumerPod, PartialConsumerPod, PodStage};
-use super::events::failing_pods;
-use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::events::pods_with_mount_failures;
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// For more than this, one list of all running pods is faster.
-const MAX_REQUESTS: usize = 100;
-const RUNNING: &str = "status.phase=Running";
+const MAX_FILTERED_REQUESTS: usize = 100;
+const RUNNING_SELECTOR: &str = "status.phase=Running";
 /// The kubelet sees a larger volume at the pod's next sync, within 90 s, and then has two minutes.
 const NODE_EXPANSION_SECONDS: i64 = 300;
 
@@ -24,15 +24,16 @@ pub(super) type PvcOnNode<'a> = (&'a str, &'a str);
 /// The pods that have to mount their volumes again and fail to, as after a reboot of their node.
 ///
 /// Their phase stays Running, so only events lead to them. `known` are the pods that do not run.
-pub(super) async fn restarting(
+pub(super) async fn find_remounting_pods(
     reader: &ClusterReader,
     known: &[ConsumerPod],
 ) -> Result<Vec<ConsumerPod>, ReadError> {
-    let mut names = failing_pods(reader).await?;
+    let mut names = pods_with_mount_failures(reader).await?;
     known.iter().for_each(|it| _ = names.remove(&it.name));
-    let scopes = names.iter().map(|it| scope(it, format!(",metadata.name={}", split(it).1)));
+    let scopes =
+        names.iter().map(|it| scope(it, format!(",metadata.name={}", split_full_name(it).1)));
     let mut pods = Vec::new();
-    read(reader, scopes.collect(), |pod| {
+    for_each_running_pod(reader, scopes.collect(), |pod| {
         pods.extend((pod.stage == PodStage::Mounting && names.remove(&pod.name)).then_some(pod));
     })
     .await?;
@@ -40,7 +41,7 @@ pub(super) async fn restarting(
 }
 
 /// For each place, a pod that uses the claim there.
-pub(super) async fn holders<'a>(
+pub(super) async fn find_pods_using_pvcs<'a>(
     reader: &ClusterReader,
     places: Vec<PvcOnNode<'a>>,
     known: &[ConsumerPod],
@@ -52,7 +53,7 @@ pub(super) async fn holders<'a>(
         scopes.insert(scope(claim, format!(",spec.nodeName={node}")));
     }
     let mut note = |pod: &ConsumerPod| {
-        for claim in pod.claims() {
+        for claim in pod.pvc_names() {
             let nodes = by_claim.get_mut(claim);
             if let Some(holder) = nodes.and_then(|it| it.get_mut(pod.node.as_deref()?)) {
                 *holder = Some(pod.name.clone());
@@ -60,7 +61,7 @@ pub(super) async fn holders<'a>(
         }
     };
     known.iter().for_each(&mut note);
-    read(reader, scopes, |pod| note(&pod)).await?;
+    for_each_running_pod(reader, scopes, |pod| note(&pod)).await?;
     let all = by_claim.into_iter().flat_map(|(claim, nodes)| {
         nodes.into_iter().map(move |(node, holder)| ((claim, node), holder))
     });
@@ -68,7 +69,7 @@ pub(super) async fn holders<'a>(
 }
 
 /// A claim can change while its pod runs. Names that pod, whose kubelet may be the one that is late.
-pub(super) async fn add_to_changes(
+pub(super) async fn add_pods_to_pvc_changes(
     reader: &ClusterReader,
     claims: &mut [ObservedWait],
 ) -> Result<(), ReadError> {
@@ -84,12 +85,12 @@ pub(super) async fn add_to_changes(
     let claims = claims.iter_mut().filter(needs_pod).map(|it| (it.waiting.name.clone(), it));
     let mut claims: BTreeMap<_, _> = claims.collect();
     let scopes = claims.keys().map(|it| scope(it, String::new())).collect();
-    read(reader, scopes, |pod| {
-        let names = pod.claims().filter(|_| pod.stage == PodStage::Mounted);
+    for_each_running_pod(reader, scopes, |pod| {
+        let names = pod.pvc_names().filter(|_| pod.stage == PodStage::Mounted);
         for ObservedWait { waiting, limit, .. } in names.filter_map(|it| claims.remove(it)) {
             (waiting.pod, waiting.node) = (Some(pod.name.clone()), pod.node.clone());
             if *limit == StuckAfter::WhileInUse && is_old(pod.since) {
-                *limit = StuckAfter::Now;
+                *limit = StuckAfter::Immediately;
                 "the kubelet has not finished the expansion; see the pod's events"
                     .clone_into(&mut waiting.reason);
             }
@@ -99,29 +100,34 @@ pub(super) async fn add_to_changes(
 }
 
 /// Hands over at least the pods of the scopes, some of them maybe twice.
-async fn read(
+async fn for_each_running_pod(
     reader: &ClusterReader,
     scopes: BTreeSet<PodListFilter>,
     mut handle: impl FnMut(ConsumerPod),
 ) -> Result<(), ReadError> {
     let mut handle =
-        |pod: PartialConsumerPod| pod.into_workload().into_iter().for_each(&mut handle);
-    let list = ListRequest::new(CORE, "pods");
-    if scopes.len() > MAX_REQUESTS {
-        return reader.objects(list.or_own().fields(RUNNING), handle).await.map(drop);
+        |pod: PartialConsumerPod| pod.into_consumer_pod().into_iter().for_each(&mut handle);
+    let list = ListRequest::new(CORE_API, "pods");
+    if scopes.len() > MAX_FILTERED_REQUESTS {
+        return reader
+            .for_each_object(list.or_default_namespace().field_selector(RUNNING_SELECTOR), handle)
+            .await
+            .map(drop);
     }
     for (namespace, more) in scopes {
-        let fields = format!("{RUNNING}{more}");
-        reader.objects(list.namespace(&namespace).fields(&fields), &mut handle).await?;
+        let fields = format!("{RUNNING_SELECTOR}{more}");
+        reader
+            .for_each_object(list.namespace(&namespace).field_selector(&fields), &mut handle)
+            .await?;
     }
     Ok(())
 }
 
 /// The namespace of an object that is given as `namespace/name`.
 fn scope(object: &str, selector: String) -> PodListFilter {
-    (split(object).0.to_owned(), selector)
+    (split_full_name(object).0.to_owned(), selector)
 }
 
-fn split(object: &str) -> (&str, &str) {
+fn split_full_name(object: &str) -> (&str, &str) {
     object.split_once('/').unwrap_or_default()
 }

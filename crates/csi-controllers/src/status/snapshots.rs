@@ -21,7 +21,7 @@ pub(super) struct SnapshotApi {
     advice: &'static str,
 }
 
-pub(super) const SINGLE: SnapshotApi = SnapshotApi {
+pub(super) const VOLUME_SNAPSHOT_API: SnapshotApi = SnapshotApi {
     versions: &["/apis/snapshot.storage.k8s.io/v1"],
     snapshots: "volumesnapshots",
     contents: "volumesnapshotcontents",
@@ -29,7 +29,7 @@ pub(super) const SINGLE: SnapshotApi = SnapshotApi {
     advice: "check that it is installed and running",
 };
 
-pub(super) const GROUP: SnapshotApi = SnapshotApi {
+pub(super) const GROUP_SNAPSHOT_API: SnapshotApi = SnapshotApi {
     versions: &[
         "/apis/groupsnapshot.storage.k8s.io/v1",
         "/apis/groupsnapshot.storage.k8s.io/v1beta2",
@@ -95,22 +95,23 @@ impl UnreadySnapshots {
         let mut pending = BTreeMap::new();
         let add = |snapshot: PartialSnapshot| {
             if snapshot.status.as_ref().is_none_or(|status| status.ready_to_use != Some(true)) {
-                pending.insert(snapshot.metadata.key(), snapshot);
+                pending.insert(snapshot.metadata.full_name(), snapshot);
             }
         };
-        let listed = reader.custom(kind.versions, kind.snapshots, add).await?;
+        let listed = reader.for_each_custom_object(kind.versions, kind.snapshots, add).await?;
         let unready = pending.keys().cloned().collect();
         pending.retain(|_, snapshot| snapshot.metadata.deletion_timestamp.0.is_none());
 
         let mut waits = Vec::new();
         let add = |content: PartialSnapshotContent| {
-            let user = content.user();
+            let user = content.snapshot_ref();
             let is_own = |snapshot: &PartialSnapshot| {
                 user.uid.is_empty() || user.uid == snapshot.metadata.uid
             };
-            let has_user = pending.get(&user.key()).is_some_and(is_own);
-            let snapshot = if has_user { pending.remove(&user.key()) } else { None };
-            let (driver, changed) = (content.driver().to_owned(), content.metadata.last_write());
+            let has_user = pending.get(&user.full_name()).is_some_and(is_own);
+            let snapshot = if has_user { pending.remove(&user.full_name()) } else { None };
+            let (driver, changed) =
+                (content.driver().to_owned(), content.metadata.last_write_time());
             // If the content is ready, the snapshot-controller has to copy that to the snapshot.
             waits.extend(content.wait().or_else(|| {
                 let wait = snapshot?.wait(&driver, kind, None);
@@ -118,9 +119,9 @@ impl UnreadySnapshots {
                 Some(wait.since(since))
             }));
         };
-        let contents = reader.custom(kind.versions, kind.contents, add).await?;
+        let contents = reader.for_each_custom_object(kind.versions, kind.contents, add).await?;
         // A snapshot that has a status may have a content that we could not read.
-        if contents != CrdListResult::Missing && !reader.is_complete(kind.contents) {
+        if contents != CrdListResult::Missing && !reader.has_read_all(kind.contents) {
             pending.retain(|_, snapshot| snapshot.status.is_none());
         }
 
@@ -129,7 +130,9 @@ impl UnreadySnapshots {
         if !pending.is_empty() {
             let add =
                 |class: PartialSnapshotClass| _ = drivers.insert(class.metadata.name, class.driver);
-            if reader.custom(kind.versions, kind.classes, add).await? == CrdListResult::Missing {
+            if reader.for_each_custom_object(kind.versions, kind.classes, add).await?
+                == CrdListResult::Missing
+            {
                 missing_crd = Some(kind.classes);
             }
         }
@@ -158,8 +161,8 @@ impl PartialSnapshot {
                 format!("the snapshot-controller has not processed it; {}", kind.advice)
             }
         };
-        ObservedWait::new(driver, Operation::Snapshot, self.metadata.key(), "")
+        ObservedWait::new(driver, Operation::Snapshot, self.metadata.full_name(), "")
             .since(self.metadata.creation_timestamp.0)
-            .because(StuckAfter::AfterPatience, &reason)
+            .with_reason(StuckAfter::OneMinute, &reason)
     }
 }

@@ -3,16 +3,16 @@
 //! The rules follow the checks of the scheduler's volume plugins and of the kubelet's volume manager.
 
 use super::consumer_pods::{ConsumerPod, PodStage};
-use super::pvcs::{PartialPvc, StorageClassesByName, default_class};
+use super::pvcs::{PartialPvc, StorageClassesByName, default_storage_class};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The kubelet still starts a pod whose PVC is terminating, as long as the PVC has this finalizer.
-const PROTECTION: &str = "kubernetes.io/pvc-protection";
+const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 /// The scheduler names this access mode if another pod already uses the PVC.
-const SINGLE_POD: &str = "ReadWriteOncePod";
+const READ_WRITE_ONCE_POD: &str = "ReadWriteOncePod";
 
 /// `pod` uses the PVC and does not run. The wait has an empty driver if the PVC does not name one.
-pub(super) fn of_claim(
+pub(super) fn unusable_pvc_wait(
     claim: &PartialPvc,
     classes: &StorageClassesByName,
     pod: Option<&ConsumerPod>,
@@ -24,18 +24,19 @@ pub(super) fn of_claim(
         format!("the PVC is Lost: its PV {} is deleted or bound to another PVC", spec.volume_name)
     };
     let Some(pod) = pod.filter(|pod| pod.is_starting()) else {
-        return (status.phase == "Lost").then(|| wait.because(StuckAfter::Never, &lost()));
+        return (status.phase == "Lost").then(|| wait.with_reason(StuckAfter::Never, &lost()));
     };
     let refusal = if let PodStage::Unscheduled(reason) = &pod.stage { Some(reason) } else { None };
     let deleted = metadata.deletion_timestamp.0;
-    let is_protected = metadata.finalizers.iter().any(|finalizer| finalizer == PROTECTION);
-    let is_foreign = pod.template(&claim.name()).is_some()
+    let is_protected =
+        metadata.finalizers.iter().any(|finalizer| finalizer == PVC_PROTECTION_FINALIZER);
+    let is_foreign = pod.pvc_template(&claim.name()).is_some()
         && !metadata.owner_references.iter().any(|owner| owner.controller && owner.uid == pod.uid);
     let is_unbound = spec.volume_name.is_empty();
     let since = pod.since.max(metadata.creation_timestamp.0).max(deleted);
     let wait = wait.for_pod(&pod.name, pod.node.as_deref()).since(since);
     let reason = if status.phase == "Lost" {
-        return Some(wait.because(StuckAfter::Now, &lost()));
+        return Some(wait.with_reason(StuckAfter::Immediately, &lost()));
     } else if deleted.is_some() && (refusal.is_some() || !is_protected || is_unbound) {
         format!("the PVC is being deleted; its finalizers are: {}", metadata.finalizers.join(", "))
     } else if is_foreign {
@@ -48,36 +49,38 @@ pub(super) fn of_claim(
             spec.volume_name
         );
         return Some(
-            wait.since(since.max(metadata.last_write()))
-                .because(StuckAfter::AfterPatience, &reason),
+            wait.since(since.max(metadata.last_write_time()))
+                .with_reason(StuckAfter::OneMinute, &reason),
         );
     } else if is_unbound && driver.is_empty() {
-        match claim.class_name().filter(|name| !name.is_empty()) {
+        match claim.storage_class_name().filter(|name| !name.is_empty()) {
             Some(name) => format!("StorageClass {name} does not exist or cannot be read"),
             None => "the PVC has no StorageClass, and no PV fits".to_owned(),
         }
-    } else if spec.access_modes.iter().any(|mode| mode == SINGLE_POD)
-        && refusal.is_some_and(|reason| reason.contains(SINGLE_POD))
+    } else if spec.access_modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD)
+        && refusal.is_some_and(|reason| reason.contains(READ_WRITE_ONCE_POD))
     {
         // The volume works as intended, and the other pod may run for any time.
-        return Some(wait.because(StuckAfter::Never, "another pod uses this ReadWriteOncePod PVC"));
+        return Some(
+            wait.with_reason(StuckAfter::Never, "another pod uses this ReadWriteOncePod PVC"),
+        );
     } else {
         return None;
     };
-    Some(wait.because(StuckAfter::AfterPatience, &reason))
+    Some(wait.with_reason(StuckAfter::OneMinute, &reason))
 }
 
 /// `pod` needs a PVC that does not exist. Only the template of an ephemeral volume leads to a driver.
-pub(super) fn of_missing_claim(
+pub(super) fn missing_pvc_wait(
     name: &str,
     classes: &StorageClassesByName,
     pod: &ConsumerPod,
 ) -> ObservedWait {
-    let (class, reason) = match pod.template(name) {
+    let (class, reason) = match pod.pvc_template(name) {
         Some(template) => {
             let class = match &template.spec.storage_class_name {
                 Some(name) => classes.get(name),
-                None => default_class(classes),
+                None => default_storage_class(classes),
             };
             (
                 class,
@@ -90,5 +93,5 @@ pub(super) fn of_missing_claim(
     ObservedWait::new(driver, Operation::Use, name.to_owned(), "")
         .for_pod(&pod.name, pod.node.as_deref())
         .since(pod.since)
-        .because(StuckAfter::AfterPatience, reason)
+        .with_reason(StuckAfter::OneMinute, reason)
 }

@@ -12,7 +12,7 @@ use crate::api::well_known_names::{
 };
 
 /// The snapshot controller allows the deletion of a content with one of these annotations.
-const BEING_DELETED: [&str; 2] = [
+const BEING_DELETED_ANNOTATIONS: [&str; 2] = [
     "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted",
     "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-deleted",
 ];
@@ -109,8 +109,8 @@ impl PartialPv {
     }
 
     /// The PVC that it is, was or will be bound to, as `namespace/name`.
-    pub(super) fn claim(&self) -> Option<String> {
-        self.spec.claim_ref.as_ref().map(PartialMetadata::key)
+    pub(super) fn pvc_name(&self) -> Option<String> {
+        self.spec.claim_ref.as_ref().map(PartialMetadata::full_name)
     }
 
     pub(super) fn is_bound(&self) -> bool {
@@ -125,17 +125,18 @@ impl PartialPv {
     ) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
         let DriverVolume { driver, name } = self.volume()?;
-        let obstacle = topology.obstacle(&spec.node_affinity);
+        let obstacle = topology.unmet_affinity(&spec.node_affinity);
         if self.is_bound() {
-            let UnmetNodeAffinity { health, is_one_node, reason } = obstacle?;
+            let UnmetNodeAffinity { health, needs_specific_node, reason } = obstacle?;
             let mut wait = ObservedWait::new(&driver, Operation::Node, name, &metadata.uid);
             let Some(pod) = pod.filter(|it| it.stage != PodStage::Unmounting) else {
-                let is_gone = is_one_node && health == NodeHealth::Gone;
-                return is_gone.then(|| wait.because(StuckAfter::Never, &reason));
+                let is_gone = needs_specific_node && health == NodeHealth::Missing;
+                return is_gone.then(|| wait.with_reason(StuckAfter::Never, &reason));
             };
             wait.waiting.pod = Some(pod.name.clone());
-            let limit = if is_one_node { StuckAfter::Now } else { StuckAfter::Never };
-            return Some(wait.since(pod.since).because(limit, &reason));
+            let limit =
+                if needs_specific_node { StuckAfter::Immediately } else { StuckAfter::Never };
+            return Some(wait.since(pod.since).with_reason(limit, &reason));
         }
         let is_released = matches!(status.phase.as_str(), "Released" | "Failed");
         let is_ours =
@@ -152,16 +153,17 @@ impl PartialPv {
             None => return None,
         };
         // A central controller needs no node to delete a volume.
-        let reason = obstacle.filter(|it| it.is_one_node).map(|it| it.reason).unwrap_or_default();
+        let reason =
+            obstacle.filter(|it| it.needs_specific_node).map(|it| it.reason).unwrap_or_default();
         let wait = ObservedWait::new(&driver, Operation::Delete, name, &metadata.uid).since(since);
         let error = status.message.as_deref().filter(|_| status.phase == "Failed");
-        Some(wait.because(StuckAfter::AfterPatience, &reason).with_error(error))
+        Some(wait.with_reason(StuckAfter::OneMinute, &reason).with_error(error))
     }
 }
 
 impl PartialAttachment {
     /// Its PersistentVolume and node, if it is attached and meant to stay.
-    pub(super) fn settled(&self) -> Option<(String, String)> {
+    pub(super) fn attached_pv(&self) -> Option<(String, String)> {
         let is_settled = self.status.attached
             && self.status.attach_error.is_none()
             && self.metadata.deletion_timestamp.0.is_none();
@@ -186,7 +188,7 @@ impl PartialAttachment {
         if is_attached {
             // Even a transient error counts at once, because a pod may be using the volume.
             let reason = format!("the storage has lost the attachment: {}", error?.message);
-            return Some(wait.because(StuckAfter::Now, &reason));
+            return Some(wait.with_reason(StuckAfter::Immediately, &reason));
         }
         Some(wait.with_error(error.as_ref().map(|it| it.message.as_str())))
     }
@@ -198,7 +200,7 @@ impl PartialSnapshotContent {
     }
 
     /// Its VolumeSnapshot or VolumeGroupSnapshot.
-    pub(super) fn user(&self) -> &PartialMetadata {
+    pub(super) fn snapshot_ref(&self) -> &PartialMetadata {
         &self.spec.user
     }
 
@@ -208,8 +210,10 @@ impl PartialSnapshotContent {
         let new = |operation| ObservedWait::new(&spec.driver, operation, name, &metadata.uid);
         if let since @ Some(_) = metadata.deletion_timestamp.0 {
             let is_unbound = spec.source.snapshot_handle.is_some() && spec.user.uid.is_empty();
-            let is_allowed =
-                is_unbound || BEING_DELETED.iter().any(|it| metadata.annotations.contains_key(*it));
+            let is_allowed = is_unbound
+                || BEING_DELETED_ANNOTATIONS
+                    .iter()
+                    .any(|it| metadata.annotations.contains_key(*it));
             let is_ours = |it: &String| it.ends_with("snapshotcontent-bound-protection");
             let waits = is_allowed && metadata.finalizers.iter().any(is_ours);
             return waits.then(|| new(Operation::DeleteSnapshot).since(since));
@@ -220,8 +224,10 @@ impl PartialSnapshotContent {
         let mut wait = new(Operation::Snapshot).since(metadata.creation_timestamp.0);
         if status.creation_time.is_some() {
             // An upload can take hours, and the errors before the cut are over.
-            wait = wait
-                .because(StuckAfter::Never, "the snapshot was taken, but is not ready to use yet");
+            wait = wait.with_reason(
+                StuckAfter::Never,
+                "the snapshot was taken, but is not ready to use yet",
+            );
             wait.uid.clear();
         }
         Some(wait.with_error(status.error.as_ref().map(|it| it.message.as_str())))

@@ -11,16 +11,16 @@ use serde::de::DeserializeOwned;
 use super::consumer_pods::{
     ConsumerPod, DriverVolume, PartialConsumerPod, PodStage, PodVolumeSource,
 };
-use super::events::{AggregatedEvent, EventsByUid, REPEAT_SECONDS};
+use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS, EventsByUid};
 use super::node_topology::{NodeHealth, NodeTopology};
 use super::pvcs::{PartialPvc, StorageClassesByName};
-use super::reader::{CORE, ClusterReader, CrdListResult, ListRequest, ReadError, STORAGE};
-use super::snapshots::{GROUP, SINGLE, UnreadySnapshots};
+use super::reader::{CORE_API, ClusterReader, CrdListResult, ListRequest, ReadError, STORAGE_API};
+use super::snapshots::{GROUP_SNAPSHOT_API, UnreadySnapshots, VOLUME_SNAPSHOT_API};
 use super::volume_objects::{PartialAttachment, PartialPv};
 use super::waiting::{ObservedWait, Operation, StuckAfter, Waiting, reasons};
 use super::{running_pods, unusable_pvcs};
 
-const CLAIMS: &str = "persistentvolumeclaims";
+const PVCS_PLURAL: &str = "persistentvolumeclaims";
 
 /// What waits, by driver and oldest first. None if the objects are forbidden.
 pub(super) type WaitingByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
@@ -32,7 +32,7 @@ pub(super) struct WaitingObjects {
     pub(super) volumes: WaitingByDriver,
     pub(super) snapshots: WaitingByDriver,
     /// Provisioners that have made volumes of another kind than CSI.
-    pub(super) other_provisioners: BTreeSet<String>,
+    pub(super) non_csi_provisioners: BTreeSet<String>,
 }
 
 /// None if the objects are forbidden.
@@ -53,22 +53,24 @@ impl WaitingObjects {
     ) -> Result<Self, ReadError> {
         let wanted = |wait: Option<ObservedWait>| wait.filter(|it| is_wanted(&it.driver));
         let mut pods = Vec::new();
-        let add = |pod: PartialConsumerPod| pods.extend(pod.into_workload());
-        let list = ListRequest::new(CORE, "pods").or_own().fields("status.phase!=Running");
-        let has_pods = reader.objects(list, add).await?;
+        let add = |pod: PartialConsumerPod| pods.extend(pod.into_consumer_pod());
+        let list = ListRequest::new(CORE_API, "pods")
+            .or_default_namespace()
+            .field_selector("status.phase!=Running");
+        let has_pods = reader.for_each_object(list, add).await?;
         if has_pods {
-            pods.extend(running_pods::restarting(reader, &pods).await?);
+            pods.extend(running_pods::find_remounting_pods(reader, &pods).await?);
         }
-        let users = users(&pods);
+        let users = choose_pod_for_each_pvc(&pods);
 
         let (mut single, groups) = tokio::try_join!(
-            UnreadySnapshots::read(reader, &SINGLE),
-            UnreadySnapshots::read(reader, &GROUP)
+            UnreadySnapshots::read(reader, &VOLUME_SNAPSHOT_API),
+            UnreadySnapshots::read(reader, &GROUP_SNAPSHOT_API)
         )?;
 
         // The volumes that those pods use, according to the claim and to the PersistentVolume
         let (mut presumed, mut known) = (ByPvc::new(), ByPvc::new());
-        let mut other_provisioners = BTreeSet::new();
+        let mut non_csi_provisioners = BTreeSet::new();
         // The drivers of PVCs, according to the PVs that name them
         let mut reserved = ByPvc::new();
         // The drivers of the PVCs that are a snapshot's source, and of the snapshots that a PVC restores
@@ -77,39 +79,44 @@ impl WaitingObjects {
         let mut restored = BTreeMap::new();
         // The snapshot of each restore, by the name of the PVC
         let mut restores = BTreeMap::new();
-        let claims = waits(reader, ListRequest::new(CORE, CLAIMS).or_own(), |it: PartialPvc| {
-            let user = users.get_key_value(&*it.name());
-            presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
-            let driver = || it.driver(classes).map(str::to_owned);
-            if let Some(source) = sources.get_mut(&it.name()) {
-                *source = driver();
-            }
-            if let Some(snapshot) = it.snapshot_to_restore() {
-                restored.extend(driver().map(|driver| (snapshot.clone(), driver)));
-                restores.insert(it.name(), snapshot);
-            }
-            let pod = user.map(|(_, pod)| *pod);
-            let waits =
-                unusable_pvcs::of_claim(&it, classes, pod).into_iter().chain(it.wait(classes, pod));
-            // The wait that becomes stuck first is shown, and the unusable PVC wins a tie.
-            let wait = waits.rev().max_by_key(|wait| wait.limit);
-            wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
-        });
+        let claims = list_waits(
+            reader,
+            ListRequest::new(CORE_API, PVCS_PLURAL).or_default_namespace(),
+            |it: PartialPvc| {
+                let user = users.get_key_value(&*it.name());
+                presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
+                let driver = || it.driver(classes).map(str::to_owned);
+                if let Some(source) = sources.get_mut(&it.name()) {
+                    *source = driver();
+                }
+                if let Some(snapshot) = it.snapshot_to_restore() {
+                    restored.extend(driver().map(|driver| (snapshot.clone(), driver)));
+                    restores.insert(it.name(), snapshot);
+                }
+                let pod = user.map(|(_, pod)| *pod);
+                let waits = unusable_pvcs::unusable_pvc_wait(&it, classes, pod)
+                    .into_iter()
+                    .chain(it.wait(classes, pod));
+                // The wait that becomes stuck first is shown, and the unusable PVC wins a tie.
+                let wait = waits.rev().max_by_key(|wait| wait.limit);
+                wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
+            },
+        );
         let volumes =
-            waits(reader, ListRequest::new(CORE, "persistentvolumes"), |it: PartialPv| {
-                let user = it.claim().and_then(|claim| users.get_key_value(&*claim));
+            list_waits(reader, ListRequest::new(CORE_API, "persistentvolumes"), |it: PartialPv| {
+                let user = it.pvc_name().and_then(|claim| users.get_key_value(&*claim));
                 reserved.extend(user.zip(it.volume()).map(|((claim, _), it)| (*claim, it.driver)));
                 let user = user.filter(|_| it.is_bound());
                 known.extend(user.map(|(claim, _)| (*claim, it.volume())));
                 if it.volume().is_none() {
-                    other_provisioners.extend(it.provisioner().map(str::to_owned));
+                    non_csi_provisioners.extend(it.provisioner().map(str::to_owned));
                 }
                 wanted(it.wait(topology, user.map(|(_, pod)| *pod)))
             });
-        let list = ListRequest::new(STORAGE, "volumeattachments");
+        let list = ListRequest::new(STORAGE_API, "volumeattachments");
         let mut attached = AttachedPvNodes::new();
-        let attachments = waits(reader, list, |it: PartialAttachment| {
-            attached.extend(it.settled().filter(|_| !users.is_empty()));
+        let attachments = list_waits(reader, list, |it: PartialAttachment| {
+            attached.extend(it.attached_pv().filter(|_| !users.is_empty()));
             wanted(it.wait())
         });
         let (mut claims, volumes, mut attachments) =
@@ -119,10 +126,10 @@ impl WaitingObjects {
             let missing = users.iter().filter(|(name, pod)| {
                 pod.is_starting()
                     && !presumed.contains_key(*name)
-                    && !reader.may_have_missed(CLAIMS, name)
+                    && !reader.may_have_missed(PVCS_PLURAL, name)
             });
             claims.extend(
-                missing.map(|(name, pod)| unusable_pvcs::of_missing_claim(name, classes, pod)),
+                missing.map(|(name, pod)| unusable_pvcs::missing_pvc_wait(name, classes, pod)),
             );
             assign_drivers(reader, claims, "PVC", |name| reserved.get(name).cloned());
             claims.retain(|wait| is_wanted(&wait.driver));
@@ -131,7 +138,7 @@ impl WaitingObjects {
         assign_drivers(reader, &mut snapshots, "VolumeSnapshot", |name| {
             let source = single.sources.get(name).and_then(|claim| sources.get(claim)?.clone());
             // A PVC does not say whether its provisioner is a CSI driver.
-            let is_csi = |name: &String| name.contains('.') && !other_provisioners.contains(name);
+            let is_csi = |name: &String| name.contains('.') && !non_csi_provisioners.contains(name);
             source.or_else(|| restored.get(name).cloned()).filter(is_csi)
         });
         let mut groups = groups.waits;
@@ -141,7 +148,7 @@ impl WaitingObjects {
         let snapshots = (single.contents != CrdListResult::Forbidden || !snapshots.is_empty())
             .then_some(snapshots);
         presumed.append(&mut known);
-        let used = used_volumes(&pods, &presumed, is_wanted);
+        let used = find_volume_uses(&pods, &presumed, is_wanted);
 
         let mut needed = BTreeMap::new();
         for wait in [&claims, &volumes, &snapshots].into_iter().flatten().flatten() {
@@ -155,12 +162,13 @@ impl WaitingObjects {
 
         let now = reader.now();
         let unsettled = attachments.as_deref_mut().unwrap_or_default();
-        let mut mounts = mounts(reader, &pods, &used, &attached, unsettled, &events).await?;
+        let mut mounts =
+            find_mount_waits(reader, &pods, &used, &attached, unsettled, &events).await?;
         // Each pod is seen like this for a moment, and nothing says which of its volumes is left.
         mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
         let explain = |wait: ObservedWait| {
-            let own = events.of(&wait.uid);
-            let wait = with_lost_node(wait, topology).explained(own);
+            let own = events.for_object(&wait.uid);
+            let wait = with_node_problem(wait, topology).with_events(own);
             match restores.get(&wait.waiting.name) {
                 Some(snapshot) if wait.waiting.operation == Operation::Provision => {
                     judge_restore(wait, snapshot, &single, own, now)
@@ -170,12 +178,13 @@ impl WaitingObjects {
         };
         if let Some(claims) = &mut claims {
             claims.retain_mut(|it| is_in_demand(it, &events));
-            add_refusals(claims, &used);
+            add_scheduling_waits(claims, &used);
         }
         let [mut claims, attachments, mounts, volumes, snapshots] =
             [claims, attachments, has_pods.then_some(mounts), volumes, snapshots]
                 .map(|all| Some(all?.into_iter().map(&explain).collect::<Vec<_>>()));
-        running_pods::add_to_changes(reader, claims.as_deref_mut().unwrap_or_default()).await?;
+        running_pods::add_pods_to_pvc_changes(reader, claims.as_deref_mut().unwrap_or_default())
+            .await?;
         let judge = |waits: ListedWaits| {
             let mut drivers = BTreeMap::<_, Vec<_>>::new();
             for mut wait in waits? {
@@ -191,24 +200,24 @@ impl WaitingObjects {
             mounts: judge(mounts),
             volumes: judge(volumes),
             snapshots: judge(snapshots),
-            other_provisioners,
+            non_csi_provisioners,
         })
     }
 
     /// The drivers for which something other than a claim waits.
-    pub(super) fn drivers(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn drivers_with_non_pvc_waits(&self) -> impl Iterator<Item = &String> {
         let all = [&self.attachments, &self.mounts, &self.volumes, &self.snapshots];
         all.into_iter().flatten().flat_map(BTreeMap::keys)
     }
 }
 
-async fn waits<T: DeserializeOwned>(
+async fn list_waits<T: DeserializeOwned>(
     reader: &ClusterReader,
     list: ListRequest<'_>,
     mut judge: impl FnMut(T) -> Option<ObservedWait>,
 ) -> Result<ListedWaits, ReadError> {
     let mut all = Vec::new();
-    let is_allowed = reader.objects(list, |it| all.extend(judge(it))).await?;
+    let is_allowed = reader.for_each_object(list, |it| all.extend(judge(it))).await?;
     Ok(is_allowed.then_some(all))
 }
 
@@ -245,12 +254,13 @@ fn judge_restore(
 ) -> ObservedWait {
     let warned =
         events.iter().filter(|event| event.is_warning).filter_map(|event| event.last).max();
-    let is_old = warned.is_some_and(|time| now.as_second() - time.as_second() > REPEAT_SECONDS);
+    let is_old =
+        warned.is_some_and(|time| now.as_second() - time.as_second() > EVENT_REPEAT_SECONDS);
     match all.listed {
         CrdListResult::Missing => {
             let reason =
                 "it restores a VolumeSnapshot, but the CRD volumesnapshots is not installed";
-            wait.because(StuckAfter::Now, reason)
+            wait.with_reason(StuckAfter::Immediately, reason)
         }
         CrdListResult::Listed
             if wait.limit == StuckAfter::Never && is_old && !all.unready.contains(snapshot) =>
@@ -258,14 +268,14 @@ fn judge_restore(
             let reason = format!(
                 "VolumeSnapshot {snapshot} is no longer pending, but the provisioner has not retried"
             );
-            wait.because(StuckAfter::AfterPatience, &reason)
+            wait.with_reason(StuckAfter::OneMinute, &reason)
         }
         _ => wait,
     }
 }
 
 /// One pod of each claim: the one that is furthest from running, or else one that is deleted.
-fn users(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
+fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     let progress = |pod: &ConsumerPod| match pod.stage {
         PodStage::Unscheduled(_) => 0,
         PodStage::Mounting => 1,
@@ -274,7 +284,7 @@ fn users(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     };
     let mut users = ByPvc::new();
     let pods = pods.iter().filter(|it| it.stage != PodStage::Stopping);
-    for (claim, pod) in pods.flat_map(|pod| pod.claims().map(move |it| (it, pod))) {
+    for (claim, pod) in pods.flat_map(|pod| pod.pvc_names().map(move |it| (it, pod))) {
         let user = users.entry(claim).or_insert(pod);
         if progress(pod) < progress(user) {
             *user = pod;
@@ -286,7 +296,7 @@ fn users(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
 /// A pod, one of its volumes, and the name by which its user knows that volume.
 type VolumeUse<'a> = (&'a ConsumerPod, &'a DriverVolume, &'a str);
 
-fn used_volumes<'a>(
+fn find_volume_uses<'a>(
     pods: &'a [ConsumerPod],
     volumes: &'a ByPvc<Option<DriverVolume>>,
     is_wanted: &impl Fn(&str) -> bool,
@@ -302,7 +312,7 @@ fn used_volumes<'a>(
 }
 
 /// What pods wait for on their nodes. An attachment that waits gets the name of the pod instead.
-async fn mounts(
+async fn find_mount_waits(
     reader: &ClusterReader,
     pods: &[ConsumerPod],
     used: &[VolumeUse<'_>],
@@ -316,7 +326,7 @@ async fn mounts(
     }
     let (mut waits, mut blocked) = (Vec::new(), Vec::new());
     for &(pod, volume, name) in used {
-        let events = events.of(&pod.uid);
+        let events = events.for_object(&pod.uid);
         let nodes = || {
             let from = attached.range((volume.name.clone(), String::new())..);
             from.take_while(|(it, _)| *it == volume.name).map(|(_, node)| node.as_str())
@@ -334,7 +344,9 @@ async fn mounts(
                 continue;
             }
             // Kubernetes reports this in one event, which is soon out of date and expires.
-            if let Some(node) = nodes().next().filter(|_| pod.is_before_mount(volume, events)) {
+            if let Some(node) =
+                nodes().next().filter(|_| pod.is_waiting_for_attachment(volume, events))
+            {
                 blocked.push((pod, &volume.driver, (name, node)));
                 continue;
             }
@@ -342,9 +354,10 @@ async fn mounts(
         waits.extend(pod.wait(name, volume, events));
     }
     let holders =
-        running_pods::holders(reader, blocked.iter().map(|it| it.2).collect(), pods).await?;
+        running_pods::find_pods_using_pvcs(reader, blocked.iter().map(|it| it.2).collect(), pods)
+            .await?;
     for (pod, driver, place @ (claim, node)) in blocked {
-        waits.push(pod.blocked(
+        waits.push(pod.wait_for_other_node(
             claim,
             driver,
             node,
@@ -355,12 +368,12 @@ async fn mounts(
 }
 
 /// Adds the bound claims whose pod the scheduler refuses because of their driver.
-fn add_refusals(claims: &mut Vec<ObservedWait>, used: &[VolumeUse]) {
+fn add_scheduling_waits(claims: &mut Vec<ObservedWait>, used: &[VolumeUse]) {
     let unusable = claims.iter().filter(|it| it.waiting.operation == Operation::Use);
     let mut seen: BTreeSet<_> = unusable.map(|it| it.waiting.name.clone()).collect();
     // The name of an inline volume has no namespace.
     let all = used.iter().filter(|(.., name)| name.contains('/'));
-    let all = all.filter_map(|(pod, volume, claim)| pod.refusal(claim, &volume.driver));
+    let all = all.filter_map(|(pod, volume, claim)| pod.scheduling_wait(claim, &volume.driver));
     claims.extend(all.filter(|it| seen.insert(it.waiting.name.clone())));
 }
 
@@ -370,21 +383,23 @@ fn is_in_demand(wait: &mut ObservedWait, events: &EventsByUid) -> bool {
         return true;
     }
     // Its errors may be those of a pod that is gone.
-    let own = events.of(&std::mem::take(&mut wait.uid));
+    let own = events.for_object(&std::mem::take(&mut wait.uid));
     let event = own.iter().find(|it| it.reason == "WaitForPodScheduled");
     event.inspect(|it| wait.waiting.reason.clone_from(&it.message)).is_some()
 }
 
 /// Gives the state of its node as the reason, if a wait has no better one.
-fn with_lost_node(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
-    let is_silent = wait.limit == StuckAfter::AfterPatience && wait.waiting.reason.is_empty();
+fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
+    let is_silent = wait.limit == StuckAfter::OneMinute && wait.waiting.reason.is_empty();
     // A bound claim keeps the node that was chosen for its first pod.
     let is_current = !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
     let node = wait.waiting.node.as_deref().filter(|_| is_silent && is_current);
     match node.map(|it| topology.health(it)) {
-        Some(NodeHealth::Gone) => wait.because(StuckAfter::AfterPatience, "the Node was deleted"),
+        Some(NodeHealth::Missing) => {
+            wait.with_reason(StuckAfter::OneMinute, "the Node was deleted")
+        }
         Some(NodeHealth::NotReady) => {
-            wait.because(StuckAfter::AfterPatience, "the Node is not ready")
+            wait.with_reason(StuckAfter::OneMinute, "the Node is not ready")
         }
         _ => wait,
     }

@@ -3,7 +3,7 @@
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-use super::common_fields::PATIENCE_SECONDS;
+use super::common_fields::NORMAL_WAIT_SECONDS;
 use super::events::AggregatedEvent;
 use crate::api::event_cause::FailureCause;
 
@@ -141,16 +141,16 @@ pub(super) enum StuckAfter {
     Never,
     /// It is the kubelet's turn, but only if a pod runs with the volume.
     WhileInUse,
-    AfterPatience,
+    OneMinute,
     /// There is an error.
-    Now,
+    Immediately,
 }
 
 impl ObservedWait {
     pub(super) fn new(driver: &str, operation: Operation, name: String, uid: &str) -> Self {
         let (pod, node, since, reason) = (None, None, None, String::new());
         let waiting = Waiting { name, operation, pod, node, since, reason, stuck: false };
-        Self { driver: driver.into(), uid: uid.into(), limit: StuckAfter::AfterPatience, waiting }
+        Self { driver: driver.into(), uid: uid.into(), limit: StuckAfter::OneMinute, waiting }
     }
 
     pub(super) fn since(mut self, time: Option<Timestamp>) -> Self {
@@ -164,7 +164,7 @@ impl ObservedWait {
         self
     }
 
-    pub(super) fn because(mut self, limit: StuckAfter, reason: &str) -> Self {
+    pub(super) fn with_reason(mut self, limit: StuckAfter, reason: &str) -> Self {
         self.limit = limit;
         reason.clone_into(&mut self.waiting.reason);
         self
@@ -184,13 +184,13 @@ impl ObservedWait {
             FailureCause::SnapshotNotReady => StuckAfter::Never,
             FailureCause::DependencyMissing => self.limit,
             FailureCause::Other if is_transient => self.limit,
-            FailureCause::Other => StuckAfter::Now,
+            FailureCause::Other => StuckAfter::Immediately,
         };
-        self.because(limit, error)
+        self.with_reason(limit, error)
     }
 
     /// Adds what the events of its object say. An error in the object itself comes first.
-    pub(super) fn explained(mut self, events: &[AggregatedEvent]) -> Self {
+    pub(super) fn with_events(mut self, events: &[AggregatedEvent]) -> Self {
         use Operation::*;
         let Waiting { operation, since, .. } = self.waiting;
         // These happen more than once in the life of a claim.
@@ -201,14 +201,14 @@ impl ObservedWait {
         };
         self.waiting.since = since.or_else(|| own().filter_map(|it| it.first).min());
         match own().max_by_key(|event| event.relevance()) {
-            _ if self.limit == StuckAfter::Now => self,
+            _ if self.limit == StuckAfter::Immediately => self,
             Some(event) if event.is_warning => {
                 let cause = event.cause.unwrap_or_else(|| guess_cause(&event.message));
                 self.with_cause(cause, &event.message)
             }
             Some(event) if self.waiting.reason.is_empty() => {
                 let limit = self.limit;
-                self.because(limit, &event.message)
+                self.with_reason(limit, &event.message)
             }
             _ => self,
         }
@@ -218,8 +218,8 @@ impl ObservedWait {
         let seconds = self.waiting.since.map_or(0, |since| now.as_second() - since.as_second());
         match self.limit {
             StuckAfter::Never | StuckAfter::WhileInUse => false,
-            StuckAfter::AfterPatience => seconds > PATIENCE_SECONDS,
-            StuckAfter::Now => true,
+            StuckAfter::OneMinute => seconds > NORMAL_WAIT_SECONDS,
+            StuckAfter::Immediately => true,
         }
     }
 }
@@ -271,12 +271,13 @@ mod tests {
     use super::Operation::*;
     use super::*;
 
-    fn at(second: i64) -> Option<Timestamp> {
+    fn timestamp(second: i64) -> Option<Timestamp> {
         Timestamp::from_second(second).ok()
     }
 
     fn event(reason: &str, message: &str, second: i64) -> AggregatedEvent {
-        let (first, last, is_warning) = (at(second), at(second), reason.contains("Failed"));
+        let (first, last, is_warning) =
+            (timestamp(second), timestamp(second), reason.contains("Failed"));
         let (reason, message) = (reason.to_owned(), message.to_owned());
         AggregatedEvent {
             reason,
@@ -290,38 +291,41 @@ mod tests {
     }
 
     /// The first second at which it is stuck, and the reason.
-    fn verdict(
+    fn stuck_second_and_reason(
         operation: Operation,
         since: Option<i64>,
         events: &[AggregatedEvent],
     ) -> (i64, String) {
-        let wait =
-            ObservedWait::new("disk", operation, String::new(), "").since(since.and_then(at));
-        let wait = wait.explained(events);
-        let second = (100..1000).find(|it| wait.is_stuck(at(*it).unwrap()));
+        let wait = ObservedWait::new("disk", operation, String::new(), "")
+            .since(since.and_then(timestamp));
+        let wait = wait.with_events(events);
+        let second = (100..1000).find(|it| wait.is_stuck(timestamp(*it).unwrap()));
         (second.unwrap(), wait.waiting.reason)
     }
 
     #[test]
-    fn an_error_counts_at_once_and_other_waits_after_a_minute() {
+    fn a_wait_is_stuck_at_once_with_an_error_and_after_a_minute_without() {
         let routine = || event("ExternalProvisioning", "waiting", 102);
-        assert_eq!(verdict(Provision, Some(100), &[routine()]), (161, "waiting".into()));
+        assert_eq!(
+            stuck_second_and_reason(Provision, Some(100), &[routine()]),
+            (161, "waiting".into())
+        );
         let events = [event("ProvisioningFailed", "full", 101), routine()];
-        assert_eq!(verdict(Provision, Some(100), &events), (100, "full".into()));
+        assert_eq!(stuck_second_and_reason(Provision, Some(100), &events), (100, "full".into()));
     }
 
     #[test]
-    fn errors_of_healthy_drivers_count_after_a_minute() {
+    fn deleting_a_volume_that_is_still_in_use_is_stuck_only_after_a_minute() {
         for text in
             ["persistentvolume a is still attached to node b", "FAILED_PRECONDITION: in use"]
         {
             let events = [event("VolumeFailedDelete", text, 101)];
-            assert_eq!(verdict(Delete, Some(100), &events), (161, text.into()));
+            assert_eq!(stuck_second_and_reason(Delete, Some(100), &events), (161, text.into()));
         }
     }
 
     #[test]
-    fn a_class_or_source_may_come_after_the_claim() {
+    fn a_pvc_with_a_missing_storage_class_or_data_source_is_stuck_only_after_a_minute() {
         for text in [
             "storageclass.storage.k8s.io \"disk\" not found",
             "snapshot monday not bound",
@@ -330,16 +334,16 @@ mod tests {
             "error getting snapshot monday from api server: volumesnapshots.snapshot.storage.k8s.io \"monday\" not found",
         ] {
             let events = [event("ProvisioningFailed", text, 101)];
-            assert_eq!(verdict(Provision, Some(100), &events), (161, text.into()));
+            assert_eq!(stuck_second_and_reason(Provision, Some(100), &events), (161, text.into()));
         }
     }
 
     #[test]
-    fn a_restore_may_wait_long_for_its_snapshot() {
+    fn a_restore_from_a_snapshot_that_is_not_ready_is_never_stuck() {
         for (text, limit) in [
             ("by Name monday: snapshot monday is not Ready", StuckAfter::Never),
             ("VolumeSnapshot monday is not ready", StuckAfter::Never),
-            ("node a is not ready", StuckAfter::Now),
+            ("node a is not ready", StuckAfter::Immediately),
         ] {
             let wait =
                 ObservedWait::new("disk", Provision, String::new(), "").with_error(Some(text));
@@ -348,30 +352,30 @@ mod tests {
     }
 
     #[test]
-    fn the_cause_of_an_event_counts_and_not_its_wording() {
+    fn an_event_with_a_cause_annotation_is_judged_by_the_cause_and_not_by_its_text() {
         for (cause, text, limit) in [
             (FailureCause::SnapshotNotReady, "any words", StuckAfter::Never),
-            (FailureCause::DependencyMissing, "any words", StuckAfter::AfterPatience),
-            (FailureCause::Other, "VolumeSnapshot monday is not ready", StuckAfter::Now),
-            (FailureCause::Other, "INTERNAL: port not bound", StuckAfter::Now),
-            (FailureCause::Other, "ABORTED: any words", StuckAfter::AfterPatience),
+            (FailureCause::DependencyMissing, "any words", StuckAfter::OneMinute),
+            (FailureCause::Other, "VolumeSnapshot monday is not ready", StuckAfter::Immediately),
+            (FailureCause::Other, "INTERNAL: port not bound", StuckAfter::Immediately),
+            (FailureCause::Other, "ABORTED: any words", StuckAfter::OneMinute),
         ] {
             let cause = Some(FailureCause::from_annotation_value(cause.annotation_value()));
             let events = [AggregatedEvent { cause, ..event("ProvisioningFailed", text, 101) }];
-            let wait = ObservedWait::new("disk", Provision, String::new(), "").explained(&events);
+            let wait = ObservedWait::new("disk", Provision, String::new(), "").with_events(&events);
             assert_eq!(wait.limit, limit, "{cause:?}: {text}");
         }
     }
 
     #[test]
-    fn errors_of_earlier_operations_do_not_count() {
+    fn an_expansion_ignores_error_events_of_earlier_operations() {
         let events = [event("VolumeResizeFailed", "old", 99), event("ProvisioningFailed", "", 100)];
-        assert_eq!(verdict(Expand, Some(100), &events), (161, String::new()));
+        assert_eq!(stuck_second_and_reason(Expand, Some(100), &events), (161, String::new()));
     }
 
     #[test]
-    fn the_first_event_stands_in_for_a_missing_time() {
+    fn a_wait_without_a_start_time_starts_at_its_first_event() {
         let events = [event("ExternalExpanding", "a", 200), event("Resizing", "b", 230)];
-        assert_eq!(verdict(Expand, None, &events), (261, "b".into()));
+        assert_eq!(stuck_second_and_reason(Expand, None, &events), (261, "b".into()));
     }
 }

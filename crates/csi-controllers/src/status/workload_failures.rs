@@ -9,15 +9,15 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{PartialObject, StatusCondition, is_recent};
+use super::common_fields::{PartialObject, StatusCondition, is_within_a_minute};
 use super::driver_workloads::DriverWorkload;
 use super::events::latest_warning;
-use super::reader::{CORE, ClusterReader, ListRequest, ReadError};
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 
 /// The number of different statuses that are explained for one workload.
-const MAX_STATUSES: usize = 8;
+const MAX_EXPLAINED_STATUSES: usize = 8;
 /// The kubelet's reasons for a container whose image it cannot get.
-const IMAGE_REASONS: [&str; 5] = [
+const IMAGE_FAILURE_REASONS: [&str; 5] = [
     "ErrImagePull",
     "ImagePullBackOff",
     "ErrImageNeverPull",
@@ -27,7 +27,7 @@ const IMAGE_REASONS: [&str; 5] = [
 /// The kubelet's reasons for a container that it is still starting.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 /// The kubelet's events for a pod that it cannot prepare, for example because a ConfigMap is missing.
-const SETUP_EVENTS: [&str; 2] = ["FailedMount", "FailedCreatePodSandBox"];
+const SETUP_FAILURE_EVENT_REASONS: [&str; 2] = ["FailedMount", "FailedCreatePodSandBox"];
 
 /// Why pods of a driver's own DaemonSet, Deployment or StatefulSet do not run.
 #[derive(Clone, Debug, Serialize)]
@@ -90,15 +90,15 @@ enum ContainerFailureKind {
 }
 
 /// Returns nothing for a healthy workload, and during a rolling update that makes progress.
-pub(super) async fn failures(
+pub(super) async fn find_failures(
     reader: &ClusterReader,
     app: &DriverWorkload,
 ) -> Result<Vec<WorkloadFailure>, ReadError> {
     let mut failures = Vec::new();
-    if app.counts.are_complete() {
+    if app.counts.is_rollout_complete() {
         return Ok(failures);
     }
-    let workload = format!("{} {}", app.kind, app.metadata.key());
+    let workload = format!("{} {}", app.kind, app.metadata.full_name());
     let mut refusal = app.replica_failure.clone();
     if app.kind != "Deployment" && app.counts.existing < app.counts.desired {
         refusal = latest_warning(reader, &app.metadata, &["FailedCreate"]).await?;
@@ -110,20 +110,21 @@ pub(super) async fn failures(
         crashing_container: None,
         reason: format!("cannot create its pods: {message}"),
     }));
-    for (name, count) in unready_pods(reader, app).await? {
+    for (name, count) in group_unready_pods(reader, app).await? {
         let fields = format!("metadata.name={name}");
-        let list =
-            ListRequest::new(CORE, "pods").namespace(&app.metadata.namespace).fields(&fields);
+        let list = ListRequest::new(CORE_API, "pods")
+            .namespace(&app.metadata.namespace)
+            .field_selector(&fields);
         let mut pods = Vec::new();
-        reader.objects(list, |pod: PartialWorkloadPod| pods.push(pod)).await?;
+        reader.for_each_object(list, |pod: PartialWorkloadPod| pods.push(pod)).await?;
         let Some(pod) = pods.iter().find(|pod| pod.metadata.name == name) else { continue };
-        let cause = match pod.explain(app, reader.now()) {
-            None => pod.setup_failure(reader).await?.map(|reason| (None, reason)),
+        let cause = match pod.failure_from_status(app, reader.now()) {
+            None => pod.failure_from_events(reader).await?.map(|reason| (None, reason)),
             cause => cause,
         };
         failures.extend(cause.map(|(crashing_container, reason)| WorkloadFailure {
             workload: workload.clone(),
-            pod: Some(pod.metadata.key()),
+            pod: Some(pod.metadata.full_name()),
             pods: count,
             crashing_container,
             reason,
@@ -133,7 +134,7 @@ pub(super) async fn failures(
 }
 
 /// Returns one pod that is not ready for each status in the table, and the number of such pods.
-async fn unready_pods(
+async fn group_unready_pods(
     reader: &ClusterReader,
     app: &DriverWorkload,
 ) -> Result<Vec<(String, usize)>, ReadError> {
@@ -141,7 +142,8 @@ async fn unready_pods(
     let add = |[name, ready, status]: [&str; 3], _: &_| {
         let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
         // The kubelet alternates between the reasons for a failed pull.
-        let status = if IMAGE_REASONS.contains(&status) { IMAGE_REASONS[0] } else { status };
+        let status =
+            if IMAGE_FAILURE_REASONS.contains(&status) { IMAGE_FAILURE_REASONS[0] } else { status };
         if !is_ready && !["Terminating", "Completed", "Evicted"].contains(&status) {
             let (_, count) = by_status.entry(status.to_owned()).or_insert((name.to_owned(), 0));
             *count += 1;
@@ -149,36 +151,44 @@ async fn unready_pods(
     };
     // An empty selector would list the pods of other workloads.
     if !app.selector.is_empty() {
-        let list =
-            ListRequest::new(CORE, "pods").namespace(&app.metadata.namespace).labels(&app.selector);
-        reader.rows(list, ["Name", "Ready", "Status"], add).await?;
+        let list = ListRequest::new(CORE_API, "pods")
+            .namespace(&app.metadata.namespace)
+            .label_selector(&app.selector);
+        reader.for_each_row(list, ["Name", "Ready", "Status"], add).await?;
     }
-    Ok(by_status.into_values().take(MAX_STATUSES).collect())
+    Ok(by_status.into_values().take(MAX_EXPLAINED_STATUSES).collect())
 }
 
 impl PartialWorkloadPod {
     /// Returns why the kubelet has not started any container of a pod that is not new.
-    async fn setup_failure(&self, reader: &ClusterReader) -> Result<Option<String>, ReadError> {
+    async fn failure_from_events(
+        &self,
+        reader: &ClusterReader,
+    ) -> Result<Option<String>, ReadError> {
         let mut containers = self.status.container_statuses.iter();
         if self.metadata.deletion_timestamp.0.is_some()
-            || is_recent(self.metadata.creation_timestamp.0, reader.now())
+            || is_within_a_minute(self.metadata.creation_timestamp.0, reader.now())
             || !containers.all(|container| container.state.waiting.is_some())
         {
             return Ok(None);
         }
-        let warning = latest_warning(reader, &self.metadata, &SETUP_EVENTS).await?;
+        let warning = latest_warning(reader, &self.metadata, &SETUP_FAILURE_EVENT_REASONS).await?;
         Ok(warning.map(|message| format!("it cannot start: {message}")))
     }
 
     /// Returns the crashing container, if that is the cause, and the reason why the pod does not run.
-    fn explain(&self, app: &DriverWorkload, now: Timestamp) -> Option<(Option<String>, String)> {
+    fn failure_from_status(
+        &self,
+        app: &DriverWorkload,
+        now: Timestamp,
+    ) -> Option<(Option<String>, String)> {
         if self.metadata.deletion_timestamp.0.is_some() {
             return None;
         }
         let containers =
             || self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
         let obstacles =
-            containers().filter_map(|container| Some((container, container.obstacle(app)?)));
+            containers().filter_map(|container| Some((container, container.failure(app)?)));
         if let Some((container, (obstacle, reason))) =
             obstacles.min_by_key(|(_, (obstacle, _))| *obstacle)
         {
@@ -188,7 +198,7 @@ impl PartialWorkloadPod {
         }
         let mut conditions = self.status.conditions.iter();
         let refusal = conditions.find(|condition| condition.reason == "Unschedulable")?;
-        let is_new = is_recent(self.metadata.creation_timestamp.0, now);
+        let is_new = is_within_a_minute(self.metadata.creation_timestamp.0, now);
         // A spare replica without a node does no harm.
         let has_other = app.counts.ready > 0
             && app.kind != "DaemonSet"
@@ -199,12 +209,12 @@ impl PartialWorkloadPod {
 }
 
 impl ContainerStatus {
-    fn obstacle(&self, app: &DriverWorkload) -> Option<(ContainerFailureKind, String)> {
+    fn failure(&self, app: &DriverWorkload) -> Option<(ContainerFailureKind, String)> {
         let exit = match (&self.state.waiting, &self.state.terminated) {
             (Some(waiting), _) if waiting.reason == "CrashLoopBackOff" => {
                 self.last_state.terminated.as_ref()?
             }
-            (Some(waiting), _) => return self.obstacle_before_start(waiting),
+            (Some(waiting), _) => return self.start_failure(waiting),
             (None, Some(exit)) if exit.exit_code != 0 && self.restart_count > 0 => exit,
             (None, _) => return None,
         };
@@ -220,11 +230,11 @@ impl ContainerStatus {
         Some((obstacle, reason))
     }
 
-    fn obstacle_before_start(
+    fn start_failure(
         &self,
         ContainerStateDetails { reason, message, .. }: &ContainerStateDetails,
     ) -> Option<(ContainerFailureKind, String)> {
-        if IMAGE_REASONS.contains(&reason.as_str()) {
+        if IMAGE_FAILURE_REASONS.contains(&reason.as_str()) {
             return Some((
                 ContainerFailureKind::Image,
                 format!("cannot get its image {}: {reason}: {message}", self.image),
