@@ -1,18 +1,21 @@
 //! Reads the state of a cluster's CSI drivers, as `csi-identity status` shows it.
 //!
+//! Call [`read`] to get a [`Report`]:
+//!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = csi_controllers::connect(kube::Config::infer().await?)?;
-//! let limit = std::time::Duration::from_secs(10);
-//! for driver in csi_controllers::status::read(client, None, limit).await?.drivers {
+//! let timeout = std::time::Duration::from_secs(10);
+//! for driver in csi_controllers::status::read(client, None, timeout).await?.drivers {
 //!     println!("{}: {} nodes", driver.name, driver.nodes.len());
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! The documentation of each [`Operation`] says when its wait starts and when it is stuck. This page has the
-//! other rules in full.
+//! A *wait* is an object, such as a PersistentVolumeClaim (PVC) or a PersistentVolume (PV), whose
+//! operation has not finished. The documentation of each [`Operation`] says when its wait starts
+//! and when the wait is stuck. This page has the other rules in full.
 //!
 //! # Errors that are transient
 //!
@@ -24,22 +27,23 @@
 //! - a volume that is still attached or in use when it should be deleted.
 //!
 //! The warning events of our controllers have the annotation `csi-identity/cause`, with the value
-//! `DependencyMissing`, `SnapshotNotReady` or `Other`. Such an event is judged by that value and by the
-//! name of its gRPC code. Events of the upstream sidecars and of older releases are recognized by their text.
+//! `DependencyMissing`, `SnapshotNotReady` or `Other`. Such an event is judged by that value and by
+//! the name of its gRPC code. Events of the upstream sidecars and of older releases are recognized
+//! by their text.
 //!
 //! # Finding the driver
 //!
-//! A StorageClass does not say whether its provisioner is a CSI driver. The provisioner is considered one
-//! if its name is valid for CSI and has a dot, and if it has created no volumes of another kind.
+//! A StorageClass does not say whether its provisioner is a CSI driver. The provisioner counts as a
+//! CSI driver if its name is valid for CSI and has a dot, and if it has created only CSI volumes.
 //!
-//! The driver of a PVC comes from the PVC's annotations, its StorageClass, or a PV that references the PVC.
-//! The driver of a snapshot comes from its class, its source PVC, or a PVC that restores it. A stuck object
-//! without a known driver is listed in [`Report::unchecked`].
+//! The driver of a PVC comes from the PVC's annotations, its StorageClass, or a PV that references
+//! the PVC. The driver of a snapshot comes from its VolumeSnapshotClass, its source PVC, or a PVC
+//! that restores it. A stuck object without a known driver is listed in [`Report::unchecked`].
 //!
 //! # Rolling updates
 //!
-//! Each phase of a rolling update may take a minute. Meanwhile, [`Node::updating`] or [`Leader::updating`]
-//! is true, or [`Driver::updating_daemon_set`] is set.
+//! Each phase of a rolling update may take a minute. Meanwhile, [`Node::updating`] or
+//! [`Leader::updating`] is true, or [`Driver::updating_daemon_set`] is set.
 //!
 //! | phase | the minute starts when |
 //! |---|---|
@@ -47,23 +51,28 @@
 //! | the node has no pod | the old pod had its event `Killing` |
 //! | the new pod is pending | the new pod was created |
 //! | the new pod is not registered or not ready yet | its containers started for the first time |
-//! | the driver is on no node at all | its DaemonSet last deleted or created a pod. The pod template must contain the driver's name |
+//! | the driver is on no node at all | its DaemonSet last deleted or created a pod |
 //! | a leader's driver is not ready | the leader's pod started, or its deletion began |
 //! | a Lease is handed over | the Lease was released or expired |
 //!
-//! A failure of the new pod on a node is a problem at once: Probe returns an error, the kubelet refuses the
-//! driver, the container crashes, or the driver stops being ready after its registration.
+//! If the driver is on no node at all, the pod template of its DaemonSet must contain the driver's
+//! name.
+//!
+//! A failure of the new pod on a node is a problem at once: Probe returns an error, the kubelet
+//! refuses the driver, the container crashes, or the driver stops being ready after its
+//! registration.
 //!
 //! # The driver's own pods
 //!
-//! A DaemonSet belongs to a driver if it has the driver's name and a plugin directory of the kubelet. A
-//! Deployment or StatefulSet in a namespace of the driver belongs to it if it has a sidecar, and has the
-//! driver's name or the image of that DaemonSet. [`Driver::workload_failures`] says why their pods do not run.
+//! A DaemonSet belongs to a driver if it has the driver's name and a plugin directory of the
+//! kubelet. A Deployment or StatefulSet in a namespace of the driver belongs to the driver if it
+//! has a sidecar, and has the driver's name or the image of that DaemonSet.
+//! [`Driver::workload_failures`] says why the pods of these workloads do not run.
 //!
 //! # Leases
 //!
-//! Any user can create a Lease with the name of a driver's Lease. So only the Leases in these namespaces
-//! are used, and the others are listed in [`Report::unchecked`]:
+//! Any user can create a Lease with the name of a driver's Lease. So only the Leases in these
+//! namespaces are used, and the other Leases are listed in [`Report::unchecked`]:
 //!
 //! - `kube-system`;
 //! - the namespaces of the pods that publish the driver's identity;
@@ -75,22 +84,25 @@
 //!
 //! # Nodes
 //!
-//! The annotation on the CSINode has no heartbeat, and a killed process cannot remove it. So the annotation
-//! is compared with the Node and with the pod that wrote it. In that pod, the container with
-//! `--publish-identity` in its arguments is checked. If there is no such container, all are checked.
+//! The identity annotation on the CSINode has no heartbeat, and a killed process cannot remove the
+//! annotation. So the annotation is compared with the Node and with the pod that wrote it. In that
+//! pod, the container with `--publish-identity` in its arguments is checked. If no container has
+//! this flag, the container that registers the driver is checked, or else all containers.
 //!
 //! - A crashed container shows after the kubelet's next report. A dead node shows after the
 //!   `--node-monitor-grace-period` of the kube-controller-manager.
 //! - A Node that is not ready in the first minute of its CSINode is [`NodeState::Unknown`].
-//! - Kubernetes records times in whole seconds. So a restart is missed if the container crashes in the
-//!   second of its last report and is back within two seconds.
-//! - If a running driver loses access to the API server, its last report stays until it can write again.
+//! - Kubernetes records times in whole seconds. So a restart is missed if the container crashes in
+//!   the second of its last report and is back within two seconds.
+//! - If a running driver loses access to the API server, its last report stays until the driver can
+//!   write again.
 //!
 //! # Cost
 //!
-//! Each list is read in pages, and only objects that wait are kept. Besides the drivers' pods, [`read`]
-//! reads the pods that do not run. It reads a running pod only if the pod fails to mount, or may use a
-//! volume that waits. It always reads the warnings of pods, and other events only if something waits.
+//! Each list is read in pages, and only objects that wait are kept. Besides the drivers' pods,
+//! [`read`] reads the pods that do not run. It reads a running pod only if the pod fails to mount,
+//! or may use a volume that waits. It always reads the warning events of pods, and other events
+//! only if something waits.
 //!
 //! # Limits
 //!
@@ -139,70 +151,79 @@ pub use self::workload_failures::WorkloadFailure;
 pub use crate::api::health_report::{Outage, Pause};
 pub use crate::node_status::annotation::{Condition, Identity};
 
-/// The annotations of a CSIDriver that name a namespace of the driver: ours, and Helm's.
+/// The annotations of a CSIDriver that name a namespace in which the driver is installed. An
+/// administrator sets the first annotation, and Helm sets the second.
 const NAMESPACE_ANNOTATIONS: [&str; 2] =
     ["csi-identity/namespace", "meta.helm.sh/release-namespace"];
 
-/// What the API server knows about drivers. Its texts come from the cluster: escape them for terminals.
+/// The state of a cluster's CSI drivers, as [`read`] returns it.
+///
+/// All strings in the report come from the cluster, so escape them before you print them to a
+/// terminal.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Report {
-    /// Sorted by name.
+    /// The state of each driver, sorted by the driver's name.
     pub drivers: Vec<Driver>,
-    /// What could not be read, and why.
+    /// Messages that say which objects could not be read or were ignored, and why.
     pub unchecked: Vec<String>,
 }
 
-/// The state of a driver in the whole cluster. A count or list is None if its objects could not be read.
+/// The state of one driver in the whole cluster.
+///
+/// A count or list is `None` if the objects that it is based on could not be read.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Driver {
-    /// Such as `disk.acme.io`.
+    /// The driver's name, such as `disk.acme.io`.
     pub name: String,
     /// The number of nodes whose CSINode lists the driver.
     pub registered: Option<usize>,
-    /// If the driver is on no node: its DaemonSet as `namespace/name`, if that has deleted or created a
-    /// pod in the last minute.
+    /// The driver's DaemonSet as `namespace/name`, if a rolling update explains why the driver is
+    /// on no node. That is the case if the DaemonSet deleted or created a pod in the last minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updating_daemon_set: Option<String>,
-    /// Why the driver's own pods do not run.
+    /// The failures that keep the driver's own pods from running.
     pub workload_failures: Vec<WorkloadFailure>,
-    /// The image `csi-identity`, if the driver's pods run that image.
+    /// The reference of the `csi-identity` container image, if the driver's pods run that image.
     pub image: Option<String>,
-    /// The StorageClasses that use it.
+    /// The names of the StorageClasses whose provisioner is this driver.
     pub storage_classes: Vec<String>,
-    /// One for each controller that has a Lease.
+    /// The state of leader election, with one entry for each controller that has a Lease.
     pub leaders: Option<Vec<Leader>>,
-    /// The calls that keep failing or hanging. An empty list does not prove that the storage works:
-    /// idle controllers and the upstream sidecars report nothing.
+    /// The calls to the driver that keep failing or hanging. An empty list does not prove that the
+    /// storage works, because idle controllers and the upstream sidecars report nothing.
     pub outages: Option<Vec<Outage>>,
-    /// The controllers that wait because their driver is not ready.
+    /// The controllers that are paused because their driver is not ready.
     pub pauses: Option<Vec<Pause>>,
     /// The features that our controllers cannot provide, because the cluster has only an older API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsupported: Vec<String>,
-    /// PVCs that wait, oldest first.
+    /// The PVCs that wait for an operation, such as provisioning or expansion, oldest first.
     pub claims: Option<Vec<Waiting>>,
-    /// VolumeAttachments that wait, oldest first.
+    /// The VolumeAttachments that wait to be attached or detached, oldest first.
     pub attachments: Option<Vec<Waiting>>,
-    /// Volumes that pods wait for on their nodes, oldest first.
+    /// The volumes that pods wait for on their nodes, oldest first.
     pub mounts: Option<Vec<Waiting>>,
-    /// PersistentVolumes that wait for their deletion or their node, oldest first.
+    /// The PVs that wait for their deletion or for their node, oldest first.
     pub volumes: Option<Vec<Waiting>>,
-    /// Snapshots and group snapshots that wait, oldest first.
+    /// The snapshots and group snapshots that wait to become ready or be deleted, oldest first.
     pub snapshots: Option<Vec<Waiting>>,
-    /// The nodes where it is registered, or tries to register.
+    /// The nodes on which the driver is registered, or tries to register.
     pub nodes: Vec<Node>,
-    /// The other nodes. This list is filled only if [`read`] got the name of the driver.
+    /// The names of the nodes on which the driver is not registered and does not try to register.
+    /// This list is filled only if [`read`] was called with the driver's name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub absent_from: Vec<String>,
 }
 
-/// Reads the state of one driver or of all drivers. It makes only `list` requests, each with the
-/// timeout `limit`.
+/// Reads the state of the named driver, or of all drivers if `driver` is `None`.
 ///
-/// Lists that RBAC forbids are skipped and recorded in [`Report::unchecked`]. If the client comes from
-/// [`connect`](crate::connect), the same applies to APIs that the cluster is too old for.
+/// This function makes only `list` requests, and `timeout` applies to each request.
+///
+/// Lists that RBAC forbids are skipped and recorded in [`Report::unchecked`]. If the client comes
+/// from [`connect`](crate::connect), APIs that the cluster is too old for are skipped and recorded
+/// too.
 ///
 /// # Errors
 ///
@@ -302,7 +323,7 @@ pub async fn read(
     Ok(Report { drivers, unchecked: reader.finish()? })
 }
 
-/// Returns the metadata of each CSIDriver, by its name.
+/// Lists the CSIDrivers, and returns their metadata by name.
 async fn read_csi_drivers(
     reader: &ClusterReader,
 ) -> Result<BTreeMap<String, PartialMetadata>, ReadError> {

@@ -1,4 +1,4 @@
-//! Credentials, certificates and dead connections, against a server with real TLS.
+//! Tests the API client's credentials, certificates and timeouts against a server with real TLS.
 
 use std::convert::Infallible;
 use std::fs;
@@ -29,29 +29,41 @@ use tokio::sync::Notify;
 use tokio::time::{self, Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+/// The ALPN protocols of a server that supports only HTTP/1.1.
 const HTTP1: &[&str] = &["http/1.1"];
+/// The ALPN protocols of a server that prefers HTTP/2.
 const HTTP2: &[&str] = &["h2", "http/1.1"];
+/// The time within which the client must detect that a response or a connection has stalled.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
 
+/// A request that the [`TlsServer`] has received.
 #[derive(Clone)]
 struct RecordedRequest {
+    /// The serial number of the TCP connection on which the request arrived.
     connection: usize,
     version: Version,
     uri: String,
+    /// The value of the `Authorization` header, or an empty string.
     token: String,
+    /// The client certificate of the connection, if the client has presented one.
     certificate: Option<CertificateDer<'static>>,
 }
 
-/// Its watches are silent, its lists never end, and it refuses the token `old`.
+/// An HTTPS server that imitates a misbehaving API server, and records all requests.
+///
+/// Its watches send no events, its list of Nodes stalls, and its list of Secrets never ends. It
+/// refuses the token `old` with 401.
 struct TlsServer {
     url: String,
+    /// The temporary directory for the kubeconfig and the credential files of the test.
     directory: TempDir,
     seen: Arc<Mutex<Vec<RecordedRequest>>>,
-    /// Open connections stay open, and get no more answers.
+    /// The signal that makes all open connections stop responding, without closing them.
     freeze: Arc<Notify>,
 }
 
 impl TlsServer {
+    /// Starts a server that presents the named test certificate, and offers these ALPN protocols.
     async fn start(name: &str, protocols: &[&str]) -> Self {
         let key = PrivateKeyDer::from_pem_file(fixture_path("leaf.key")).unwrap();
         #[allow(deprecated, reason = "the client has no other provider")]
@@ -102,6 +114,8 @@ impl TlsServer {
         server
     }
 
+    /// Writes a kubeconfig for this server with the given `cluster` and `user` entries, and creates
+    /// a client from that kubeconfig.
     async fn log_in(&self, mut cluster: Value, user: Value) -> Result<Client, String> {
         cluster["server"] = json!(self.url);
         let kubeconfig = json!({
@@ -115,23 +129,27 @@ impl TlsServer {
         csi_controllers::log_in(config, crate::TEST_TIMEOUT).await.map_err(|it| it.to_string())
     }
 
+    /// Returns a client that trusts the test CA and logs in with the given kubeconfig `user` entry.
     async fn client(&self, user: Value) -> Client {
         self.log_in(cluster_trusting("ca"), user).await.unwrap()
     }
 
+    /// Writes a file into the server's temporary directory, and returns the file's path.
     fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.directory.path().join(name);
         fs::write(&path, content).unwrap();
         path
     }
 
-    /// A user whose plugin answers with this status.
+    /// Returns a kubeconfig `user` entry whose exec plugin prints an ExecCredential with this
+    /// status. The new status also applies to entries that were returned earlier.
     fn exec_plugin_user(&self, status: Value) -> Value {
         self.write("answer", json!({"status": status}).to_string());
         let script = format!("cd {}; echo >> logins; cat answer", self.directory.path().display());
         json!({"exec": {"command": "/bin/sh", "args": ["-c", script], "interactiveMode": "Never"}})
     }
 
+    /// Returns how often the exec plugin has run.
     fn login_count(&self) -> usize {
         fs::read(self.directory.path().join("logins")).unwrap().len()
     }
@@ -141,6 +159,7 @@ impl TlsServer {
     }
 }
 
+/// Returns the response of the [`TlsServer`], which depends on the request's token and URI.
 fn response_for(request: &RecordedRequest) -> Response<Body> {
     let endless = |first| stream::iter([Ok::<_, Infallible>(first)]).chain(stream::pending());
     let (status, body) = match request {
@@ -164,7 +183,8 @@ fn response_for(request: &RecordedRequest) -> Response<Body> {
     Response::builder().status(status).body(body).unwrap()
 }
 
-/// rustls cannot check certificates of version 1, as the API server does.
+/// A verifier that accepts every client certificate. The real API server accepts certificates of
+/// X.509 version 1, which the verifier of rustls cannot check.
 #[derive(Debug)]
 struct AcceptAnyClientCertificate;
 
@@ -211,37 +231,45 @@ impl ClientCertVerifier for AcceptAnyClientCertificate {
     }
 }
 
+/// Returns the path of a file in `tests/certificates`.
 fn fixture_path(name: &str) -> String {
     format!("{}/tests/certificates/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
+/// Reads the certificate `NAME.crt` from `tests/certificates`.
 fn certificate(name: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_file(fixture_path(&format!("{name}.crt"))).unwrap()
 }
 
+/// Returns a kubeconfig `cluster` entry that trusts only the named test certificate.
 fn cluster_trusting(name: &str) -> Value {
     json!({"certificate-authority": fixture_path(&format!("{name}.crt"))})
 }
 
+/// Sends `GET /version` to the server, and returns the error message if the request fails.
 async fn request_version(client: &Client) -> Result<(), String> {
     let request = Request::get("/version").body(Vec::new()).unwrap();
     client.request_text(request).await.map(drop).map_err(|it| it.to_string())
 }
 
-/// Starts a watch. The future ends with it, and has its error if there is one.
+/// Starts a watch of Nodes. The returned future completes when the watch ends, and yields the
+/// watch's error message if the watch has failed.
 async fn start_watch(client: &Client) -> impl Future<Output = Option<String>> + use<> {
     let request = Request::get("/nodes?watch=true&timeoutSeconds=290").body(Vec::new()).unwrap();
     let mut events = Box::pin(client.request_events::<Node>(request).await.unwrap());
     async move { events.try_next().await.err().map(|it| it.to_string()) }
 }
 
+/// Moves tokio's clock forward without waiting.
 async fn advance_clock(seconds: u64) {
     time::pause();
     time::advance(Duration::from_secs(seconds)).await;
     time::resume();
 }
 
-/// Runs with a made-up clock. Its steps are small, so that sockets keep up with it.
+/// Runs `work` with a simulated clock, and returns its result and the simulated time that it took.
+///
+/// The clock advances in steps of 50 ms, so that real sockets can keep up.
 async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) {
     time::pause();
     let start = Instant::now();

@@ -1,4 +1,4 @@
-//! Gateways, watches and API servers that fail, and how the controllers recover.
+//! Tests how the controllers recover when the API server, a gateway or a watch fails.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
+/// Returns a fault that makes all requests of one kind fail with this HTTP status.
 fn permanent_fault(request: &'static str, status: u16) -> InjectedFault {
     InjectedFault { request, status, times: usize::MAX, applies_request: false }
 }

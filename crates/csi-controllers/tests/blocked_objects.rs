@@ -1,4 +1,4 @@
-//! Each object that waits says why, and goes on when the cause is gone.
+//! Tests that a blocked object reports the cause, and is processed once the cause is fixed.
 
 use csi_controllers::Controller;
 use csi_identity::ControllerCapability;

@@ -1,4 +1,7 @@
-//! Outages are reported. With `--gate-on-readiness`, a driver that is not ready gets no new work.
+//! Tests how the controllers report an outage of the storage, and how they pause for a driver that
+//! is not ready.
+//!
+//! With `--gate-on-readiness`, a driver that is not ready gets no new work.
 
 use std::time::Duration;
 
@@ -12,7 +15,9 @@ use crate::{
     AgentHttpEndpoint, TEST_TIMEOUT, TestCluster, eventually, expansion, fake_driver, snapshots,
 };
 
-/// Only the end of the outage can end a backoff in time.
+/// Starts the controllers with `--gate-on-readiness` while the driver reports that it is broken.
+///
+/// The backoff is longer than the test, so only the driver's recovery can cause a retry in time.
 fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
     cluster.set_flags("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
@@ -63,14 +68,18 @@ async fn a_node_publishes_zero_capacity_while_its_driver_is_not_ready() {
     eventually("all space", || has("100Gi")).await;
 }
 
+/// Returns the report that `csi-identity status` shows for the fake driver.
 async fn read_driver_status(cluster: &TestCluster) -> status::Driver {
     let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
     status::read(client, None, TEST_TIMEOUT).await.unwrap().drivers.remove(0)
 }
 
+/// The namespaces of the failing PVCs. An outage is reported only if at least three objects from
+/// several namespaces fail.
 const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
 
-/// Starts a controller whose calls all fail with an error.
+/// Returns a cluster for one controller, in which the driver fails all calls with `error`. The
+/// controller is not started yet.
 async fn start_with_failing_driver(controller: Controller, error: Status) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(controller).await;
     cluster.set_flags("--retry-interval-max=1s");
@@ -78,7 +87,7 @@ async fn start_with_failing_driver(controller: Controller, error: Status) -> Tes
     cluster
 }
 
-/// Creates a PVC with the name of its namespace.
+/// Creates a PVC in a namespace, and names the PVC after that namespace.
 fn create_pvc_in_namespace(cluster: &TestCluster, namespace: &str) {
     cluster.create_pvc("template", &[]);
     let mut claim = cluster.pvc("template");
@@ -89,6 +98,8 @@ fn create_pvc_in_namespace(cluster: &TestCluster, namespace: &str) {
     cluster.api.put("persistentvolumeclaims", claim);
 }
 
+/// Runs a provisioner and an agent, with one PVC in each namespace. Every CreateVolume call fails
+/// with `error`.
 async fn start_with_failing_pvcs(
     error: Status,
     namespaces: &[&str],
@@ -99,7 +110,8 @@ async fn start_with_failing_pvcs(
     (cluster, agent)
 }
 
-/// All clusters run at once, because an outage takes 20 s.
+/// An outage ends when a call succeeds, or when the StorageClass or a PVC is deleted. The clusters
+/// of all cases run concurrently, because an outage is reported only after 20 s.
 #[tokio::test]
 async fn failing_pvcs_in_three_namespaces_are_reported_as_an_outage_until_the_failures_end() {
     type EndOutage = fn(&TestCluster);

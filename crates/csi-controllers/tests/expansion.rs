@@ -1,4 +1,4 @@
-//! From a claim that asks for more to a larger volume.
+//! Tests how the resizer expands or modifies a volume after its PVC is changed.
 
 use csi_controllers::Controller;
 use csi_identity::ControllerCapability;
@@ -7,13 +7,18 @@ use tonic::Status;
 
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
+/// The annotation of a PV that keeps the volume's previous size until the kubelet has finished the
+/// expansion.
 const PRE_RESIZE_CAPACITY_ANNOTATION: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
-/// A volume with 1 GiB, whose claim asks for another size. The kubelet has to expand it.
+/// Returns a cluster with a volume of 1 GiB whose PVC requests `size`. The driver expands volumes
+/// only on the node.
 async fn start_resizer(size: &str) -> TestCluster {
     start_resizer_with_capabilities(&[], size).await
 }
 
+/// Returns a cluster that is configured for the resizer, with a volume of 1 GiB whose PVC `data`
+/// requests `size`. The driver has the additional `capabilities`.
 pub(crate) async fn start_resizer_with_capabilities(
     capabilities: &[ControllerCapability],
     size: &str,
@@ -24,6 +29,8 @@ pub(crate) async fn start_resizer_with_capabilities(
     cluster
 }
 
+/// Creates a PV of 1 GiB on `node-1`, and a PVC that is bound to the PV and requests `size`. Both
+/// objects get the same name.
 fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
     let metadata = json!({"namespace": "default", "name": name, "uid": name});
     let claim = json!({
@@ -53,7 +60,7 @@ fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
     cluster.api.put("persistentvolumes", volume);
 }
 
-/// How far a claim has come, and the size of its PersistentVolume.
+/// Returns the resize status of a PVC, such as `NodeResizePending`, and the capacity of its PV.
 fn resize_status_and_pv_size(cluster: &TestCluster, name: &str) -> (Value, Value) {
     let claim = cluster.api.get("persistentvolumeclaims", name).unwrap();
     let volume = cluster.api.get("persistentvolumes", name).unwrap();
@@ -61,7 +68,7 @@ fn resize_status_and_pv_size(cluster: &TestCluster, name: &str) -> (Value, Value
     (state, volume["spec"]["capacity"]["storage"].clone())
 }
 
-/// Does what the kubelet does when a pod uses the volume.
+/// Updates a PVC's status as the kubelet does when it has expanded the volume on the node.
 fn expand_on_node(cluster: &TestCluster, name: &str) {
     let (_, size) = resize_status_and_pv_size(cluster, name);
     let status = json!({
@@ -112,7 +119,7 @@ async fn a_second_expansion_starts_from_the_size_that_the_first_expansion_reache
     assert_eq!(volume["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION], "2Gi");
 }
 
-/// The driver has 100 GiB.
+/// The fake driver has 100 GiB of free space, which is not enough for both expansions.
 #[tokio::test]
 async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_space() {
     let cluster = start_resizer("61Gi").await;

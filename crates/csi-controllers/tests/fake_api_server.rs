@@ -1,4 +1,11 @@
-//! A small API server with faults to switch on. It stores any object, and knows no kind.
+//! Provides a small Kubernetes API server in memory, in which tests can inject faults.
+//!
+//! The server stores any JSON object under any resource name, and validates no schema. It appends
+//! each write to a log. The length of that log is the current resource version, and each watch
+//! sends the log's entries from its own position.
+//!
+//! Tests name a request by its verb and resource, such as `POST persistentvolumes`. The verb of a
+//! watch is `WATCH`, and the verb of a list is `GET`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -15,19 +22,21 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// Has an address of its own, and ends with the test's runtime.
+/// A handle to an API server that listens on a local port of its own. The server stops when the
+/// test's runtime ends.
 #[derive(Clone)]
 pub(crate) struct FakeApiServer {
     store: Arc<Mutex<ApiServerState>>,
-    /// Tells watches of each write.
+    /// The channel that wakes all watches after each change.
     changed: watch::Sender<()>,
 }
 
+/// The objects of a [`FakeApiServer`], its injected faults, and the requests that it has received.
 #[derive(Default)]
 struct ApiServerState {
-    /// By plural, namespace and name.
+    /// The stored objects, by their resource's plural name, their namespace and their name.
     objects: BTreeMap<[String; 3], Value>,
-    /// Plural, type and object of each change. Their number is the resource version.
+    /// All writes so far, oldest first. The number of writes is the current resource version.
     log: Vec<(String, &'static str, Value)>,
     /// Changes before this one are forgotten.
     oldest: usize,
@@ -39,38 +48,44 @@ struct ApiServerState {
     stalled_at: usize,
     /// A request that never gets a response, as with a webhook that hangs.
     hanging: Option<&'static str>,
-    /// Whether each patch changes an annotation, as with a mutating webhook.
+    /// Whether each patch also changes an annotation of the object, as a mutating webhook can.
     annotates_each_patch: bool,
-    /// Whether a watch from version 0 fails.
+    /// Whether a watch from resource version 0 fails, as it does with an old etcd.
     has_old_etcd: bool,
     /// Resources and API groups that the server does not have.
     missing: Vec<&'static str>,
+    /// The verb and resource of each received request, such as `POST persistentvolumes`.
     requests: Vec<String>,
     /// Of the last request.
     headers: HeaderMap,
     crash: Option<CrashPoint>,
 }
 
-/// The moment at which a test stops the controllers.
+/// The API request at which a test simulates a crash of the controllers. That request and all later
+/// requests fail. Watches and requests for events are not affected.
 #[derive(Clone, Copy)]
 pub(crate) struct CrashPoint {
-    /// How many requests they can finish before.
+    /// The number of requests that are left until the crash, including the request that crashes.
     pub(crate) remaining_requests: usize,
-    /// Whether the next one is still carried out.
+    /// Whether the server still applies the request that crashes, so that only its response is
+    /// lost.
     pub(crate) applies_last_request: bool,
 }
 
-/// A wrong answer to the next requests such as `POST persistentvolumes`.
+/// An HTTP error that the fake API server returns for the next requests of one kind.
 pub(crate) struct InjectedFault {
+    /// The verb and resource of the requests that fail, such as `POST persistentvolumes`.
     pub(crate) request: &'static str,
+    /// The HTTP status code to return.
     pub(crate) status: u16,
+    /// The number of requests that fail.
     pub(crate) times: usize,
-    /// Whether the request is carried out, and only its answer is lost.
+    /// Whether the server still applies the request, so that only the response is lost.
     pub(crate) applies_request: bool,
 }
 
 impl FakeApiServer {
-    /// Returns the server and its address.
+    /// Starts a server on a free local port, and returns the server and its URL.
     pub(crate) async fn start() -> (Self, String) {
         let server = Self { store: Arc::default(), changed: watch::Sender::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -87,7 +102,7 @@ impl FakeApiServer {
         self.lock().faults.push(fault);
     }
 
-    /// Refuses a request from now on, as without the right for it.
+    /// Makes all further requests of one kind fail with 403, as if an RBAC permission were missing.
     pub(crate) fn forbid(&self, request: &'static str) {
         self.inject_fault(InjectedFault {
             request,
@@ -97,50 +112,61 @@ impl FakeApiServer {
         });
     }
 
-    /// Behaves like a cluster without a resource such as `csinodes`, or without an API group.
+    /// Makes the server return 404 for a resource such as `csinodes`, an API group, or one version
+    /// of an API group.
     pub(crate) fn remove_api(&self, name: &'static str) {
         self.lock().missing.push(name);
     }
 
+    /// Makes the watches of one resource stop sending changes. `None` lets the watches continue.
     pub(crate) fn stall_watches(&self, plural: Option<&'static str>) {
         self.lock().stalled = plural;
         self.changed.send_replace(());
     }
 
-    /// Lets the stalled watches send their changes up to this version.
+    /// Lets the stalled watches send their changes up to this resource version.
     pub(crate) fn send_stalled_changes_until(&self, version: usize) {
         self.lock().stalled_at = version;
         self.changed.send_replace(());
     }
 
+    /// Makes all further requests of one kind, such as `POST persistentvolumes`, hang without a
+    /// response.
     pub(crate) fn hang_request(&self, request: &'static str) {
         self.lock().hanging = Some(request);
     }
 
+    /// Simulates a mutating webhook that changes an annotation of each object that a client
+    /// patches.
     pub(crate) fn annotate_each_patch(&self) {
         self.lock().annotates_each_patch = true;
     }
 
+    /// Makes watches from resource version 0 fail, as an API server with an old etcd does.
     pub(crate) fn use_old_etcd(&self) {
         self.lock().has_old_etcd = true;
     }
 
-    /// Goes back to an earlier resource version, as after a restore of etcd. The objects stay.
+    /// Sets the resource version back and ends all watches, as after a restore of etcd. The stored
+    /// objects do not change.
     pub(crate) fn rewind_resource_version(&self, version: usize) {
         self.lock().log.truncate(version);
         self.end_watches(false);
     }
 
+    /// Removes all injected faults, and brings back the removed APIs.
     pub(crate) fn clear_faults(&self) {
         let mut store = self.lock();
         store.faults.clear();
         store.missing.clear();
     }
 
+    /// Returns the HTTP headers of the latest request.
     pub(crate) fn last_headers(&self) -> HeaderMap {
         self.lock().headers.clone()
     }
 
+    /// Sets an object's deletion timestamp. The object is removed as soon as it has no finalizers.
     pub(crate) fn delete(&self, plural: &str, name: &str) {
         self.patch(
             plural,
@@ -149,16 +175,19 @@ impl FakeApiServer {
         );
     }
 
-    /// Answers no more requests from some moment on. Events do not count.
+    /// Sets or clears the request from which the server fails all requests, to simulate a crash of
+    /// the controllers. Watches and requests for events still work.
     pub(crate) fn set_crash_point(&self, crash: Option<CrashPoint>) {
         self.lock().crash = crash;
     }
 
+    /// Returns whether the controllers have reached the crash point.
     pub(crate) fn has_crashed(&self) -> bool {
         self.lock().crash.is_some_and(|crash| crash.remaining_requests == 0)
     }
 
-    /// Ends all watches. If the server forgets the past, they cannot go on where they were.
+    /// Ends all open watches. If `expires_history` is true, a watch cannot resume from an earlier
+    /// resource version, and gets 410 Gone.
     pub(crate) fn end_watches(&self, forget: bool) {
         let mut store = self.lock();
         store.epoch += 1;
@@ -169,28 +198,32 @@ impl FakeApiServer {
         self.changed.send_replace(());
     }
 
-    /// How often a request such as `POST persistentvolumes` came.
+    /// Returns how often the server has received a request, such as `POST persistentvolumes`.
     pub(crate) fn request_count(&self, request: &str) -> usize {
         self.lock().requests.iter().filter(|it| *it == request).count()
     }
 
+    /// Returns the objects of one resource in all namespaces.
     pub(crate) fn list(&self, plural: &str) -> Vec<Value> {
         let store = self.lock();
         let objects = store.objects.iter().filter(|([it, ..], _)| it == plural);
         objects.map(|(_, object)| object.clone()).collect()
     }
 
+    /// Returns the first object of a resource that has this name, in any namespace.
     pub(crate) fn get(&self, plural: &str, name: &str) -> Option<Value> {
         self.list(plural).into_iter().find(|object| object["metadata"]["name"] == name)
     }
 
+    /// Applies a JSON merge patch to a stored object. Panics if the object does not exist.
     pub(crate) fn patch(&self, plural: &str, name: &str, patch: &Value) {
         let mut object = self.get(plural, name).unwrap();
         apply_merge_patch(&mut object, patch);
         self.put(plural, object);
     }
 
-    /// Writes an object, or deletes it if it is being deleted and nothing holds it.
+    /// Creates or replaces an object, and returns the object with its UID and new resource version.
+    /// An object that has a deletion timestamp and no finalizers is removed instead.
     pub(crate) fn put(&self, plural: &str, mut object: Value) -> Value {
         let mut store = self.lock();
         let version = store.log.len() + 1;
@@ -221,7 +254,8 @@ impl FakeApiServer {
         self.store.lock().unwrap()
     }
 
-    /// Sends changes until the test ends all watches.
+    /// Returns the streaming response of a watch, which sends changes until the test ends all
+    /// watches. A watch from version 0 first sends all existing objects and a bookmark.
     fn watch(&self, plural: &str, labels: &str, from: usize) -> Response {
         let (plural, labels) = (plural.to_owned(), labels.to_owned());
         let epoch = self.lock().epoch;
@@ -283,6 +317,7 @@ impl FakeApiServer {
     }
 }
 
+/// Never lets a request proceed if the test has made that request hang.
 async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request) -> Request {
     let name = format!("{} {}", request.method(), request.uri().path().rsplit('/').next().unwrap());
     if server.lock().hanging == Some(&name) {
@@ -292,7 +327,8 @@ async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request
     request
 }
 
-/// Lists the versions of the storage APIs that the test has not removed.
+/// Returns the discovery response that lists the storage API groups and their versions, except the
+/// APIs that the test has removed.
 fn api_groups_response(server: &FakeApiServer) -> Response {
     let missing = server.lock().missing.clone();
     let names = ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
@@ -306,7 +342,8 @@ fn api_groups_response(server: &FakeApiServer) -> Response {
     json!({"groups": Value::from_iter(groups)}).to_string().into_response()
 }
 
-/// Lists the optional resources that the test has not removed, for any API version.
+/// Returns the discovery response that lists the optional storage resources, except the resources
+/// that the test has removed. The response is the same for every API version.
 fn api_resources_response(server: &FakeApiServer) -> Response {
     let missing = server.lock().missing.clone();
     let plurals = [
@@ -323,6 +360,7 @@ fn api_resources_response(server: &FakeApiServer) -> Response {
         .into_response()
 }
 
+/// Serves one request to the fake API server, and applies the faults that the test has injected.
 async fn handle_request(
     State(server): State<FakeApiServer>,
     method: Method,
@@ -452,12 +490,14 @@ async fn handle_request(
     }
 }
 
+/// Returns an HTTP error response with a Kubernetes `Status` object as its body.
 fn error_response(code: u16, reason: &str, message: &str) -> Response {
     let headers = [("Retry-After", "1")];
     let status = axum::Json(status_object(code, reason, message));
     (StatusCode::from_u16(code).unwrap(), headers, status).into_response()
 }
 
+/// Returns the JSON of a Kubernetes `Status` object that describes a failure.
 fn status_object(code: u16, reason: &str, message: &str) -> Value {
     json!({
         "kind": "Status",
@@ -470,7 +510,8 @@ fn status_object(code: u16, reason: &str, message: &str) -> Value {
     })
 }
 
-/// Understands `key=value` and `!key`.
+/// Returns whether an object's labels match a selector. Only the forms `key=value` and `!key` are
+/// supported.
 fn matches_label_selector(object: &Value, labels: &str) -> bool {
     let has = &object["metadata"]["labels"];
     labels.split(',').filter(|it| !it.is_empty()).all(|label| match label.split_once('=') {
@@ -479,7 +520,8 @@ fn matches_label_selector(object: &Value, labels: &str) -> bool {
     })
 }
 
-/// Makes a JSON merge patch of a strategic one that adds or removes a finalizer.
+/// Converts a strategic merge patch that adds or removes one finalizer into a JSON merge patch,
+/// which has the complete list of finalizers.
 fn convert_finalizer_patch(object: &Value, patch: &mut Value) {
     let [added, removed] =
         ["finalizers", "$deleteFromPrimitiveList/finalizers"].map(|it| patch[it].take()[0].clone());
@@ -488,7 +530,7 @@ fn convert_finalizer_patch(object: &Value, patch: &mut Value) {
     patch["finalizers"] = kept.chain([&added]).filter(|it| !it.is_null()).cloned().collect();
 }
 
-/// Applies a JSON merge patch.
+/// Applies a JSON merge patch to `target`. A null in the patch removes the field.
 fn apply_merge_patch(into: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *into = patch.clone();

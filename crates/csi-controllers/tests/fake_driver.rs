@@ -1,4 +1,7 @@
-//! A storage driver without storage. Tests decide what it answers.
+//! Provides a CSI driver that keeps its volumes and snapshots in memory.
+//!
+//! Tests can make the driver's calls fail or hang, and can inspect the calls that the driver has
+//! received.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
@@ -15,10 +18,11 @@ use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
 pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
-/// A driver of this name has no ListSnapshots.
+/// The driver name that makes the fake driver omit the capability LIST_SNAPSHOTS.
 pub(crate) const DRIVER_WITHOUT_LIST_SNAPSHOTS: &str = "simple.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
+/// A handle to a running CSI driver that keeps its volumes and snapshots in memory.
 #[derive(Clone)]
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,
@@ -27,31 +31,38 @@ pub(crate) struct FakeDriver {
     gate: watch::Sender<bool>,
 }
 
+/// The volumes and snapshots of a [`FakeDriver`], its injected errors, and the calls that it has
+/// received.
 #[derive(Default)]
 struct FakeDriverState {
-    /// Size by name.
+    /// The size of each volume in bytes, by volume ID.
     volumes: BTreeMap<String, i64>,
-    /// Node by name of the volume.
+    /// The ID of the node to which each volume is attached, by volume ID.
     attached: BTreeMap<String, String>,
     /// Volume and node of each ControllerUnpublishVolume.
     detached: Vec<[String; 2]>,
     /// The last ones of any volume.
     attributes: HashMap<String, String>,
-    /// By name.
+    /// The existing snapshots, by the name with which they were created.
     snapshots: BTreeMap<String, Snapshot>,
+    /// The method names of the received calls, such as `CreateVolume`.
     calls: Vec<&'static str>,
     /// The last ones that came with a call.
     secrets: HashMap<String, String>,
+    /// The errors that the next calls return, one error for each call.
     errors: VecDeque<Status>,
-    /// The size at which the storage stops expanding without an error.
+    /// The largest size in bytes that ControllerExpandVolume returns. A larger request still
+    /// succeeds, but with this size.
     size_limit: Option<i64>,
-    /// Whether each page of the next listing of volumes announces another page.
+    /// Whether the next ListVolumes call starts a list in which every page has a `next_token`.
     has_endless_list: bool,
     /// What the last calls had in `grpc-timeout`, `max_entries` and `snapshot_ids`.
     seen: HashMap<&'static str, String>,
 }
 
 impl FakeDriver {
+    /// Starts a fake driver with the name [`DRIVER_NAME`]. The driver runs until the returned
+    /// sender is dropped.
     pub(crate) fn start(
         socket: &Path,
         more: &[ControllerCapability],
@@ -59,7 +70,8 @@ impl FakeDriver {
         Self::start_with_name(DRIVER_NAME, socket, more)
     }
 
-    /// Serves the driver of `node-1` until the sender is dropped. Some drivers can do `more`.
+    /// Starts a fake driver for `node-1` on `socket`, with its default capabilities and
+    /// `extra_capabilities`. The driver runs until the returned sender is dropped.
     pub(crate) fn start_with_name(
         name: &str,
         socket: &Path,
@@ -92,16 +104,21 @@ impl FakeDriver {
         (driver, stop)
     }
 
-    /// Lets the next calls fail. A deletion or detach takes only the error `cannot delete` or `cannot detach`.
+    /// Makes the next calls fail, each with the next of these errors.
+    ///
+    /// DeleteVolume fails only with an error whose message is `cannot delete`, and
+    /// ControllerUnpublishVolume only with `cannot detach`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
 
+    /// Discards the injected errors that no call has returned yet.
     pub(crate) fn stop_failing(&self) {
         self.lock().errors.clear();
     }
 
-    /// Lets calls hang.
+    /// Makes the calls that create, attach or expand a volume, or create a group snapshot, hang
+    /// until [`Self::unblock_calls`] is called.
     pub(crate) fn block_calls(&self) {
         self.gate.send_replace(false);
     }
@@ -126,25 +143,30 @@ impl FakeDriver {
         self.lock().attached.contains_key(volume)
     }
 
+    /// Returns the volume ID and node ID of each successful ControllerUnpublishVolume call.
     pub(crate) fn unpublish_calls(&self) -> Vec<[String; 2]> {
         self.lock().detached.clone()
     }
 
-    /// Detaches a volume without updating its VolumeAttachment.
+    /// Detaches a volume in the driver's storage, without a CSI call and without updating its
+    /// VolumeAttachment.
     pub(crate) fn detach_without_call(&self, volume: &str) {
         self.lock().attached.remove(volume).unwrap();
     }
 
-    /// Attaches a volume without a call, as a cloud does after the call's timeout.
+    /// Attaches a volume in the driver's storage without a CSI call, as a cloud may do after the
+    /// call has timed out.
     pub(crate) fn attach_without_call(&self, volume: &str, node_id: &str) {
         self.lock().attached.insert(volume.to_owned(), node_id.to_owned());
     }
 
+    /// Makes ControllerExpandVolume succeed with a size of at most `bytes`, even for a larger
+    /// request.
     pub(crate) fn limit_volume_size(&self, bytes: i64) {
         self.lock().size_limit = Some(bytes);
     }
 
-    /// The next listing of volumes never reaches its last page.
+    /// Makes the next ListVolumes call start a list that never reaches its last page.
     pub(crate) fn list_endlessly(&self) {
         self.lock().has_endless_list = true;
     }
@@ -153,7 +175,8 @@ impl FakeDriver {
         self.lock().snapshots.keys().cloned().collect()
     }
 
-    /// Makes a snapshot that no object in the cluster knows.
+    /// Adds a snapshot with the ID `id of NAME` to the driver's storage, without any Kubernetes
+    /// object.
     pub(crate) fn add_snapshot(&self, name: &str) {
         let snapshot = Snapshot {
             snapshot_id: format!("id of {name}"),
@@ -166,19 +189,24 @@ impl FakeDriver {
         self.lock().snapshots.entry(name.to_owned()).or_insert(snapshot);
     }
 
+    /// Returns how often the driver has received a call of one method, such as `CreateVolume`.
     pub(crate) fn call_count(&self, call: &str) -> usize {
         self.lock().calls.iter().filter(|it| **it == call).count()
     }
 
+    /// Returns the latest value that a request had for `grpc-timeout`, `max_entries` or
+    /// `snapshot_ids`.
     pub(crate) fn last_request_value(&self, field: &str) -> String {
         self.lock().seen.get(field).cloned().unwrap_or_default()
     }
 
+    /// Marks an existing snapshot as a member of a group snapshot.
     pub(crate) fn add_snapshot_to_group(&self, snapshot: &str) {
         self.lock().snapshots.get_mut(snapshot).unwrap().group_snapshot_id = "group".to_owned();
     }
 
-    /// Counts a call, waits until the gate is open, and fails if the test wants that.
+    /// Records a call, and waits while calls are blocked. Then returns the next injected error, or
+    /// the request if no error is left.
     async fn begin_call<T>(&self, call: &'static str, request: Request<T>) -> Result<T, Status> {
         let limit = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
         self.lock().seen.insert("grpc-timeout", limit.to_owned());
@@ -290,7 +318,7 @@ impl Controller for FakeDriver {
         Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
 
-    /// An error comes after the work is done.
+    /// Creates the snapshot even if an injected error is returned, to simulate a lost response.
     async fn create_snapshot(
         &self,
         request: Request<CreateSnapshotRequest>,
@@ -319,7 +347,7 @@ impl Controller for FakeDriver {
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 
-    /// Ignores the filter, as some drivers do.
+    /// Returns all snapshots and ignores the request's filter, as some real drivers do.
     async fn list_snapshots(
         &self,
         _: Request<ListSnapshotsRequest>,
@@ -330,7 +358,7 @@ impl Controller for FakeDriver {
         Ok(Response::new(ListSnapshotsResponse { entries, ..Default::default() }))
     }
 
-    /// Volumes can have up to 100 GiB, and need nothing from the kubelet.
+    /// Expands a volume to at most 100 GiB, and reports that no expansion on the node is required.
     async fn controller_expand_volume(
         &self,
         request: Request<ControllerExpandVolumeRequest>,
@@ -348,6 +376,8 @@ impl Controller for FakeDriver {
         Ok(Response::new(answer))
     }
 
+    /// Returns the free part of 100 GiB. For a StorageClass with the parameter `refusal`, returns
+    /// no capacity and gives that parameter as the reason.
     async fn get_capacity(
         &self,
         request: Request<GetCapacityRequest>,
@@ -385,7 +415,7 @@ impl GroupController for FakeDriver {
         Ok(Response::new(GroupControllerGetCapabilitiesResponse { capabilities }))
     }
 
-    /// An error comes after the work is done.
+    /// Creates the snapshots even if an injected error is returned, to simulate a lost response.
     async fn create_volume_group_snapshot(
         &self,
         request: Request<CreateVolumeGroupSnapshotRequest>,

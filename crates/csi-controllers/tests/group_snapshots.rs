@@ -1,4 +1,5 @@
-//! Snapshots of several volumes at once.
+//! Tests how the snapshotter creates and deletes group snapshots, which cover several volumes at
+//! once.
 
 use csi_controllers::Controller;
 use serde_json::{Value, json};
@@ -8,10 +9,13 @@ use crate::{TestCluster, crash_at_each_request, eventually, fake_driver, shared_
 
 const CONTENTS: &str = "volumegroupsnapshotcontents";
 
+/// Returns the full key of an annotation or finalizer of the group snapshot API.
 fn group_snapshot_key(name: &str) -> String {
     format!("groupsnapshot.storage.kubernetes.io/{name}")
 }
 
+/// Returns a cluster that is configured for the snapshotter, and has the VolumeGroupSnapshotContent
+/// `monday` with the given `spec.source`.
 async fn start_with_group_snapshot(source: Value) -> TestCluster {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     let get = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
@@ -39,10 +43,13 @@ async fn start_with_group_snapshot(source: Value) -> TestCluster {
     cluster
 }
 
+/// Returns the status of the cluster's only VolumeGroupSnapshotContent.
 fn content_status(cluster: &TestCluster) -> Value {
     cluster.api.list(CONTENTS)[0]["status"].clone()
 }
 
+/// Deletes the VolumeGroupSnapshotContent as the snapshot-controller does when a user deletes the
+/// VolumeGroupSnapshot.
 fn delete_group_snapshot(cluster: &TestCluster) {
     let annotations = json!({group_snapshot_key("volumegroupsnapshot-being-deleted"): "yes"});
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"annotations": annotations}}));

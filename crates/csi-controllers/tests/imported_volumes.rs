@@ -1,4 +1,5 @@
-//! Volumes for which an operator writes a PV, or which may have been used without our knowing.
+//! Tests that the provisioner never deletes a volume for which an operator has written a PV, or
+//! which may have been used without the provisioner's knowledge.
 
 use csi_controllers::Controller;
 use serde_json::json;
@@ -7,7 +8,8 @@ use tonic::Status;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually, shared_volumes};
 
-/// A cluster with local volumes and a cluster with shared storage. Each has the PVC `data`.
+/// Returns one cluster with local volumes and one cluster with shared storage. Each cluster has the
+/// pending PVC `data`.
 async fn start_local_and_shared_clusters() -> [TestCluster; 2] {
     [
         TestCluster::start().await,
@@ -20,11 +22,13 @@ async fn start_local_and_shared_clusters() -> [TestCluster; 2] {
     })
 }
 
+/// Returns the name that the provisioner gives to the volume and the PV of the PVC `data`.
 fn provisioned_pv_name(cluster: &TestCluster) -> String {
     format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap())
 }
 
-/// Writes a PV for the volume of the PVC `data`.
+/// Creates the PV `by-hand` as an operator would. The PV refers to the volume that is provisioned
+/// for the PVC `data`, and is reserved for the PVC `pvc_name`.
 pub(crate) fn import_volume(cluster: &TestCluster, claim: &str, policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let spec = json!({

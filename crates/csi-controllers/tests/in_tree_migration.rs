@@ -1,4 +1,4 @@
-//! Volumes and StorageClasses from before CSI.
+//! Tests volumes and StorageClasses of in-tree plugins that Kubernetes has migrated to CSI.
 
 use csi_controllers::Controller::{Attacher, Provisioner, Resizer};
 use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
@@ -9,7 +9,8 @@ use crate::fake_driver::FakeDriver;
 use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
 use crate::{TestCluster, eventually, shared_volumes};
 
-/// A driver that replaces a plugin, and a claim for that plugin.
+/// Runs the provisioner, attacher and resizer for a fake driver with the name `driver`, and creates
+/// the PVC `data` whose StorageClass names `plugin` as its provisioner.
 async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
@@ -34,6 +35,8 @@ async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
     cluster
 }
 
+/// Waits until the PVC `data` is bound, and then creates a VolumeAttachment for its PV and raises
+/// its size to 2 GiB.
 async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
     eventually("the claim is bound", || cluster.is_bound("data")).await;
     let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});

@@ -1,4 +1,5 @@
-//! Replicas, of which one works at a time.
+//! Tests leader election between two replicas of the controllers, of which only one works at a
+//! time.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +13,16 @@ use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::FakeDriver;
 use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
 
+/// The flag that makes the replicas renew the Lease, or try to acquire it, every 50 ms.
 const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=50ms";
+/// The flags that make a leader with an unready driver hand over its Lease within seconds.
 const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
-/// A cluster, and a second driver for the same API server.
+/// Returns two replicas with leader election, each with a driver of its own. Their controllers are
+/// not started yet.
+///
+/// Both replicas use the API server of the first replica, so tests create and read all objects
+/// there.
 async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     let mut first = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let mut second = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
@@ -26,7 +33,8 @@ async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     [first, second]
 }
 
-/// Starts a replica, and waits until it or another one leads.
+/// Starts the controllers of `replica`, and waits until the Lease exists in the API server of
+/// `cluster`.
 async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
     let TestCluster { plugin_options, options, settings, .. } = replica;
     let monitor = Monitor::new(plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
@@ -37,15 +45,18 @@ async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> Controller
     controllers
 }
 
+/// Returns the provisioner's Lease, or JSON null if the Lease does not exist.
 fn lease(cluster: &TestCluster) -> Value {
     cluster.api.get("leases", "disk-acme-io").unwrap_or_default()
 }
 
+/// Waits until the API server has received six more updates of the Lease.
 async fn wait_for_renewals(cluster: &TestCluster) {
     let before = cluster.api.request_count("PUT leases");
     eventually("renewals", || cluster.api.request_count("PUT leases") > before + 5).await;
 }
 
+/// Creates a PVC, and waits until the PVC is bound.
 async fn provision(cluster: &TestCluster, claim: &str) {
     cluster.create_pvc(claim, &[]);
     eventually("the claim is bound", || cluster.is_bound(claim)).await;

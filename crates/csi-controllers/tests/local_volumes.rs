@@ -1,4 +1,4 @@
-//! Local volumes in a cluster with more than one node.
+//! Tests the provisioner of local volumes in a cluster with more than one node.
 
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -6,7 +6,8 @@ use tonic::{Code, Status};
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually};
 
-/// The controllers are those of `node-1`.
+/// Returns a cluster with `node-1` and `node-2`, whose driver can clone volumes. The controllers
+/// under test belong to `node-1`.
 async fn start_with_two_nodes() -> TestCluster {
     let cluster =
         TestCluster::start_with_capabilities(&[csi_identity::ControllerCapability::CloneVolume])
@@ -15,6 +16,7 @@ async fn start_with_two_nodes() -> TestCluster {
     cluster
 }
 
+/// Creates a PV for a PVC as the provisioner of `node` would, and waits until the PVC is bound.
 async fn bind_pvc_on_node(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
     let uid = cluster.pvc(claim)["metadata"]["uid"].take();
     let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
@@ -30,7 +32,10 @@ async fn bind_pvc_on_node(cluster: &TestCluster, claim: &str, node: &str, handle
     eventually("the claim is bound", || cluster.is_bound(claim)).await;
 }
 
-/// A clone on `node-1`, which the driver refuses once.
+/// Returns a cluster with the PVC `clone`, which is scheduled to `node-1` and whose source is on
+/// `source_node`. The first CreateVolume call will fail with `code`.
+///
+/// If `is_central` is true, one provisioner manages the volumes of all nodes.
 async fn start_with_refused_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
     let mut cluster = start_with_two_nodes().await;
     cluster.options.cluster = is_central.then(Default::default);

@@ -1,4 +1,7 @@
-//! Controllers between a driver on a real socket and an API server over real HTTP.
+//! Tests the controllers between a fake driver on a real socket and a fake API server over HTTP.
+//!
+//! This file has the shared fixture `TestCluster`. A test prepares objects and faults, starts the
+//! controllers, and then waits with `eventually` until the expected state appears.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 #![allow(clippy::disallowed_types, reason = "users of `connect` have the Api of kube")]
@@ -45,25 +48,33 @@ use crate::fake_api_server::{CrashPoint, FakeApiServer};
 use crate::fake_driver::FakeDriver;
 
 const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
+/// The longest time that a test waits for a condition or for a call.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A cluster with one node, a driver, and a StorageClass `disk`.
+/// A fake API server, a fake driver on `node-1`, and the configuration of the controllers that
+/// connect them. The cluster has the StorageClass `disk`.
 struct TestCluster {
     api: FakeApiServer,
     driver: FakeDriver,
+    /// The options that tell the controllers where the driver's socket is.
     plugin_options: csi_identity::Options,
     options: Options,
     settings: Settings,
+    /// The temporary directory that has the driver's socket and the controllers' state files.
     directory: TempDir,
+    /// The handle that keeps the fake driver running. Dropping or replacing it stops the driver.
     stop_driver: oneshot::Sender<()>,
 }
 
 impl TestCluster {
+    /// Starts the fake API server and the fake driver, and configures a provisioner for local
+    /// volumes. The controllers do not run until the test starts them.
     async fn start() -> Self {
         Self::start_with_capabilities(&[]).await
     }
 
-    /// Starts with a driver that can do more than others.
+    /// Starts a test cluster whose driver has these controller capabilities in addition to its
+    /// default capabilities.
     async fn start_with_capabilities(capabilities: &[ControllerCapability]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let (api, address) = FakeApiServer::start().await;
@@ -100,6 +111,8 @@ impl TestCluster {
         cluster
     }
 
+    /// Replaces the controllers' settings with the settings from these space-separated command-line
+    /// flags.
     fn set_flags(&mut self, flags: &str) {
         let command = Settings::augment_args(clap::Command::new("").no_binary_name(true));
         self.settings =
@@ -107,7 +120,7 @@ impl TestCluster {
                 .unwrap();
     }
 
-    /// Runs the controllers until they are aborted, which is like a crash.
+    /// Starts the controllers in a task. Aborting the returned handle simulates a crash.
     fn run_controllers(&self) -> AbortHandle {
         self.run_with_monitor(Monitor::new(
             self.plugin_options.endpoint.clone(),
@@ -116,7 +129,8 @@ impl TestCluster {
         ))
     }
 
-    /// Runs the controllers next to an agent with health and metrics.
+    /// Starts the controllers together with an agent, and returns the agent's HTTP endpoint for
+    /// health checks and metrics.
     async fn run_with_agent(&self) -> AgentHttpEndpoint {
         let http_endpoint = Some("127.0.0.1:0".into());
         let options = AgentOptions { http_endpoint, ..AgentOptions::default() };
@@ -127,6 +141,7 @@ impl TestCluster {
         AgentHttpEndpoint(address)
     }
 
+    /// Starts the controllers in a task, and lets them use `monitor` to watch the driver.
     fn run_with_monitor(&self, monitor: Monitor) -> AbortHandle {
         let (plugin, options) = (self.plugin_options.clone(), self.options.clone());
         let settings = self.settings.clone();
@@ -137,7 +152,8 @@ impl TestCluster {
         tokio::spawn(run).abort_handle()
     }
 
-    /// Creates a claim for which the scheduler has chosen this node.
+    /// Creates a PVC of 1 GiB for which the scheduler has selected `node-1`. `spec_overrides` sets
+    /// or replaces fields of the PVC's spec.
     fn create_pvc(&self, name: &str, changes: &[(&str, Value)]) {
         let mut spec = json!({
             "accessModes": ["ReadWriteOnce"],
@@ -159,7 +175,8 @@ impl TestCluster {
         self.api.delete("persistentvolumeclaims", name);
     }
 
-    /// Deletes the only claim, and waits until its volume has gone with it.
+    /// Deletes the cluster's only PVC, waits until its PV is deleted, and asserts that the driver
+    /// has no volume left.
     async fn delete_pvc_and_wait(&self, name: &str) {
         self.delete_pvc(name);
         eventually("everything is gone", || self.api.list("persistentvolumes").is_empty()).await;
@@ -171,13 +188,14 @@ impl TestCluster {
         claim.is_some_and(|claim| claim["status"]["phase"] == "Bound")
     }
 
-    /// Notes of the events with this reason.
+    /// Returns the messages of all Kubernetes events that have this reason.
     fn event_messages(&self, reason: &str) -> Vec<String> {
         let mut events = self.api.list("events");
         events.retain(|event| event["reason"] == reason);
         events.iter().map(|event| event["message"].as_str().unwrap().to_owned()).collect()
     }
 
+    /// Waits until an event with this reason has a message that contains `text`.
     async fn wait_for_event(&self, reason: &str, part: &str) {
         eventually(&format!("{reason}: {part}"), || {
             self.event_messages(reason).concat().contains(part)
@@ -185,20 +203,24 @@ impl TestCluster {
         .await;
     }
 
+    /// Returns the PVC with this name, or JSON null if the PVC does not exist.
     fn pvc(&self, name: &str) -> Value {
         self.api.get("persistentvolumeclaims", name).unwrap_or_default()
     }
 
+    /// Returns the value of a PVC's `selected-node` annotation, or JSON null if the PVC has none.
     fn selected_node(&self, claim: &str) -> Value {
         self.pvc(claim)["metadata"]["annotations"][SELECTED_NODE_ANNOTATION].take()
     }
 
+    /// Sets or removes a PVC's `selected-node` annotation, as the scheduler does.
     fn select_node(&self, claim: &str, node: Option<&str>) {
         let change = json!({"metadata": {"annotations": {SELECTED_NODE_ANNOTATION: node}}});
         self.api.patch("persistentvolumeclaims", claim, &change);
     }
 
-    /// Adds a node on which the driver runs.
+    /// Adds a Node and a CSINode on which the driver is registered. `zone` is the Node's value for
+    /// the driver's topology key.
     fn add_node(&self, name: &str, place: &str) {
         let (key, id) = (fake_driver::TOPOLOGY_KEY, format!("id of {name}"));
         self.api.put("nodes", json!({"metadata": {"name": name, "labels": {key: place}}}));
@@ -207,17 +229,18 @@ impl TestCluster {
         self.api.put("csinodes", json!({"metadata": {"name": name}, "spec": {"drivers": drivers}}));
     }
 
-    /// Volumes that the controllers still have to finish.
+    /// Returns the number of state files in which the provisioner records volumes whose creation
+    /// has not finished.
     fn unfinished_volume_count(&self) -> usize {
         std::fs::read_dir(self.directory.path().join("unfinished-volumes")).unwrap().count()
     }
 }
 
-/// The HTTP port of an agent.
+/// The address at which an agent serves health checks and metrics over HTTP.
 struct AgentHttpEndpoint(SocketAddr);
 
 impl AgentHttpEndpoint {
-    /// The whole response.
+    /// Sends a GET request, and returns the whole HTTP response, including the status line.
     async fn get(&self, path: &str) -> String {
         let (mut connection, mut text) = (TcpStream::connect(self.0).await.unwrap(), String::new());
         connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
@@ -225,6 +248,7 @@ impl AgentHttpEndpoint {
         text
     }
 
+    /// Requests `path` repeatedly until the response contains `text`.
     async fn wait_for(&self, path: &str, part: &str) {
         let check = async {
             while !self.get(path).await.contains(part) {
@@ -237,7 +261,7 @@ impl AgentHttpEndpoint {
     }
 }
 
-/// Does what the controller manager of Kubernetes does with volumes and claims.
+/// Binds and releases PVs in an endless loop, as the kube-controller-manager does.
 async fn bind_pvcs(api: FakeApiServer) {
     loop {
         for volume in api.list("persistentvolumes") {
@@ -270,8 +294,11 @@ async fn bind_pvcs(api: FakeApiServer) {
     }
 }
 
-/// Stops the controllers at each of their requests in turn, and starts them again. Each time, they
-/// have to reach the same end.
+/// Checks that the controllers finish their work after a crash at any of their API requests.
+///
+/// For each N, this function gets a new cluster from `prepare`, crashes the controllers at request
+/// N, restarts them, and waits until `is_done` is true. It tries each crash point twice: once the
+/// API server ignores request N, and once it applies the request but the response is lost.
 async fn crash_at_each_request(
     prepare: impl AsyncFn() -> TestCluster,
     is_done: impl Fn(&TestCluster) -> bool,
@@ -299,7 +326,8 @@ async fn crash_at_each_request(
     }
 }
 
-/// Waits until something is true.
+/// Polls until `condition` is true. Panics with `description` if that takes longer than
+/// [`TEST_TIMEOUT`].
 async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
     let check = async {
         while !is_true() {

@@ -1,4 +1,4 @@
-//! A cluster that is too old for an API, or does not have a CRD, gets a message that names the API.
+//! Tests that a missing API or CRD causes a message that names the API, and stops no other work.
 
 use std::fs::read_to_string;
 

@@ -1,4 +1,5 @@
-//! The annotation on the CSINode and the startup taint, with an agent next to a driver.
+//! Tests how an agent publishes the identity annotation on the CSINode, and removes the startup
+//! taint from the Node.
 
 use std::future::pending;
 use std::time::Duration;
@@ -24,12 +25,17 @@ const NODE: &str = "node-1";
 const IDENTITY_ANNOTATION: &str = "csi-identity.github.io/disk.acme.io";
 const STARTUP_TAINT: &str = "disk.acme.io/not-ready";
 
+/// A fake API server with the Node and CSINode `node-1`, for which a test can start a driver and an
+/// agent.
 struct TestNode {
     api: FakeApiServer,
     server: kube::Config,
+    /// The temporary directory for the driver's socket and the registration socket.
     directory: TempDir,
 }
 
+/// A running driver without storage, together with handles to change its
+/// readiness and to stop it.
 struct RunningDriver {
     readiness: ReadinessHandle,
     running: oneshot::Sender<()>,
@@ -46,11 +52,14 @@ impl TestNode {
         node
     }
 
+    /// Creates or replaces the Node, with the startup taint and one unrelated taint.
     fn put_node(&self, uid: &str) {
         let spec = json!({"taints": [{"key": STARTUP_TAINT}, {"key": "other"}]});
         self.api.put("nodes", json!({"metadata": {"name": NODE, "uid": uid}, "spec": spec}));
     }
 
+    /// Creates or replaces the CSINode, which lists the driver and is owned by the Node with the
+    /// UID `node_uid`.
     fn put_csi_node(&self, owner: &str) {
         let owners = json!([{"apiVersion": "v1", "kind": "Node", "name": NODE, "uid": owner}]);
         let metadata = json!({"name": NODE, "ownerReferences": owners, "annotations": {"a": "b"}});
@@ -74,6 +83,8 @@ impl TestNode {
         RunningDriver { readiness, running, task }
     }
 
+    /// Starts an agent that registers the driver, publishes the driver's identity, and removes the
+    /// startup taint.
     async fn start_agent(&self) -> Controllers {
         let agent = AgentOptions {
             register: true,
@@ -97,7 +108,8 @@ impl TestNode {
         csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap()
     }
 
-    /// Does the kubelet's last step.
+    /// Tells the agent that the driver is registered, as the kubelet does in the last step of the
+    /// registration.
     async fn confirm_registration(&self) {
         let socket = self.directory.path().join(format!("{DRIVER_NAME}-reg.sock"));
         eventually("the registration socket", || socket.exists()).await;
@@ -107,10 +119,12 @@ impl TestNode {
         RegistrationClient::new(channel).notify_registration_status(status).await.unwrap();
     }
 
+    /// Returns all annotations of the CSINode.
     fn annotations(&self) -> Value {
         self.api.get("csinodes", NODE).unwrap()["metadata"]["annotations"].take()
     }
 
+    /// Waits until the driver's identity annotation on the CSINode contains `text`.
     async fn wait_for_annotation(&self, text: &str) {
         eventually(text, || {
             self.annotations()[IDENTITY_ANNOTATION].as_str().is_some_and(|it| it.contains(text))
@@ -118,6 +132,8 @@ impl TestNode {
         .await;
     }
 
+    /// Returns whether the startup taint is removed from the Node, and the unrelated taint is still
+    /// there.
     fn is_untainted(&self) -> bool {
         self.api.get("nodes", NODE).unwrap()["spec"]["taints"] == json!([{"key": "other"}])
     }

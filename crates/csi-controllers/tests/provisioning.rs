@@ -1,4 +1,4 @@
-//! From a claim to its volume, in spite of errors and restarts.
+//! Tests how the provisioner creates and deletes local volumes, also after errors and restarts.
 
 use serde_json::json;
 use tonic::Status;
@@ -145,7 +145,8 @@ async fn a_corrupt_state_file_is_kept_and_does_not_stop_provisioning() {
     assert_eq!(std::fs::read_to_string(dir.join("pvc-1.json")).unwrap(), "{");
 }
 
-/// A cluster whose claim was deleted before it was known whether there is a volume for it.
+/// Returns a running cluster whose PVC was deleted after CreateVolume timed out. The provisioner
+/// does not know whether the volume exists.
 async fn start_with_pvc_deleted_after_timeout() -> TestCluster {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
@@ -383,7 +384,8 @@ async fn provisioning_metrics_have_the_same_names_as_in_external_provisioner() {
     }
 }
 
-/// A clone whose first attempt has failed, and whose source is deleted after that.
+/// Returns a cluster in which the first CreateVolume call for the PVC `clone` has failed with
+/// `error`, and the source PVC was then deleted. The controllers are stopped.
 async fn start_with_failed_clone(error: Status) -> TestCluster {
     let mut cluster =
         TestCluster::start_with_capabilities(&[csi_identity::ControllerCapability::CloneVolume])

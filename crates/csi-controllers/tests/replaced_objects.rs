@@ -1,4 +1,5 @@
-//! Nodes, PVs and VolumeAttachments that operators replace or remove by force.
+//! Tests what the controllers do when an operator replaces or force-deletes a Node, a PV or a
+//! VolumeAttachment.
 
 use csi_controllers::Controller;
 use serde_json::{Value, json};
@@ -8,21 +9,25 @@ use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
-/// What Kubernetes calls the attachment of the handle `data` to `node-1`.
+/// The name that Kubernetes gives to the VolumeAttachment of the volume handle `data` on `node-1`.
 const HASHED_ATTACHMENT_NAME: &str =
     "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
+/// The text of the event which warns that the volume may still be attached to the original machine.
 const LEAK_WARNING: &str = "volume data may still be attached to id of node-1";
 
+/// Deletes an object at once by removing its finalizers, as an impatient operator would.
 pub(crate) fn force_delete(cluster: &TestCluster, plural: &str, name: &str) {
     let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
     cluster.api.patch(plural, name, &json!({"metadata": metadata}));
 }
 
+/// Gives `node-1` the CSI node ID `new machine`, as if another machine had taken over the name.
 fn replace_node(cluster: &TestCluster) {
     let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new machine"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
 }
 
+/// Replaces the PV `data` with a PV of the same name that has the volume handle `restored`.
 fn replace_pv(cluster: &TestCluster) {
     force_delete(cluster, "persistentvolumes", "data");
     let metadata = json!({"name": "data", "finalizers": ["external-attacher/disk-acme-io"]});
@@ -31,12 +36,15 @@ fn replace_pv(cluster: &TestCluster) {
     cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
 }
 
+/// Starts the controllers, and waits until the VolumeAttachment `a` is attached.
 async fn run_until_attached(cluster: &TestCluster) -> tokio::task::AbortHandle {
     let controllers = cluster.run_controllers();
     eventually("it is attached", || attachment(cluster)["status"]["attached"] == true).await;
     controllers
 }
 
+/// Deletes a VolumeAttachment and waits until it is gone. Returns the volume ID and node ID of each
+/// ControllerUnpublishVolume call so far.
 pub(crate) async fn delete_attachment_and_wait(
     cluster: &TestCluster,
     name: &str,
@@ -198,7 +206,10 @@ async fn force_deleting_a_volume_attachment_during_its_attach_causes_a_warning_a
     }
 }
 
-/// A claim whose CreateVolume has timed out on `node-1`, and which is now for `node-2`.
+/// Returns a running cluster with a PVC whose CreateVolume call has timed out for `node-1`, and for
+/// which the scheduler has then selected `node-2`.
+///
+/// The next CreateVolume calls fail with `errors`.
 async fn start_with_pvc_moved_after_timeout(
     errors: impl IntoIterator<Item = Status>,
 ) -> TestCluster {
@@ -214,6 +225,7 @@ async fn start_with_pvc_moved_after_timeout(
     cluster
 }
 
+/// Returns the zone that a PV's node affinity requires.
 fn pv_zone(volume: &Value) -> &Value {
     let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
     &terms[0]["matchExpressions"][0]["values"][0]

@@ -1,5 +1,5 @@
-//! A failing call has a backoff, is retried when the storage may have recovered, and stops when it is no
-//! longer needed.
+//! Tests that a failing call gets a backoff, is retried early when the storage may have recovered,
+//! and is not retried once it is no longer needed.
 
 use std::iter::repeat_n;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::{TestCluster, eventually};
 
 const ATTACH_METHOD: &str = "ControllerPublishVolume";
 
-/// Runs an attacher that compares often, and whose backoff outlasts the test.
+/// Runs an attacher that checks its attachments with ListVolumes every 20 ms, and whose backoff is
+/// longer than the test. The first calls to the driver fail with `errors`.
 async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(20);
@@ -24,11 +25,13 @@ async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster
     cluster
 }
 
+/// Waits until the attacher has called ListVolumes six more times.
 async fn wait_for_list_volumes_calls(cluster: &TestCluster) {
     let before = cluster.driver.call_count("ListVolumes");
     eventually("more comparisons", || cluster.driver.call_count("ListVolumes") > before + 5).await;
 }
 
+/// Waits until the given field is set in the status of the VolumeAttachment `a`.
 async fn wait_for_attachment_status(cluster: &TestCluster, field: &str) {
     eventually(field, || !attachment(cluster)["status"][field].is_null()).await;
 }

@@ -1,4 +1,5 @@
-//! Settings, as the driver and the API server see them.
+//! Tests how the controllers' settings affect the calls to the driver and the requests to the API
+//! server.
 
 use std::time::{Duration, Instant};
 

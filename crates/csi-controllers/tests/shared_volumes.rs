@@ -1,4 +1,4 @@
-//! Controllers that take care of all volumes of a driver, as for storage in the network.
+//! Tests central controllers that manage all volumes of a driver, as for network storage.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, crash_at_each_request, eventually};
 
-/// A cluster with two nodes in two zones.
+/// Returns a cluster that is configured to run one controller for shared storage. The cluster has
+/// `node-1` in zone `a`, `node-2` in zone `b`, and the Secrets `data` and `attach`.
 pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster {
     let mut cluster = TestCluster::start_with_capabilities(&[
         ControllerCapability::PublishUnpublishVolume,
@@ -140,7 +141,8 @@ async fn a_deleted_source_pvc_or_snapshot_loses_its_finalizer_unless_needed_or_o
     }
 }
 
-/// A volume that a pod on `node-1` needs.
+/// Returns a cluster that is configured for the attacher. The cluster has the PV `data`, and the
+/// pending VolumeAttachment `a` of that PV to `node-1`.
 pub(crate) async fn start_with_attachment() -> TestCluster {
     let cluster = start_shared_cluster(Controller::Attacher).await;
     let csi = json!({
@@ -156,6 +158,7 @@ pub(crate) async fn start_with_attachment() -> TestCluster {
     cluster
 }
 
+/// Returns the VolumeAttachment `a`, or JSON null if that object does not exist.
 pub(crate) fn attachment(cluster: &TestCluster) -> Value {
     cluster.api.get("volumeattachments", "a").unwrap_or_default()
 }
@@ -225,7 +228,7 @@ async fn a_volume_attachment_that_is_deleted_during_its_attach_is_detached() {
     assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }
 
-/// As when an admission webhook is down.
+/// The status update fails as it does while an admission webhook is down.
 #[tokio::test]
 async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried() {
     let cluster = start_with_attachment().await;

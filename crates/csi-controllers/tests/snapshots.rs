@@ -1,4 +1,4 @@
-//! From the object of a snapshot to the snapshot, and back.
+//! Tests how the snapshotter creates, imports and deletes the snapshots of VolumeSnapshotContents.
 
 use csi_controllers::Controller;
 use serde_json::{Value, json};
@@ -7,10 +7,15 @@ use tonic::Status;
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
+/// The label of a VolumeSnapshotContent that names the node whose snapshotter is responsible.
 const MANAGED_BY_LABEL: &str = "snapshot.storage.kubernetes.io/managed-by";
+/// The key that marks a VolumeSnapshotContent while the outcome of CreateSnapshot is unknown.
 const BEING_CREATED_KEY: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 
-/// A snapshot as the snapshot-controller wants it, with changes.
+/// Returns a cluster that is configured for the snapshotter, and has the VolumeSnapshotContent
+/// `monday` as the snapshot-controller creates it.
+///
+/// `edit_content` can change the VolumeSnapshotContent before it is stored.
 pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCluster {
     let mut cluster = TestCluster::start().await;
     cluster.options.controllers = vec![Controller::Snapshotter];
@@ -36,16 +41,19 @@ pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCl
     cluster
 }
 
+/// Returns the VolumeSnapshotContent `monday`, or JSON null if that object does not exist.
 fn content(cluster: &TestCluster) -> Value {
     cluster.api.get(CONTENTS, "monday").unwrap_or_default()
 }
 
+/// Returns whether the VolumeSnapshotContent `monday` is ready to use and has no annotations left.
 fn is_ready(cluster: &TestCluster) -> bool {
     let content = content(cluster);
     content["status"]["readyToUse"] == true && content["metadata"]["annotations"] == json!({})
 }
 
-/// Does what the snapshot-controller does when a user deletes the VolumeSnapshot.
+/// Deletes the VolumeSnapshotContent as the snapshot-controller does when a user deletes the
+/// VolumeSnapshot.
 fn delete_snapshot(cluster: &TestCluster) {
     let annotation = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
     let metadata = json!({
@@ -135,7 +143,8 @@ async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_s
     assert_eq!(content(&cluster), before);
 }
 
-/// The snapshot-controller labels new ones only with `--enable-distributed-snapshotting`.
+/// The snapshot-controller sets that label only if it runs with
+/// `--enable-distributed-snapshotting`.
 #[tokio::test]
 async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its_volume() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;

@@ -1,4 +1,5 @@
-//! `status` judges the events that the provisioner really writes by their cause, whatever their text.
+//! Tests that `status` judges the provisioner's real events by their cause annotation, and not by
+//! their text.
 
 use csi_controllers::status;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};

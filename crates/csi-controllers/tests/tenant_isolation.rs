@@ -1,4 +1,4 @@
-//! One team's objects do not harm other teams.
+//! Tests that one tenant's objects do not harm other tenants.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

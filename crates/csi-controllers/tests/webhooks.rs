@@ -1,4 +1,4 @@
-//! Admission webhooks that hang, or that change our writes.
+//! Tests admission webhooks that hang, or that modify the controllers' writes.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! The parts that objects of many kinds have, with only the fields that are needed here.
+//! Defines the metadata, conditions and timestamps that Kubernetes objects of many kinds share.
+//!
+//! A type whose name starts with `Partial` has only the fields that `status` needs.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +8,17 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
-/// Without an error, a wait up to this long is ordinary work.
+/// How long an operation or a step of a rolling update may take before it is reported as a problem,
+/// as long as it has no error.
 pub(super) const NORMAL_WAIT_SECONDS: i64 = 60;
 
-/// Whether a time is within the last minute. A node's clock may be ahead by as much.
+/// Returns whether `time` is at most a minute before or after `now`. A time in the future counts
+/// too, because a node's clock may be ahead.
 pub(super) fn is_within_a_minute(time: Option<Timestamp>, now: Timestamp) -> bool {
     time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= NORMAL_WAIT_SECONDS)
 }
 
+/// A Kubernetes object of which only the fields that `status` needs are parsed.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PartialObject<Spec: Default, Status: Default> {
@@ -22,7 +27,8 @@ pub(super) struct PartialObject<Spec: Default, Status: Default> {
     pub(super) status: Status,
 }
 
-/// Also stands for a reference to an object.
+/// The fields of an object's `metadata` that `status` needs. This type also parses a reference to
+/// an object, which has a name, a namespace and a UID too.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PartialMetadata {
@@ -45,10 +51,13 @@ pub(super) struct PartialOwnerReference {
     pub(super) controller: bool,
 }
 
-/// A time that any program may have written. None if it is missing or out of range, as 9999-12-31 is.
+/// A timestamp that is parsed as `None` if it is missing or out of range, such as 9999-12-31.
+///
+/// Any client may have written the value, and a bad value must not make the object unreadable.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LenientTime(pub(super) Option<Timestamp>);
 
+/// An entry of an object's `status.conditions`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct StatusCondition {
@@ -59,7 +68,8 @@ pub(super) struct StatusCondition {
     pub(super) last_transition_time: LenientTime,
 }
 
-/// A program that has written to an object, and when it last changed something.
+/// An entry of `metadata.managedFields`: the fields that one client has written, and the time of
+/// that client's last change.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct FieldManager {
@@ -67,7 +77,8 @@ pub(super) struct FieldManager {
     pub(super) fields_v1: ManagedFields,
 }
 
-/// Which fields that start the wait of a claim a manager has written.
+/// The fields of a PVC that one client has written. Only the fields whose change starts an
+/// operation are parsed: the annotations, the requested size and the VolumeAttributesClass.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ManagedFields {
@@ -100,7 +111,7 @@ impl<'de> Deserialize<'de> for LenientTime {
 }
 
 impl PartialMetadata {
-    /// As `namespace/name`, or only the name if the object has no namespace.
+    /// Returns `namespace/name`, or only the name if the object has no namespace.
     pub(super) fn full_name(&self) -> String {
         match self.namespace.as_str() {
             "" => self.name.clone(),
@@ -108,7 +119,7 @@ impl PartialMetadata {
         }
     }
 
-    /// When any program last changed the object.
+    /// Returns the time of the object's latest change by any client, according to `managedFields`.
     pub(super) fn last_write_time(&self) -> Option<Timestamp> {
         self.managed_fields.iter().filter_map(|manager| manager.time.0).max()
     }

@@ -1,4 +1,9 @@
-//! The pods that use volumes, and what they wait for on their nodes.
+//! Finds out what a pod that uses volumes waits for, from the pod's status and events.
+//!
+//! Each pod gets a [`PodStage`]. A new pod goes from `Unscheduled` to `Mounting` when it gets a
+//! node, and to `Mounted` when the kubelet starts its sandbox or a container. After a reboot of the
+//! node, the pod is `Mounting` again. A deleted pod is `Stopping` until its containers have
+//! terminated, and is then `Unmounting`.
 
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
@@ -8,59 +13,72 @@ use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
 use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
-/// The events of a pod about one of its volumes, in the order in which they come.
+/// The reasons of a pod's events about one of its volumes, in the order in which they occur.
 const VOLUME_EVENT_REASONS: [&str; 4] =
     ["FailedAttachVolume", "SuccessfulAttachVolume", "FailedMount", "FailedMapVolume"];
-/// The kubelet gets this far only when all volumes are mounted.
+/// The reasons of the events that the kubelet emits only after it has mounted all volumes of a pod.
 const AFTER_MOUNT_EVENT_REASONS: [&str; 2] = ["FailedCreatePodSandBox", "Pulling"];
-/// The kubelet tries again within a second, so one or two errors have delayed nothing.
+/// The number of driver errors from which a mount is stuck at once. The kubelet retries within a
+/// second, so one or two errors have not delayed the pod.
 const MIN_REPEATED_ERRORS: u32 = 3;
-/// The scheduler looks at these only on nodes that fit the pod otherwise.
+/// The part of the scheduler's message which says that a node lacks the driver. The scheduler
+/// checks this only on nodes that fit the pod otherwise.
 const DRIVER_NOT_INSTALLED_MESSAGE: &str = "CSI driver is not installed";
+/// The part of the scheduler's message which says that a node has reached its volume limit. The
+/// scheduler checks this only on nodes that fit the pod otherwise.
 const VOLUME_LIMIT_MESSAGE: &str = "exceed max volume count";
 
-/// A pod with volumes that may be a driver's.
+/// A pod that uses at least one PVC or inline CSI volume.
 pub(super) struct ConsumerPod {
-    /// As `namespace/name`.
+    /// The pod's name, as `namespace/name`.
     pub(super) name: String,
     pub(super) uid: String,
     pub(super) node: Option<String>,
     pub(super) stage: PodStage,
-    /// When the stage began.
+    /// The time since which the pod waits in its current stage.
     pub(super) since: Option<Timestamp>,
-    /// When it lost its sandbox after it had run. Earlier events are over.
+    /// The time at which a running pod lost its sandbox, for example in a reboot of its node.
+    /// Events from before that time are out of date.
     restarted_at: Option<Timestamp>,
     pub(super) volumes: Vec<PodVolumeSource>,
 }
 
+/// How far a pod is in mounting or unmounting its volumes.
 #[derive(PartialEq)]
 pub(super) enum PodStage {
-    /// With the scheduler's reason.
+    /// The pod has no node yet. The string is the scheduler's message.
     Unscheduled(String),
-    /// It has a node, and nothing shows yet that its volumes are mounted.
+    /// The pod has a node, but nothing shows yet that its volumes are mounted.
     Mounting,
+    /// The kubelet has mounted all volumes of the pod.
     Mounted,
-    /// It is deleted, and its containers may still run.
+    /// The pod is being deleted, and its containers may still run.
     Stopping,
-    /// It is deleted and its containers have ended. Only its volumes keep it.
+    /// The pod is being deleted and its containers have terminated. The pod still exists only
+    /// because its volumes are not unmounted yet.
     Unmounting,
 }
 
+/// An entry of a pod's `spec.volumes` that may belong to a CSI driver.
 pub(super) enum PodVolumeSource {
-    /// As `namespace/name`.
+    /// A PVC, as `namespace/name`.
     Pvc(String),
-    /// The PVC that Kubernetes creates for the pod, as `namespace/name`.
+    /// A generic ephemeral volume: the `namespace/name` of the PVC that Kubernetes creates for the
+    /// pod, and the template of that PVC.
     Ephemeral(String, PvcTemplate),
+    /// An inline CSI volume, which has neither a PVC nor a PV.
     Inline(DriverVolume),
 }
 
-/// A volume of a driver.
+/// A PV or an inline volume, together with the name of its CSI driver.
 pub(super) struct DriverVolume {
     pub(super) driver: String,
-    /// What events call it: the name of the PersistentVolume, or else its name in the pod.
+    /// The name by which events refer to the volume: the PV's name, or the name that an inline
+    /// volume has in the pod's spec.
     pub(super) name: String,
 }
 
+/// The fields of a pod that show which volumes the pod uses and whether they are mounted.
 pub(super) type PartialConsumerPod = PartialObject<ConsumerPodSpec, ConsumerPodStatus>;
 
 #[derive(Default, Deserialize)]
@@ -85,6 +103,7 @@ struct EphemeralVolumeSource {
     volume_claim_template: PvcTemplate,
 }
 
+/// The template from which Kubernetes creates the PVC of a generic ephemeral volume.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PvcTemplate {
@@ -97,6 +116,8 @@ pub(super) struct PvcTemplateSpec {
     pub(super) storage_class_name: Option<String>,
 }
 
+/// The source of a pod's volume. A `persistentVolumeClaim` source sets `claim_name`, and a `csi`
+/// source sets `driver`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct PvcOrCsiSource {
@@ -127,7 +148,8 @@ struct ContainerState {
 }
 
 impl PartialConsumerPod {
-    /// None if it has no such volumes, or needs them no more.
+    /// Converts the parsed pod into a [`ConsumerPod`]. Returns `None` if the pod has no PVC and no
+    /// inline CSI volume, or if the pod no longer needs its volumes.
     pub(super) fn into_consumer_pod(self) -> Option<ConsumerPod> {
         let (stage, since) = self.stage()?;
         let restarted_at =
@@ -160,6 +182,7 @@ impl PartialConsumerPod {
         })
     }
 
+    /// Returns the pod's stage, or `None` if the pod no longer needs its volumes.
     fn stage(&self) -> Option<(PodStage, Option<Timestamp>)> {
         let Self { metadata, spec, status } = self;
         let condition = |name| status.conditions.iter().find(|it| it.r#type == name);
@@ -195,6 +218,7 @@ impl PartialConsumerPod {
 }
 
 impl ConsumerPod {
+    /// Returns the pod's PVCs as `namespace/name`, including the PVCs of its ephemeral volumes.
     pub(super) fn pvc_names(&self) -> impl Iterator<Item = &str> {
         self.volumes.iter().filter_map(|it| match it {
             PodVolumeSource::Pvc(name) | PodVolumeSource::Ephemeral(name, _) => Some(name.as_str()),
@@ -202,7 +226,7 @@ impl ConsumerPod {
         })
     }
 
-    /// The template of a PVC, if the PVC is an ephemeral volume of this pod.
+    /// Returns the template of a PVC, if the PVC belongs to an ephemeral volume of this pod.
     pub(super) fn pvc_template(&self, claim: &str) -> Option<&PvcTemplate> {
         self.volumes.iter().find_map(|source| match source {
             PodVolumeSource::Ephemeral(name, template) if name == claim => Some(template),
@@ -210,7 +234,7 @@ impl ConsumerPod {
         })
     }
 
-    /// Whether the scheduler or the kubelet has yet to accept its volumes.
+    /// Returns whether the pod still waits to be scheduled or to have its volumes mounted.
     pub(super) fn is_starting(&self) -> bool {
         matches!(self.stage, PodStage::Unscheduled(_) | PodStage::Mounting)
     }
@@ -220,7 +244,7 @@ impl ConsumerPod {
         [&VOLUME_EVENT_REASONS[..], &AFTER_MOUNT_EVENT_REASONS].concat()
     }
 
-    /// Whether it is on its node, and nothing shows that a volume has been attached there.
+    /// Returns whether the pod has a node, but no event shows that the volume was attached there.
     pub(super) fn is_waiting_for_attachment(
         &self,
         volume: &DriverVolume,
@@ -235,7 +259,7 @@ impl ConsumerPod {
             && !events.iter().any(|it| is_later(it) && it.last >= self.restarted_at)
     }
 
-    /// The scheduler refuses it because of the driver of a claim.
+    /// Returns a wait if the scheduler refuses the pod because of the driver of one of its PVCs.
     pub(super) fn scheduling_wait(&self, claim: &str, driver: &str) -> Option<ObservedWait> {
         let PodStage::Unscheduled(reason) = &self.stage else { return None };
         let limit = match reason.contains(&format!(" {driver} {DRIVER_NOT_INSTALLED_MESSAGE}")) {
@@ -252,7 +276,9 @@ impl ConsumerPod {
         )
     }
 
-    /// It needs a volume that is attached to another node, where the pod `holder` uses it.
+    /// Returns the wait of this pod for a volume that is still attached to another node.
+    ///
+    /// `other_pod` is the pod that uses the volume on `node`, if there is such a pod.
     pub(super) fn wait_for_other_node(
         &self,
         claim: &str,
@@ -326,6 +352,7 @@ impl ConsumerPod {
         Some(wait.with_error(is_refused.then_some(&event.message)))
     }
 
+    /// Creates a wait of this pod for the PVC or inline volume with the given name.
     fn new_wait(&self, driver: &str, operation: Operation, name: &str) -> ObservedWait {
         ObservedWait::new(driver, operation, name.to_owned(), &self.uid)
             .for_pod(&self.name, self.node.as_deref())

@@ -1,7 +1,9 @@
-//! Finds out whether the process that wrote an annotation still runs, or its pod is being replaced.
+//! Finds out whether the process that published a driver's identity still runs, and whether its pod
+//! is being replaced.
 //!
-//! It sends no heartbeat, so that an idle node writes nothing. The kubelet's report on its pod takes
-//! that place.
+//! This process, the publisher, writes the identity annotation on the CSINode. The publisher sends
+//! no heartbeat, so that an idle node causes no writes. The annotation is therefore checked against
+//! the status that the kubelet reports for the publisher's pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,39 +15,48 @@ use super::common_fields::{LenientTime, NORMAL_WAIT_SECONDS, PartialObject, is_w
 use super::events::objects_with_recent_event;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 
-/// For more pods than this, one list of their namespace is faster than a request for each.
+/// The largest number of pods that are read with one request each. Listing the whole namespace is
+/// faster for more pods.
 const MAX_SINGLE_POD_REQUESTS: usize = 200;
 const CONCURRENT_REQUESTS: usize = 4;
-/// A container runtime notes the start time when the process already runs.
+/// How much later than its real start a container's start may be recorded. The container runtime
+/// records the time when the process already runs.
 const START_TIME_TOLERANCE_SECONDS: i64 = 2;
 
-/// What became of the process that wrote an annotation.
+/// The state of the process that wrote a driver's identity annotation on a CSINode.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum PublisherState {
+    /// The process runs, and its container is ready.
     Running,
-    /// It runs, but its container fails the readiness probe.
+    /// The process runs, but its container fails the readiness probe.
     Unready,
+    /// The process has terminated, but its pod still exists. The string has the details.
     Terminated(String),
+    /// The pod of the process no longer exists.
     PodDeleted,
+    /// The pod of the process cannot be checked. The string says why.
     Unknown(&'static str),
 }
 
-/// What has happened to a pod in the last minute, as in a rolling update.
+/// A step of a rolling update that a driver's pod went through in the last minute.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum RecentPodChange {
-    /// It was created, or its containers started for the first time.
+    /// The pod was created, or its containers started for the first time.
     Started,
-    /// Its deletion began, or a new pod has taken its place.
+    /// The pod's deletion began, or a new pod has replaced the pod.
     Replaced,
 }
 
-/// The pods that annotations or Leases name. Forbidden namespaces are missing.
+/// The state of the driver pods that identity annotations or Leases refer to, by namespace. A
+/// namespace is missing if RBAC forbids listing its pods.
 pub(super) struct DriverPods(BTreeMap<String, NamespacePods>);
 
 /// A pod to read, as `namespace/name`, and whether its details are needed even if it looks healthy.
 pub(super) type PodQuery<'a> = (&'a str, bool);
 
+/// The state of the driver pods in one namespace.
 struct NamespacePods {
+    /// The state of each requested pod that exists, by the pod's name.
     pods: BTreeMap<String, DriverPodState>,
     /// The pods that the kubelet has begun to stop in the last minute. Only read if a pod is gone.
     stopped: BTreeSet<String>,
@@ -53,18 +64,23 @@ struct NamespacePods {
     new: BTreeSet<(String, String)>,
 }
 
+/// The result of reading one pod of a driver.
 enum DriverPodState {
-    /// All its containers are ready, and none was ever restarted.
+    /// The table of pods shows that all containers are ready and have never restarted, so the full
+    /// pod was not read.
     Healthy,
+    /// The pod exists, but cannot be parsed.
     Unparsable,
+    /// The full pod was read.
     Details {
-        /// The containers that may have written the annotation.
+        /// The statuses of the containers that may have written the identity annotation.
         containers: Vec<ContainerStatus>,
         created: Option<Timestamp>,
         change: Option<RecentPodChange>,
     },
 }
 
+/// The fields of a driver's pod that show which container publishes the identity, and its state.
 type PartialDriverPod = PartialObject<DriverPodSpec, DriverPodStatus>;
 
 #[derive(Default, Deserialize)]
@@ -116,6 +132,7 @@ struct ContainerStateDetails {
 }
 
 impl DriverPods {
+    /// Reads the requested pods, one namespace after the other.
     pub(super) async fn read(
         reader: &ClusterReader,
         pods: Vec<PodQuery<'_>>,
@@ -135,7 +152,7 @@ impl DriverPods {
         Ok(Self(found))
     }
 
-    /// Judges a process that ran in `pod` at the time `ran_at`.
+    /// Returns the state of the process that published an identity from `pod` at `published_at`.
     pub(super) fn publisher_state(&self, pod: Option<&str>, ran_at: Timestamp) -> PublisherState {
         let Some((namespace, name)) = pod.and_then(split_pod_name) else {
             return PublisherState::Unknown(
@@ -161,7 +178,10 @@ impl DriverPods {
         }
     }
 
-    /// The latest change of a pod on a `node`, in which a process ran at the time `ran_at`.
+    /// Returns whether a pod was started or replaced in the last minute.
+    ///
+    /// `node` is the pod's node, on which a replacement of a deleted pod is searched.
+    /// `published_at` is the time at which a pod with this name published an identity.
     pub(super) fn recent_change(
         &self,
         pod: &str,
@@ -214,6 +234,7 @@ impl PartialDriverPod {
         (self.metadata.name, DriverPodState::Details { containers: statuses, created, change })
     }
 
+    /// Returns whether the pod started, or its deletion began, in the last minute.
     fn recent_change(&self, now: Timestamp) -> Option<RecentPodChange> {
         if let Some(deadline) = self.metadata.deletion_timestamp.0 {
             let grace = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
@@ -231,7 +252,8 @@ impl PartialDriverPod {
 }
 
 impl ContainerStatus {
-    /// How the process ended that ran at some time. All times are from the clock of the same node.
+    /// Returns a message if the process that ran in this container at `published_at` has
+    /// terminated since. All compared times come from the clock of the same node.
     fn termination_reason(&self, ran_at: Timestamp) -> Option<String> {
         let Self { name, state, last_state, .. } = self;
         let Some(running) = &state.running else {
@@ -246,7 +268,10 @@ impl ContainerStatus {
     }
 }
 
-/// Reads the table of all pods, and then whole pods where the table leaves a doubt.
+/// Reads the requested pods of one namespace. Returns `None` if RBAC forbids listing them.
+///
+/// This function first reads the table of all pods in the namespace. It then reads the full pod
+/// only where the table does not prove that the pod is healthy, or where details were requested.
 async fn read_namespace(
     reader: &ClusterReader,
     namespace: &str,
@@ -314,13 +339,15 @@ fn stem(name: &str) -> &str {
     name.rsplit_once('-').map_or(name, |(stem, _)| stem)
 }
 
-/// Whether a name has Kubernetes' random suffix. Any other name may belong to a newer pod by now.
+/// Returns whether a pod's name ends with a random suffix that Kubernetes generated. A name without
+/// such a suffix may belong to a newer pod by now, as in a StatefulSet.
 fn has_random_suffix(name: &str) -> bool {
     let suffix = name.rsplit_once('-').map_or("", |(_, suffix)| suffix);
     suffix.len() == 5 && !suffix.contains(|it| "aeiouy013.".contains(it))
 }
 
-/// The namespace becomes part of a URL, so it has to be a valid one.
+/// Splits a pod's `namespace/name` into its two parts. Returns `None` if the namespace is not
+/// valid, because the namespace becomes part of a URL.
 fn split_pod_name(pod: &str) -> Option<(&str, &str)> {
     let is_valid = |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
     pod.split_once('/').filter(|(namespace, _)| !namespace.is_empty() && is_valid(namespace))

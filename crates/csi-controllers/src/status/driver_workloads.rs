@@ -1,12 +1,15 @@
 //! Finds the DaemonSets, Deployments and StatefulSets that run a driver.
 //!
-//! No object links a driver to its pods. But a node plugin has the driver's name in its template, and needs
-//! the kubelet's plugin directories as `hostPath` volumes. Any user can write such a template, while only
-//! administrators can run its pods. So a workload counts only in a namespace that the CSIDriver names, or
-//! where a node plugin's pods run. If neither exists, all namespaces count.
+//! No Kubernetes object links a driver to its pods. But the DaemonSet of a node plugin has the
+//! driver's name in its pod template, and needs the kubelet's plugin directories as `hostPath`
+//! volumes.
 //!
-//! A node plugin that names no driver belongs to the CSIDriver of its Helm release. Without Helm, it belongs
-//! to the only driver that no node plugin names.
+//! Any user can write such a template, but only administrators can run its pods. So a workload
+//! counts only in a namespace that the CSIDriver names, or in which a node plugin's pods run. If no
+//! such namespace exists, all namespaces count.
+//!
+//! A node plugin that names no driver belongs to the CSIDriver of the same Helm release. Without
+//! Helm, that node plugin belongs to the only driver that no node plugin names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,38 +22,42 @@ use super::events::objects_with_recent_event;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 
 const APPS_API: &str = "/apis/apps/v1";
-/// The events of a DaemonSet that has deleted or created a pod.
+/// The reasons of the events that a DaemonSet gets when it has deleted or created a pod.
 const POD_CHANGE_EVENT_REASONS: [&str; 2] = ["SuccessfulDelete", "SuccessfulCreate"];
 
-/// A DaemonSet, Deployment or StatefulSet.
+/// A DaemonSet, Deployment or StatefulSet that may run a CSI driver.
 pub(super) struct DriverWorkload {
     pub(super) kind: &'static str,
     pub(super) metadata: PartialMetadata,
-    /// The label selector of its pods.
+    /// The label selector that matches the workload's pods, such as `app=csi,role=node`.
     pub(super) selector: String,
     /// The specification of its pods.
     pod: Value,
     pub(super) counts: PodCounts,
-    /// Why a Deployment cannot create pods.
+    /// The message of a Deployment's `ReplicaFailure` condition, which says why the Deployment
+    /// cannot create pods.
     pub(super) replica_failure: Option<String>,
 }
 
+/// The numbers of desired, existing, ready and updated pods of a workload.
 pub(super) struct PodCounts {
     pub(super) desired: u64,
     pub(super) existing: u64,
     pub(super) ready: u64,
-    /// The pods that have the current template.
+    /// The number of pods that were created from the current pod template.
     pub(super) updated: u64,
 }
 
-/// The workloads that may belong to some driver. Other workloads are not kept.
+/// The workloads that may belong to a CSI driver. The cluster's other workloads are not kept.
 pub(super) struct CandidateWorkloads {
+    /// The DaemonSets that mount a plugin directory of the kubelet.
     node_plugins: Vec<DriverWorkload>,
-    /// The workloads with controllers, in each namespace that was read.
+    /// The Deployments and StatefulSets that run CSI controllers, by namespace. A namespace is read
+    /// when a driver first needs it.
     controllers: BTreeMap<String, Vec<DriverWorkload>>,
 }
 
-/// The workloads of one driver.
+/// The DaemonSets, Deployments and StatefulSets that belong to one driver.
 pub(super) struct DriverInstallation<'a> {
     pub(super) apps: Vec<&'a DriverWorkload>,
     /// Whether only an administrator can have created these workloads.
@@ -71,7 +78,8 @@ struct WorkloadSpec {
     template: Value,
 }
 
-/// A DaemonSet has other names for its counts.
+/// The status of a DaemonSet, Deployment or StatefulSet. The aliases are the names that a DaemonSet
+/// uses for the same counts.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct WorkloadStatus {
@@ -86,6 +94,7 @@ struct WorkloadStatus {
 }
 
 impl CandidateWorkloads {
+    /// Lists the DaemonSets of all namespaces, and keeps the node plugins.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Self, ReadError> {
         let is_node_plugin = |pod: &Value| {
             pod["volumes"].as_array().is_some_and(|volumes| has_plugin_directory(volumes))
@@ -100,7 +109,9 @@ impl CandidateWorkloads {
         Ok(Self { node_plugins, controllers: BTreeMap::new() })
     }
 
-    /// Returns the workloads of one of the cluster's `drivers`. `declared` has its known namespaces.
+    /// Returns the workloads that belong to `driver`, which is one of `all_drivers`.
+    ///
+    /// `known_namespaces` are the namespaces in which the driver is already known to be installed.
     pub(super) async fn find_installation(
         &mut self,
         reader: &ClusterReader,
@@ -139,7 +150,8 @@ impl CandidateWorkloads {
 }
 
 impl DriverInstallation<'_> {
-    /// Returns the driver's DaemonSet as `namespace/name`, if it has deleted or created a pod in the last minute.
+    /// Returns the driver's DaemonSet as `namespace/name`, if the DaemonSet has deleted or created
+    /// a pod in the last minute.
     pub(super) async fn updating_daemon_set(
         &self,
         reader: &ClusterReader,
@@ -161,8 +173,10 @@ impl DriverInstallation<'_> {
         Ok(None)
     }
 
-    /// Returns the image `csi-identity` of a workload whose pods all run. The user may start that image in
-    /// a privileged pod, so it has to come from an administrator.
+    /// Returns the reference of the `csi-identity` image in a workload whose pods are all ready.
+    ///
+    /// The user may start that image in a privileged pod. So the image is returned only if an
+    /// administrator has created the workload.
     pub(super) fn csi_identity_image(&self) -> Option<String> {
         if !self.is_trusted {
             return None;
@@ -197,7 +211,8 @@ impl DriverWorkload {
         })
     }
 
-    /// Whether the pod has the driver's name, and not only a longer name that contains it.
+    /// Returns whether the pod template contains the driver's name as a whole word. A longer name
+    /// that contains the driver's name does not count.
     fn mentions_driver(&self, driver: &str) -> bool {
         let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter);
         self.pod.to_string().split(is_separator).any(|word| word == driver)
@@ -205,13 +220,14 @@ impl DriverWorkload {
 }
 
 impl PodCounts {
-    /// Whether all pods exist, are ready, and have the current template.
+    /// Returns whether all pods of the workload exist, are ready, and have the current template.
     pub(super) fn is_rollout_complete(&self) -> bool {
         self.ready >= self.desired.max(self.existing) && self.updated >= self.desired
     }
 }
 
-/// The namespaces of the node plugins on a node. Empty if the pods cannot be read.
+/// Returns the namespaces of the CSI node plugin pods on a node. The set is empty if the pods
+/// cannot be listed.
 pub(super) async fn node_plugin_namespaces(
     reader: &ClusterReader,
     node: &str,
@@ -231,6 +247,10 @@ pub(super) async fn node_plugin_namespaces(
     Ok(namespaces)
 }
 
+/// Returns the node plugin DaemonSets that belong to `driver`.
+///
+/// These are the DaemonSets that mention the driver's name. If no DaemonSet does, a DaemonSet that
+/// mentions no driver can belong to the driver, by the rules in this module's overview.
 fn node_plugins_of<'a>(
     all: &'a [DriverWorkload],
     driver: &str,
@@ -260,6 +280,8 @@ fn helm_release(object: &PartialMetadata) -> Option<(&String, &String)> {
     annotation("meta.helm.sh/release-namespace").zip(annotation("meta.helm.sh/release-name"))
 }
 
+/// Returns the Deployments and StatefulSets of a namespace that have a CSI sidecar, or a driver
+/// with built-in controllers.
 async fn read_controllers(
     reader: &ClusterReader,
     namespace: &str,
@@ -283,6 +305,7 @@ async fn read_controllers(
     Ok(apps)
 }
 
+/// Lists the workloads of one kind, and returns the workloads whose pod spec `is_wanted` accepts.
 async fn read_workloads(
     reader: &ClusterReader,
     kind: &'static str,
@@ -321,17 +344,20 @@ fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     ["containers", "initContainers"].into_iter().filter_map(|list| pod[list].as_array()).flatten()
 }
 
+/// Returns whether a container is an upstream sidecar or a `csi-identity` sidecar.
 fn is_sidecar(container: &Value) -> bool {
     has_flag(container, "-csi-address") || runs_csi_identity_image(container)
 }
 
+/// Returns whether a word in the container's `command` or `args` contains `flag`.
 fn has_flag(container: &Value, flag: &str) -> bool {
     let words =
         ["command", "args"].into_iter().filter_map(|field| container[field].as_array()).flatten();
     words.filter_map(Value::as_str).any(|word| word.contains(flag))
 }
 
-/// Whether `switch` has changed a container, or the container runs the agent from an image with our name.
+/// Returns whether a container runs the `csi-identity` image. It does if `csi-identity switch` has
+/// replaced its image, or if it runs the `agent` command from an image called `csi-identity`.
 fn runs_csi_identity_image(container: &Value) -> bool {
     let image = container["image"].as_str().unwrap_or_default();
     let mut variables = container["env"].as_array().into_iter().flatten();
@@ -341,7 +367,8 @@ fn runs_csi_identity_image(container: &Value) -> bool {
     is_switched || (name == Some("csi-identity") && container["args"][0] == "agent")
 }
 
-/// Matches both `plugins/DRIVER` and `plugins_registry`.
+/// Returns whether a pod's volumes include a plugin directory of the kubelet as a `hostPath`. Both
+/// `plugins/DRIVER` and `plugins_registry` count.
 fn has_plugin_directory(volumes: &[Value]) -> bool {
     let mut paths = volumes.iter().filter_map(|volume| volume["hostPath"]["path"].as_str());
     paths.any(|path| path.contains("/plugins"))

@@ -1,4 +1,4 @@
-//! Reads the events of the objects that wait.
+//! Reads the Kubernetes events that explain why an object waits or a pod does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,28 +9,37 @@ use super::common_fields::{LenientTime, PartialMetadata, is_within_a_minute};
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use crate::api::event_cause::{self, FailureCause};
 
-/// Most events of a healthy cluster. A selector cannot name the wanted ones, since it has no "or".
+/// The field selector that excludes the most frequent events of a healthy cluster. A field selector
+/// has no "or", so it cannot list the wanted reasons instead.
 const NON_ROUTINE_EVENTS_SELECTOR: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
     reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
+/// The field selector for the warning events of pods, without the frequent warnings that are not
+/// about mounts.
 const POD_WARNINGS_SELECTOR: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,reason!=Unhealthy,\
     reason!=FailedScheduling";
-/// A mount that keeps failing has an event this often: the kubelet sends one in five minutes at least.
+/// The age after which a warning event counts as outdated, because an ongoing failure would have
+/// repeated the event. The kubelet repeats the event of a failing mount at least every five
+/// minutes.
 pub(super) const EVENT_REPEAT_SECONDS: i64 = 600;
 
-/// The longest backoff of Kubernetes' workload controllers is 1,000 s.
+/// The age after which a warning about a workload or its pod counts as outdated. Kubernetes'
+/// workload controllers retry with a backoff of at most 1,000 s.
 const WORKLOAD_RETRY_SECONDS: i64 = 1100;
 
-/// All events of an object that have the same reason and volume.
+/// A summary of all events of one object that have the same reason and name the same volume.
 #[derive(Clone, Default)]
 pub(super) struct AggregatedEvent {
     pub(super) reason: String,
-    /// The volume that the message has named. That part is cut out, so that equal causes look equal.
+    /// The name of the volume that the events are about. The name is removed from `message`, so
+    /// that the same error has the same message for all volumes.
     pub(super) volume: Option<String>,
-    /// The latest one among the most informative.
+    /// The most informative message of the events. The latest message wins a tie.
     pub(super) message: String,
-    /// Only our controllers' warnings have it. The warnings of older releases do not.
+    /// The cause from the event's annotation. Only the warnings of our controllers have that
+    /// annotation, and older releases do not write it.
     pub(super) cause: Option<FailureCause>,
     pub(super) is_warning: bool,
+    /// The total number of times that the events occurred.
     pub(super) count: u32,
     pub(super) first: Option<Timestamp>,
     pub(super) last: Option<Timestamp>,
@@ -38,20 +47,25 @@ pub(super) struct AggregatedEvent {
     pub(super) sent: Option<Timestamp>,
 }
 
-/// How much an event says about the cause of a wait, the least first.
+/// How much an event says about the cause of a wait. The least informative rank comes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EventRank {
-    /// Kubernetes repeats that it waits for the driver.
+    /// Kubernetes only repeats that it waits for the driver.
     Generic,
     /// A controller has begun a call, or the driver is still busy with an earlier call (ABORTED).
     Busy,
+    /// A call to the driver has timed out.
     Timeout,
-    /// Any other error.
+    /// The operation has failed with an error that is neither a timeout nor ABORTED.
     Failure,
 }
 
 impl AggregatedEvent {
-    /// A call that began after the last ABORTED still runs. In the same second, it is the aborted call.
+    /// Returns a sort key by which the event that best explains a wait is the greatest.
+    ///
+    /// The rank decides first, and then the time. So a call that began after the last ABORTED wins,
+    /// because that call still runs. Within the same second the warning wins, because the call that
+    /// began in that second is the aborted call.
     pub(super) fn relevance(&self) -> (EventRank, Option<Timestamp>, bool) {
         let is_aborted =
             ["code = Aborted", "ABORTED"].iter().any(|code| self.message.contains(code));
@@ -71,7 +85,7 @@ impl AggregatedEvent {
     }
 }
 
-/// By the UID of their object.
+/// The aggregated events of several objects, by the UID of the object that they are about.
 pub(super) struct EventsByUid(BTreeMap<String, Vec<AggregatedEvent>>);
 
 #[derive(Default, Deserialize)]
@@ -88,7 +102,8 @@ struct PartialEvent {
 }
 
 impl EventsByUid {
-    /// Keeps those whose reason is listed for the UID of their object.
+    /// Lists the events of the cluster, and keeps an event if `reasons_by_uid` has the event's
+    /// reason for the event's object. Makes no request if `reasons_by_uid` is empty.
     pub(super) async fn read(
         reader: &ClusterReader,
         wanted: &BTreeMap<&str, Vec<&str>>,
@@ -112,10 +127,12 @@ impl EventsByUid {
         Ok(events)
     }
 
+    /// Returns the events of the object with this UID.
     pub(super) fn for_object(&self, uid: &str) -> &[AggregatedEvent] {
         self.0.get(uid).map_or(&[], Vec::as_slice)
     }
 
+    /// Stores an event, and merges it with any stored event of the same object, reason and volume.
     fn add(&mut self, object: PartialEvent) {
         let created = object.metadata.creation_timestamp.0;
         let (volume, message) = match split_volume_name(&object.message) {
@@ -153,7 +170,8 @@ impl EventsByUid {
     }
 }
 
-/// The pods, as `namespace/name`, that have lately failed to mount a volume that may be a driver's.
+/// Returns the pods, as `namespace/name`, that failed in the last ten minutes to mount a volume
+/// that may be a CSI volume.
 pub(super) async fn pods_with_mount_failures(
     reader: &ClusterReader,
 ) -> Result<BTreeSet<String>, ReadError> {
@@ -185,7 +203,8 @@ pub(super) async fn pods_with_mount_failures(
     Ok(pods)
 }
 
-/// The names of the objects of a kind that had an event with one of the `reasons` in the last minute.
+/// Returns the names of the objects of one kind in a namespace that had an event with one of the
+/// `reasons` in the last minute.
 pub(super) async fn objects_with_recent_event(
     reader: &ClusterReader,
     namespace: &str,
@@ -211,8 +230,9 @@ pub(super) async fn objects_with_recent_event(
     Ok(names)
 }
 
-/// Returns the message of an object's latest event with one of these reasons, unless that event is too old to
-/// be repeated.
+/// Returns the message of an object's latest warning event with one of the `reasons`.
+///
+/// Returns `None` if that event is so old that an ongoing failure would have repeated it.
 pub(super) async fn latest_warning(
     reader: &ClusterReader,
     object: &PartialMetadata,
@@ -239,7 +259,10 @@ pub(super) async fn latest_warning(
     Ok(latest.filter(|(time, _)| is_current(time)).map(|(_, message)| message))
 }
 
-/// Takes the name out of `MountVolume.SetUp failed for volume "name" : cause`.
+/// Splits an event's message into the name of the volume and the message without that name.
+///
+/// For example, `MountVolume.SetUp failed for volume "data" : cause` becomes `data` and
+/// `MountVolume.SetUp failed: cause`.
 fn split_volume_name(message: &str) -> Option<(&str, String)> {
     let (step, rest) = message.split_once(" for volume \"")?;
     let (volume, cause) = rest.split_once("\" ")?;

@@ -1,4 +1,8 @@
-//! Finds the replicas that hold the Leases of a driver, ours or those of the Go sidecars.
+//! Finds the replicas that hold the Leases of a driver's controllers.
+//!
+//! Our controllers and the upstream sidecars use the same Lease names, so both are found. Any user
+//! can create a Lease with such a name. A Lease therefore counts only in a namespace of the driver
+//! or in `kube-system`. If no namespace of the driver is known, the oldest Lease counts.
 
 use std::collections::BTreeSet;
 
@@ -13,37 +17,43 @@ use super::reader::{ClusterReader, ListRequest, ReadError};
 use crate::Controller;
 use crate::api::well_known_names::sanitize_name;
 
-/// A holder writes the time of its own clock, which may differ from the API server's.
+/// How long after its expiry a Lease still counts as held. The holder writes the renewal time by
+/// its own clock, which may differ from the API server's clock.
 const CLOCK_SKEW_SECONDS: i64 = 30;
-/// Names the holder of a Lease while its driver is not ready.
+/// The annotation of a Lease in which the holder writes its identity while its driver is not ready.
 const NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
-/// Names a replica with a ready driver that waits for the Lease.
+/// The annotation of a Lease that names a replica which has a ready driver and waits for the Lease.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 
-/// Only administrators write here, so its Leases count for every driver.
+/// The namespace whose Leases count for every driver, because only administrators can write there.
 const SYSTEM_NAMESPACE: &str = "kube-system";
 
-/// The Lease of a controller.
+/// The state of one controller's leader election, according to the controller's Lease.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Leader {
-    /// Such as `provisioner`.
+    /// The name of the controller, such as `provisioner`.
     pub controller: String,
-    /// As `namespace/name`.
+    /// The name of the Lease, as `namespace/name`.
     pub lease: String,
-    /// None if the Lease was released or has expired.
+    /// The identity of the replica that holds the Lease, or `None` if the Lease was released or has
+    /// expired.
     pub holder: Option<String>,
-    /// Whether the holder says that its driver is not ready. It does so with `--gate-on-readiness`.
+    /// Whether the holder reports that its driver is not ready. A holder reports this only if it
+    /// runs with `--gate-on-readiness`.
     pub not_ready: bool,
-    /// Whether the Lease has no holder, and no handover is in progress. A handover may take a minute.
+    /// Whether the Lease has no holder, and no handover is in progress. A handover may take a
+    /// minute.
     pub abandoned: bool,
-    /// Whether the pod whose driver is not ready has started or stopped in the last minute, as in a
-    /// rolling update. That is not a problem.
+    /// Whether a rolling update explains why the leader's driver is not ready, so that this is not
+    /// a problem. That is the case if the leader's pod started or stopped in the last minute.
     pub updating: bool,
 }
 
+/// All Leases of the cluster, except the heartbeat Leases of the nodes.
 pub(super) struct ClusterLeases {
     all: Vec<PartialLease>,
+    /// The API server's time, against which the expiry of the Leases is checked.
     now: Timestamp,
 }
 
@@ -63,7 +73,7 @@ struct LeaseSpec {
 }
 
 impl ClusterLeases {
-    /// None if they are forbidden.
+    /// Lists the Leases of the cluster. Returns `None` if they cannot be listed.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Option<Self>, ReadError> {
         let list = ListRequest::new("/apis/coordination.k8s.io/v1", "leases");
         let list = list.field_selector("metadata.namespace!=kube-node-lease");
@@ -72,8 +82,11 @@ impl ClusterLeases {
         Ok(is_allowed.then(|| Self { all, now: reader.now() }))
     }
 
-    /// Any user can create a Lease with the right name, so a Lease counts only in the namespaces of the
-    /// driver. These are the known `namespaces`, and the namespaces of the node plugins on its `node`.
+    /// Returns a [`Leader`] for each controller of `driver` that has a Lease.
+    ///
+    /// Any user can create a Lease with the right name, so a Lease counts only in the driver's
+    /// namespaces. These are the given `namespaces`, and the namespaces of the node plugins on
+    /// `node`, which is a node on which the driver runs.
     pub(super) async fn find_leaders(
         &self,
         reader: &ClusterReader,
@@ -115,6 +128,8 @@ impl ClusterLeases {
         Ok(leaders)
     }
 
+    /// Builds the [`Leader`] for a Lease. If the Lease says that the leader's driver is not ready,
+    /// this function reads the leader's pod to detect a rolling update.
     async fn judge_lease(
         &self,
         reader: &ClusterReader,
@@ -152,10 +167,12 @@ impl ClusterLeases {
 }
 
 impl PartialLease {
+    /// Returns whether the Lease is in `kube-system` or in one of the driver's namespaces.
     fn is_trusted(&self, namespaces: &BTreeSet<String>) -> bool {
         self.metadata.namespace == SYSTEM_NAMESPACE || namespaces.contains(&self.metadata.namespace)
     }
 
+    /// Returns the time at which the Lease expires, in seconds since the Unix epoch.
     fn expiry_second(&self) -> i64 {
         let renewed = self.spec.renew_time.0.map_or(0, |it| it.as_second());
         renewed + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))

@@ -1,4 +1,4 @@
-//! Which nodes exist and are ready, and so which volumes no node can reach.
+//! Reads the health and labels of the Nodes, to find the PVs that no ready node can access.
 
 use std::collections::BTreeMap;
 
@@ -7,49 +7,57 @@ use serde::Deserialize;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata};
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
-/// The kubelet keeps each driver's ID of the node here, as a JSON map.
+/// The annotation of a Node in which the kubelet stores each driver's node ID, as a JSON map.
 const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
-/// A cluster with one node in each zone also has a different value on each node, up to this size.
+/// The largest number of zones that a cluster is assumed to have. Up to this number of nodes, a
+/// label with a different value on each node may be a zone label, with one node in each zone.
 const MAX_ZONES: usize = 6;
 
-/// The Nodes of the cluster. The default is for Nodes that cannot be read.
+/// The health and the labels of the cluster's Nodes. The default value stands for a cluster whose
+/// Nodes cannot be listed.
 #[derive(Default)]
 pub(super) struct NodeTopology {
+    /// Whether the Nodes could be listed.
     was_listed: bool,
     nodes: BTreeMap<String, NodeHealth>,
-    /// By the key of the label.
+    /// The values that each label has on the nodes, by the label's key.
     labels: BTreeMap<String, NodeLabelUsage>,
 }
 
-/// How the nodes use a label.
+/// The values that one label has on the nodes of the cluster.
 #[derive(Default)]
 struct NodeLabelUsage {
     /// For each value, whether any node with that value is ready.
     values: BTreeMap<String, bool>,
-    /// Two nodes have the same value.
+    /// Whether two nodes have the same value.
     is_shared: bool,
-    /// On some node, the value is the node's name, host name or CSI node ID.
+    /// Whether some node has its own name, host name or CSI node ID as the value.
     has_node_name: bool,
 }
 
-/// Why no ready node can reach a volume.
+/// The reason why no ready node satisfies the node affinity of a PV.
 pub(super) struct UnmetNodeAffinity {
+    /// `Missing` if no matching node exists, or `NotReady` if the matching nodes are not ready.
     pub(super) health: NodeHealth,
-    /// Whether the volume needs one particular node. Otherwise it needs any node of a zone, rack or the
-    /// like, and an autoscaler may add one.
+    /// Whether the PV needs one particular node. Otherwise the PV needs any node of a zone, a rack
+    /// or a similar group, where an autoscaler may add a node.
     pub(super) needs_specific_node: bool,
+    /// The explanation that the report shows to the user.
     pub(super) reason: String,
 }
 
+/// Whether a Node exists and is ready.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum NodeHealth {
     Ready,
     NotReady,
+    /// The Node does not exist, usually because it was deleted.
     Missing,
+    /// The Nodes cannot be listed, or the API server's table has no status for the Node.
     Unknown,
 }
 
-/// The `nodeAffinity` of a PersistentVolume.
+/// The `nodeAffinity` of a PV, which says from which nodes the volume can be accessed.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PvNodeAffinity {
@@ -77,6 +85,7 @@ struct NodeSelectorRequirement {
 }
 
 impl NodeTopology {
+    /// Lists the Nodes, and records their health and labels.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Self, ReadError> {
         let mut topology = Self::default();
         let add = |[name, status]: [&str; 2], metadata: &RowMetadata| {
@@ -93,11 +102,14 @@ impl NodeTopology {
         Ok(topology)
     }
 
+    /// Returns whether the Node with this name exists and is ready.
     pub(super) fn health(&self, node: &str) -> NodeHealth {
         let missing = if self.was_listed { NodeHealth::Missing } else { NodeHealth::Unknown };
         self.nodes.get(node).copied().unwrap_or(missing)
     }
 
+    /// Returns why no ready node satisfies a PV's node affinity, or `None` if a ready node may
+    /// satisfy it. If the affinity has several terms, the term that is easiest to satisfy is used.
     pub(super) fn unmet_affinity(&self, affinity: &PvNodeAffinity) -> Option<UnmetNodeAffinity> {
         // A term needs all its requirements, and the volume needs only one of its terms.
         let of_term = |term: &NodeSelectorTerm| {
@@ -124,6 +136,8 @@ impl NodeTopology {
         }
     }
 
+    /// Returns why no ready node has the label that a requirement needs, or `None` if a ready node
+    /// may have the label. Only requirements with the operator `In` are checked.
     fn unmet_requirement(
         &self,
         requirement: &NodeSelectorRequirement,
@@ -150,6 +164,7 @@ impl NodeTopology {
 }
 
 impl NodeLabelUsage {
+    /// Returns whether each value of the label stands for one node, and not for a zone or a rack.
     fn identifies_single_node(&self) -> bool {
         !self.is_shared && (self.has_node_name || self.values.len() > MAX_ZONES)
     }
@@ -161,7 +176,8 @@ mod tests {
 
     use super::*;
 
-    /// Nodes with a name and a value of the label `place`. The node `down` is not ready.
+    /// Builds a topology from pairs of a node's name and the node's value for the label `place`.
+    /// All nodes are ready, except a node that is called `down`.
     fn topology_with_nodes(nodes: &[(&str, &str)]) -> NodeTopology {
         let mut topology = NodeTopology { was_listed: true, ..NodeTopology::default() };
         for (name, place) in nodes {

@@ -1,4 +1,8 @@
-//! The state of each driver on each node, from the CSINode, the Node and the driver's pod.
+//! Derives the state of each driver on each node from the CSINode, the Node and the driver's pod.
+//!
+//! The CSINode lists the registered drivers, and has an identity annotation for each driver that
+//! publishes its state. A killed driver cannot update its annotation. So a driver is
+//! [`NodeState::Ready`] only if the Node and the driver's pod confirm the annotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,37 +16,38 @@ use super::node_topology::{NodeHealth, NodeTopology};
 use super::reader::{ClusterReader, ListRequest, ReadError, STORAGE_API};
 use crate::node_status::annotation::{IDENTITY_ANNOTATION_PREFIX, Identity};
 
-/// A driver on a node.
+/// The state of one driver on one node.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Node {
-    /// Name of the node.
+    /// The name of the node.
     pub name: String,
-    /// Whether the CSINode lists the driver.
+    /// Whether the node's CSINode lists the driver.
     pub registered: bool,
-    /// The conclusion from all objects.
+    /// The driver's state on this node, derived from the CSINode, the Node and the driver's pod.
     pub state: NodeState,
-    /// Why the state is not [`NodeState::Ready`].
+    /// The reason why the state is not [`NodeState::Ready`]. It is empty for a ready driver.
     pub reason: String,
-    /// Whether the state is a normal step of a rolling update, and has not lasted too long. It is not
-    /// a problem then.
+    /// Whether the state is a normal step of a rolling update that has not lasted too long. Such a
+    /// state is not a problem.
     pub updating: bool,
-    /// What the driver has published. Left out if it is known to be out of date.
+    /// The version, capabilities and readiness that the driver has published on the CSINode. It is
+    /// `None` if the driver has published nothing, or if the data is known to be out of date.
     pub identity: Option<Identity>,
 }
 
-/// How a driver is doing on a node.
+/// Whether a driver is registered and ready on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum NodeState {
     /// Probe fails, or reports that the driver is not ready.
     NotReady,
-    /// The kubelet has not accepted the driver.
+    /// The kubelet has not accepted the driver's registration.
     NotRegistered,
-    /// The process that wrote the annotation has terminated.
+    /// The published state is out of date, because the process that published it has terminated.
     Stale,
-    /// The Node is not ready, or is deleted.
+    /// The Node is not ready, or was deleted.
     NodeDown,
     /// The driver publishes no identity, or nothing confirms that the driver still runs.
     Unknown,
@@ -50,19 +55,23 @@ pub enum NodeState {
     Ready,
 }
 
+/// The states of all drivers on all nodes.
 pub(super) struct DriverNodes {
+    /// The nodes on which each driver is registered or tries to register, by the driver's name.
     pub(super) by_driver: BTreeMap<String, Vec<Node>>,
     /// The namespaces of the pods that each driver's annotations name.
     pub(super) namespaces: BTreeMap<String, BTreeSet<String>>,
     names: Vec<String>,
 }
 
-/// What a CSINode says about a driver.
+/// The data that one CSINode has about one driver.
 #[derive(Default)]
 struct CsiNodeEntry {
+    /// Whether the CSINode's `spec.drivers` lists the driver, which means that it is registered.
     is_listed: bool,
-    /// The CSINode is less than a minute old.
+    /// Whether the CSINode is at most a minute old.
     is_new: bool,
+    /// The driver's parsed identity annotation or the parse error, if the annotation exists.
     annotation: Option<Result<Identity, String>>,
 }
 
@@ -83,7 +92,8 @@ struct RegisteredDriver {
 }
 
 impl DriverNodes {
-    /// None if CSINodes are forbidden.
+    /// Reads the CSINodes and the drivers' pods, and derives the state of each wanted driver on
+    /// each node. Returns `None` if the CSINodes cannot be listed.
     pub(super) async fn read(
         reader: &ClusterReader,
         topology: &NodeTopology,
@@ -136,6 +146,7 @@ impl DriverNodes {
         Ok(Some(Self { by_driver, namespaces, names }))
     }
 
+    /// Returns the names of all nodes that have a CSINode and are not in `excluded`.
     pub(super) fn node_names_except(&self, nodes: &[Node]) -> Vec<String> {
         let own: BTreeSet<_> = nodes.iter().map(|it| &it.name).collect();
         self.names.iter().filter(|name| !own.contains(name)).cloned().collect()
@@ -143,6 +154,7 @@ impl DriverNodes {
 }
 
 impl PartialCsiNode {
+    /// Returns an entry for each driver that the CSINode lists or has an identity annotation for.
     fn entries_by_driver(&self, now: Timestamp) -> BTreeMap<&str, CsiNodeEntry> {
         let mut entries = BTreeMap::<&str, CsiNodeEntry>::new();
         for driver in self.spec.drivers.iter().flatten() {
@@ -161,11 +173,15 @@ impl PartialCsiNode {
 }
 
 impl CsiNodeEntry {
+    /// Returns the identity that the driver has published, if its annotation exists and is valid.
     fn identity(&self) -> Option<&Identity> {
         self.annotation.as_ref()?.as_ref().ok()
     }
 
-    /// A pod that stops may show any state. A pod that starts may be slow, but its errors count.
+    /// Returns whether a rolling update explains why the driver is not ready or not registered.
+    ///
+    /// A pod that is being replaced may show any state. A pod that has just started may be slow,
+    /// but an error that it reports is a real problem.
     fn is_updating(&self, state: NodeState, change: Option<RecentPodChange>) -> bool {
         use NodeState::*;
         match (change, state) {
@@ -177,7 +193,8 @@ impl CsiNodeEntry {
         }
     }
 
-    /// Bad news is believed as it is. "Ready" needs the Node and the pod to confirm it.
+    /// Derives the driver's state on the node from this entry, from the Node's health, and from the
+    /// state of the process that published the identity.
     fn judge(&self, health: NodeHealth, writer: Option<PublisherState>) -> (NodeState, String) {
         use NodeState::*;
         let (identity, writer) = match (health, &self.annotation, writer) {
@@ -215,7 +232,8 @@ impl CsiNodeEntry {
     }
 }
 
-/// Whether a report shows more than a driver that is still starting.
+/// Returns whether a published identity shows a real failure, and not only a driver that is still
+/// starting.
 fn reports_failure(identity: &Identity) -> bool {
     let registered = identity
         .registration

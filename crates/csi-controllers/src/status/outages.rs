@@ -1,4 +1,4 @@
-//! Reads the outages and pauses that the controllers report.
+//! Reads the outages, pauses and warnings that our controllers report in events of the CSIDriver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +11,16 @@ use crate::api::health_report::{
     HealthReport, Outage, Pause,
 };
 
-/// The reports of all processes of one driver.
+/// The combined health reports of all processes that run controllers for one driver.
 #[derive(Default)]
 pub(super) struct DriverHealthReports {
     pub(super) outages: Vec<Outage>,
     pub(super) pauses: Vec<Pause>,
+    /// The messages about features that cannot work in this cluster.
     pub(super) warnings: BTreeSet<String>,
 }
 
+/// An event about a CSIDriver that has the [`HealthReport`] of one process in an annotation.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct HealthEvent {

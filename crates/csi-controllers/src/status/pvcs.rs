@@ -1,4 +1,4 @@
-//! What a claim waits for.
+//! Finds out whether a PVC waits for provisioning, expansion, modification or deletion.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,13 @@ use crate::api::well_known_names::{
 };
 use crate::api::{quantity, snapshot_types};
 
-/// Kubernetes writes the driver here when a claim grows.
+/// The annotation of a PVC in which Kubernetes names the driver that has to expand the volume.
 const RESIZER_ANNOTATION: &str = "volume.kubernetes.io/storage-resizer";
 const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
-/// The scheduler looks at the free capacity only on nodes that fit the pod otherwise.
+/// The part of the scheduler's message which says that a node has too little storage capacity. The
+/// scheduler checks the capacity only on nodes that fit the pod otherwise.
 const NO_CAPACITY_MESSAGE: &str = "did not have enough free storage";
 
-/// StorageClasses by name.
 pub(super) type StorageClassesByName = BTreeMap<String, PartialStorageClass>;
 
 #[derive(Default, Deserialize)]
@@ -32,6 +32,7 @@ pub(super) struct PartialStorageClass {
     volume_binding_mode: String,
 }
 
+/// The fields of a PVC that show its driver and its pending operations.
 pub(super) type PartialPvc = PartialObject<PvcSpec, PvcStatus>;
 
 #[derive(Default, Deserialize)]
@@ -84,7 +85,8 @@ struct ModifyVolumeStatus {
     status: String,
 }
 
-/// Kubernetes takes the newest default StorageClass if there are several.
+/// Returns the cluster's default StorageClass. If several are marked as the default, this function
+/// returns the newest, as Kubernetes does.
 pub(super) fn default_storage_class(
     classes: &StorageClassesByName,
 ) -> Option<&PartialStorageClass> {
@@ -104,7 +106,7 @@ impl PartialPvc {
         self.metadata.full_name()
     }
 
-    /// The VolumeSnapshot that it has yet to be restored from, as `namespace/name`.
+    /// Returns the VolumeSnapshot that is the data source of an unbound PVC, as `namespace/name`.
     pub(super) fn snapshot_to_restore(&self) -> Option<String> {
         let source = self.spec.data_source_ref.as_ref().or(self.spec.data_source.as_ref())?;
         let is_snapshot = source.api_group.as_deref() == Some(snapshot_types::SNAPSHOT_API_GROUP)
@@ -150,6 +152,8 @@ impl PartialPvc {
         Some(wait)
     }
 
+    /// Returns the wait of a PVC without a PV. The PVC waits for the scheduler until Kubernetes
+    /// requests a volume, and then for the provisioner or a volume populator.
     fn unbound_wait(
         &self,
         new: impl Fn(Operation) -> ObservedWait,
@@ -204,6 +208,7 @@ impl PartialPvc {
         }
     }
 
+    /// Returns a wait if the PVC requests more storage than its volume has.
     fn expansion_wait(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
         let bytes = |size: &StorageSize| quantity::quantity_to_bytes(size.storage.as_ref()?);
         if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
@@ -228,6 +233,8 @@ impl PartialPvc {
         Some(wait.with_error(error.or(refusal)))
     }
 
+    /// Returns a wait if a bound PVC requests a VolumeAttributesClass that its volume does not have
+    /// yet.
     fn modification_wait(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
         let wanted = &self.spec.volume_attributes_class_name;
         let is_bound = self.status.capacity.storage.is_some();
@@ -255,6 +262,7 @@ impl PartialPvc {
         })
     }
 
+    /// Returns the name of the PVC's driver, from the PVC's annotations or else its StorageClass.
     pub(super) fn driver<'a>(&'a self, classes: &'a StorageClassesByName) -> Option<&'a str> {
         let mut keys =
             [MIGRATED_TO_ANNOTATION, RESIZER_ANNOTATION].into_iter().chain(PROVISIONER_ANNOTATIONS);
@@ -269,11 +277,15 @@ impl PartialPvc {
         classes.get(self.storage_class_name()?)
     }
 
+    /// Returns the name of the PVC's StorageClass. The legacy annotation overrides the spec.
     pub(super) fn storage_class_name(&self) -> Option<&str> {
         self.annotation(STORAGE_CLASS_ANNOTATION).or(self.spec.storage_class_name.as_deref())
     }
 
-    /// When some fields were written, at the latest. Only `managedFields` records that.
+    /// Returns the latest time at which certain fields of the PVC can have been written.
+    /// `has_fields` says whether an entry of `managedFields` covers these fields.
+    ///
+    /// Only `managedFields` records such a time, and it has only each client's last change.
     fn write_time(&self, is_meant: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
         let managers = self.metadata.managed_fields.iter().filter(|it| is_meant(&it.fields_v1));
         managers.filter_map(|it| it.time.0).max()

@@ -1,7 +1,11 @@
-//! Lists objects page by page, and notes what RBAC forbids and which APIs the cluster does not have.
+//! Lists Kubernetes objects page by page, and records which objects could not be read.
 //!
-//! Callers name the few fields that they need in their own types. Nodes and pods are large, so they are
-//! read as the tables that `kubectl get` prints.
+//! Three problems do not fail the whole report: RBAC forbids a list, the cluster lacks an API, or
+//! an object cannot be parsed. The reader records these problems for `Report::unchecked`, and
+//! callers can query whether a list was complete. Any other failure is a [`ReadError`].
+//!
+//! Callers define their own types with the few fields that they need. Nodes and pods are large, so
+//! callers can also read them as the tables that `kubectl get` prints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -29,28 +33,33 @@ use crate::api::missing_api::is_missing_api;
 pub(super) const CORE_API: &str = "/api/v1";
 pub(super) const STORAGE_API: &str = "/apis/storage.k8s.io/v1";
 
+/// The response format that has the full objects.
 const OBJECTS_FORMAT: ResponseFormat =
     ResponseFormat { accept: "application/json", query: "", page_size: 500 };
+/// The response format that has only the table rows that `kubectl get` prints.
 const TABLE_FORMAT: ResponseFormat = ResponseFormat {
     accept: "application/json;as=Table;v=v1;g=meta.k8s.io",
     query: "&includeObject=None",
     page_size: 5000,
 };
+/// The response format that has the table rows of `kubectl get` and each object's metadata.
 const TABLE_WITH_METADATA_FORMAT: ResponseFormat =
     ResponseFormat { query: "&includeObject=Metadata", page_size: 500, ..TABLE_FORMAT };
 
-/// How many unreadable objects of a resource are named.
+/// The largest number of unparsable objects that the report names for one resource.
 const MAX_UNPARSABLE_NAMES: usize = 10;
 
-/// Error returned when the API server cannot be reached, fails, or allows nothing.
+/// The error that [`read`](super::read) returns if the API server is unreachable, returns an error,
+/// or forbids all lists.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ReadError(String);
 
-/// Which objects to list.
+/// The resource, namespace and selectors of a `list` request to the API server.
 #[derive(Clone, Copy)]
 pub(super) struct ListRequest<'a> {
     group: &'static str,
+    /// The plural name of the resource, such as `pods`.
     plural: &'static str,
     namespace: Option<&'a str>,
     fields: Option<&'a str>,
@@ -60,16 +69,18 @@ pub(super) struct ListRequest<'a> {
     is_custom: bool,
 }
 
-/// Its methods return whether the list could be read.
+/// A client that lists objects for the status report, and records what it could not read.
 pub(super) struct ClusterReader {
     client: Client,
     limit: Duration,
-    /// From the first answer with a list.
+    /// The API server's time, from the `Date` header of the first successful response.
     server_time: OnceLock<Timestamp>,
+    /// The messages for the report that say what could not be checked.
     unchecked: Mutex<BTreeSet<String>>,
-    /// The resources that RBAC has hidden, in all or in some namespaces.
+    /// The resources that could not be listed in all or some namespaces, because RBAC forbids the
+    /// list or the cluster lacks the API.
     unlisted_resources: Mutex<BTreeSet<&'static str>>,
-    /// The objects that could not be parsed, as `namespace/name` for each resource.
+    /// The objects that could not be parsed, as `namespace/name`, by resource.
     unparsable_objects: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
 }
 
@@ -78,35 +89,40 @@ pub(super) struct ClusterReader {
 pub(super) enum CrdListResult {
     Listed,
     Forbidden,
-    /// The cluster does not have the CRD.
+    /// The CRD is not installed in the cluster.
     Missing,
 }
 
+/// Whether the API server allowed a `list` request.
 #[derive(PartialEq)]
 enum ListAccess {
     Allowed,
     Forbidden,
-    /// With the message that names the API.
+    /// The cluster does not have the API. The string is the error message, which names the API.
     MissingApi(String),
 }
 
+/// The request parameters that select whether the API server returns full objects or a table.
 struct ResponseFormat {
+    /// The value of the `Accept` header.
     accept: &'static str,
     query: &'static str,
     page_size: u32,
 }
 
+/// One page of a list or table, whose items are not parsed yet.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawListPage<'a> {
     metadata: Value,
-    /// Each is parsed by itself, so that one invalid object does not hide the others.
+    /// The objects or table rows as raw JSON. Each item is parsed separately, so that one invalid
+    /// object does not hide the other objects.
     #[serde(alias = "rows", borrow)]
     items: Option<Vec<&'a RawValue>>,
     column_definitions: Option<Vec<Value>>,
 }
 
-/// The name of an object that cannot be parsed as a whole.
+/// An object of which only the name is parsed, to report that the full object cannot be parsed.
 #[derive(Deserialize)]
 struct NamedObject {
     metadata: NamespacedName,
@@ -129,7 +145,8 @@ struct TableRowObject {
     metadata: RowMetadata,
 }
 
-/// The metadata of a row. It is empty without [`ListRequest::with_row_metadata`].
+/// The labels and annotations of the object in a table row. Both are empty unless the request used
+/// [`ListRequest::with_row_metadata`].
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RowMetadata {
@@ -138,6 +155,7 @@ pub(super) struct RowMetadata {
 }
 
 impl<'a> ListRequest<'a> {
+    /// Creates a request for all objects of a resource in all namespaces.
     pub(super) fn new(group: &'static str, plural: &'static str) -> Self {
         let (or_own, with_labels, is_custom) = (false, false, false);
         Self {
@@ -164,12 +182,13 @@ impl<'a> ListRequest<'a> {
         Self { labels: Some(selector), ..self }
     }
 
-    /// Falls back to the namespace of the user's context if all namespaces are forbidden.
+    /// Makes the request fall back to the namespace of the user's kubeconfig context, if RBAC
+    /// forbids listing all namespaces.
     pub(super) fn or_default_namespace(self) -> Self {
         Self { or_own: true, ..self }
     }
 
-    /// Fills the labels of each row.
+    /// Makes a table include the labels and annotations of the object in each row.
     pub(super) fn with_row_metadata(self) -> Self {
         Self { with_labels: true, ..self }
     }
@@ -204,11 +223,15 @@ impl ClusterReader {
         }
     }
 
-    /// The time of the API server, because the clock of a laptop can be far off.
+    /// Returns the API server's time at its first successful response, or the local time before
+    /// that response. The server's time is preferred, because a laptop's clock can be far off.
     pub(super) fn now(&self) -> Timestamp {
         self.server_time.get().copied().unwrap_or_else(Timestamp::now)
     }
 
+    /// Calls `handle` for each object of a list, and returns whether the objects could be listed.
+    ///
+    /// The result is `false` if RBAC forbids the list or the cluster lacks the API.
     pub(super) async fn for_each_object<T: DeserializeOwned>(
         &self,
         list: ListRequest<'_>,
@@ -228,7 +251,8 @@ impl ClusterReader {
         Ok(self.record_access(list, access))
     }
 
-    /// Lists a custom resource in the first of some versions that exists.
+    /// Calls `handle` for each object of a custom resource. `api_paths` has one path for each API
+    /// version of the resource, and the first version that the cluster serves is used.
     pub(super) async fn for_each_custom_object<T: DeserializeOwned>(
         &self,
         groups: &[&'static str],
@@ -252,7 +276,10 @@ impl ClusterReader {
         Ok(CrdListResult::Missing)
     }
 
-    /// Hands over some columns of each row. A column that the server does not have is empty.
+    /// Reads a list as a table, and calls `handle` with the named columns of each row. Returns
+    /// whether the objects could be listed.
+    ///
+    /// A column that the API server's table does not have is passed as an empty string.
     pub(super) async fn for_each_row<const N: usize>(
         &self,
         list: ListRequest<'_>,
@@ -271,27 +298,31 @@ impl ClusterReader {
         Ok(self.record_access(list, self.read_pages(list, format, handle).await?))
     }
 
-    /// Whether the lists of a resource so far have shown every object.
+    /// Returns whether all lists of a resource so far were allowed and had no unparsable object.
     pub(super) fn has_read_all(&self, plural: &str) -> bool {
         !self.unlisted_resources.lock().contains(plural)
             && !self.unparsable_objects.lock().contains_key(plural)
     }
 
-    /// Whether an object that no list has shown may exist all the same.
+    /// Returns whether an object may exist although no list has returned it, because a list of its
+    /// resource was refused or the object could not be parsed.
     pub(super) fn may_have_missed(&self, plural: &str, key: &str) -> bool {
         self.unlisted_resources.lock().contains(plural) || self.is_unparsable(plural, key)
     }
 
+    /// Returns whether a list contained the object `namespace/name`, but could not parse it.
     pub(super) fn is_unparsable(&self, plural: &str, key: &str) -> bool {
         self.unparsable_objects.lock().get(plural).is_some_and(|keys| keys.contains(key))
     }
 
-    /// Adds a line to what could not be checked.
+    /// Adds a message to the report's list of things that could not be checked.
     pub(super) fn add_unchecked(&self, line: String) {
         self.unchecked.lock().insert(line);
     }
 
-    /// Returns what could not be read, or an error if RBAC forbids everything.
+    /// Returns the sorted messages about everything that could not be read or checked.
+    ///
+    /// Fails if not a single list has succeeded, which means that RBAC forbids all lists.
     pub(super) fn finish(self) -> Result<Vec<String>, ReadError> {
         if self.server_time.get().is_none() {
             let message = "RBAC forbids all lists; expected permission to list at least csinodes or persistentvolumeclaims";
@@ -313,6 +344,8 @@ impl ClusterReader {
         Ok(Vec::from_iter(lines))
     }
 
+    /// Returns whether a list was allowed. If the list was refused, records the refusal for the
+    /// report.
     fn record_access(&self, list: ListRequest<'_>, access: ListAccess) -> bool {
         match (access, list.namespace) {
             (ListAccess::Allowed, _) => return true,
@@ -326,10 +359,15 @@ impl ClusterReader {
         false
     }
 
+    /// Adds a message to the report which says that RBAC forbids listing the described objects.
     fn record_forbidden(&self, what: &str) {
         self.unchecked.lock().insert(format!("{what}: not allowed to list them"));
     }
 
+    /// Reads all pages of a list, and calls `handle` for each object or table row.
+    ///
+    /// The first argument of `handle` has the column definitions if the page is a table. An item
+    /// that cannot be parsed is skipped, and its name is recorded.
     async fn read_pages<T: DeserializeOwned>(
         &self,
         list: ListRequest<'_>,

@@ -1,4 +1,7 @@
-//! Reads pods in the phase Running. They are many, so each question names the few that it needs.
+//! Reads the few pods in the phase Running that matter for the report.
+//!
+//! A cluster has many running pods. So each function lists only the namespaces, nodes or pod names
+//! that it needs, unless that would take too many requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +12,12 @@ use super::events::pods_with_mount_failures;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
-/// For more than this, one list of all running pods is faster.
+/// The largest number of filtered pod lists to request. One list of all running pods is faster than
+/// more requests.
 const MAX_FILTERED_REQUESTS: usize = 100;
 const RUNNING_SELECTOR: &str = "status.phase=Running";
-/// The kubelet sees a larger volume at the pod's next sync, within 90 s, and then has two minutes.
+/// How long the kubelet may take to finish the expansion of a mounted volume. The kubelet notices
+/// the larger volume at the pod's next sync, within 90 s, and its call may then take two minutes.
 const NODE_EXPANSION_SECONDS: i64 = 300;
 
 /// A namespace, and a further field selector with its comma.
@@ -21,9 +26,11 @@ type PodListFilter = (String, String);
 /// A claim as `namespace/name`, and a node to which its volume is attached.
 pub(super) type PvcOnNode<'a> = (&'a str, &'a str);
 
-/// The pods that have to mount their volumes again and fail to, as after a reboot of their node.
+/// Returns the running pods that fail to mount their volumes again, as after a reboot of their
+/// node.
 ///
-/// Their phase stays Running, so only events lead to them. `known` are the pods that do not run.
+/// The phase of these pods stays Running, so only their events reveal them. `known_pods` are the
+/// pods that the caller has already read, and are not returned again.
 pub(super) async fn find_remounting_pods(
     reader: &ClusterReader,
     known: &[ConsumerPod],
@@ -40,7 +47,10 @@ pub(super) async fn find_remounting_pods(
     Ok(pods)
 }
 
-/// For each place, a pod that uses the claim there.
+/// Returns, for each given PVC and node, the name of a pod that uses the PVC on that node. The map
+/// has no entry if no such pod exists.
+///
+/// `known_pods` are the pods that the caller has already read. They are searched too.
 pub(super) async fn find_pods_using_pvcs<'a>(
     reader: &ClusterReader,
     places: Vec<PvcOnNode<'a>>,
@@ -68,7 +78,11 @@ pub(super) async fn find_pods_using_pvcs<'a>(
     Ok(all.collect())
 }
 
-/// A claim can change while its pod runs. Names that pod, whose kubelet may be the one that is late.
+/// Adds a running pod that uses the PVC, and that pod's node, to each overdue expansion or
+/// modification in `pvc_waits`.
+///
+/// The kubelet on that node may be the cause of the delay. An expansion that has waited five
+/// minutes for the kubelet of a running pod becomes stuck.
 pub(super) async fn add_pods_to_pvc_changes(
     reader: &ClusterReader,
     claims: &mut [ObservedWait],
@@ -99,7 +113,9 @@ pub(super) async fn add_pods_to_pvc_changes(
     .await
 }
 
-/// Hands over at least the pods of the scopes, some of them maybe twice.
+/// Calls `handle` for each running pod with volumes that matches one of the filters.
+///
+/// `handle` may get a pod twice. With too many filters, it gets all running pods with volumes.
 async fn for_each_running_pod(
     reader: &ClusterReader,
     scopes: BTreeSet<PodListFilter>,
@@ -128,6 +144,7 @@ fn scope(object: &str, selector: String) -> PodListFilter {
     (split_full_name(object).0.to_owned(), selector)
 }
 
+/// Splits `namespace/name` into its two parts. Both parts are empty if the text has no slash.
 fn split_full_name(object: &str) -> (&str, &str) {
     object.split_once('/').unwrap_or_default()
 }

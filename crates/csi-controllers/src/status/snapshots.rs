@@ -1,7 +1,9 @@
-//! Finds the VolumeSnapshots and VolumeGroupSnapshots that wait for the snapshot-controller.
+//! Finds the VolumeSnapshots and VolumeGroupSnapshots that wait for the snapshot-controller or for
+//! their driver.
 //!
-//! Only a VolumeSnapshotContent names a driver, and the snapshot-controller creates it. Until then, the
-//! driver follows from the VolumeSnapshotClass, or from a PVC that is the source or the restore.
+//! Only a VolumeSnapshotContent names a driver, and the snapshot-controller creates that object.
+//! Until then, the driver is taken from the VolumeSnapshotClass, from the snapshot's source PVC, or
+//! from a PVC that restores the snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +14,13 @@ use super::reader::{ClusterReader, CrdListResult, ReadError};
 use super::volume_objects::{PartialSnapshotContent, StatusError};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
-/// The API versions and resources for single snapshots or for groups.
+/// The API versions and resource names of either VolumeSnapshots or VolumeGroupSnapshots.
 pub(super) struct SnapshotApi {
     versions: &'static [&'static str],
     snapshots: &'static str,
     contents: &'static str,
     classes: &'static str,
+    /// The advice for the user if the snapshot-controller has not processed a snapshot.
     advice: &'static str,
 }
 
@@ -42,7 +45,7 @@ pub(super) const GROUP_SNAPSHOT_API: SnapshotApi = SnapshotApi {
     advice: "check that it is installed and running with the feature gate CSIVolumeGroupSnapshot",
 };
 
-/// The snapshots of one [`SnapshotApi`] that are not ready.
+/// The VolumeSnapshots or VolumeGroupSnapshots that are not ready to use, and what they wait for.
 pub(super) struct UnreadySnapshots {
     /// Whether the snapshots themselves could be listed.
     pub(super) listed: CrdListResult,
@@ -50,13 +53,15 @@ pub(super) struct UnreadySnapshots {
     pub(super) contents: CrdListResult,
     /// All that are not ready, as `namespace/name`.
     pub(super) unready: BTreeSet<String>,
-    /// The waits of contents, which are the driver's turn, and of snapshots. The driver of a snapshot
-    /// is empty if neither its content nor its class names one.
+    /// The waits of VolumeSnapshotContents for the driver, and of snapshots for the
+    /// snapshot-controller. A wait's driver is empty if the snapshot has neither a
+    /// VolumeSnapshotContent nor a VolumeSnapshotClass that names the driver.
     pub(super) waits: Vec<ObservedWait>,
     /// The source PVC of each snapshot without a driver, both as `namespace/name`.
     pub(super) sources: BTreeMap<String, String>,
 }
 
+/// The fields of a VolumeSnapshot or VolumeGroupSnapshot that show its source and its progress.
 type PartialSnapshot = PartialObject<SnapshotSpec, Option<SnapshotStatus>>;
 
 #[derive(Default, Deserialize)]
@@ -88,6 +93,8 @@ struct PartialSnapshotClass {
 }
 
 impl UnreadySnapshots {
+    /// Lists the snapshots of one API and their VolumeSnapshotContents, and collects their waits.
+    /// The VolumeSnapshotClasses are listed only if a snapshot has no VolumeSnapshotContent.
     pub(super) async fn read(
         reader: &ClusterReader,
         kind: &SnapshotApi,

@@ -1,17 +1,23 @@
-//! Finds the PVCs that keep their pod from starting, although no operation of the driver is pending.
+//! Finds the PVCs that keep their pod from starting, although the driver has no pending operation.
 //!
-//! The rules follow the checks of the scheduler's volume plugins and of the kubelet's volume manager.
+//! The rules mirror the checks of the scheduler's volume plugins and of the kubelet's volume
+//! manager.
 
 use super::consumer_pods::{ConsumerPod, PodStage};
 use super::pvcs::{PartialPvc, StorageClassesByName, default_storage_class};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
-/// The kubelet still starts a pod whose PVC is terminating, as long as the PVC has this finalizer.
+/// The finalizer that Kubernetes puts on a PVC while pods use it. The kubelet still starts a pod
+/// whose PVC is terminating, as long as the PVC has this finalizer.
 const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
-/// The scheduler names this access mode if another pod already uses the PVC.
+/// The access mode that allows only one pod. The scheduler's message names this mode if another pod
+/// already uses the PVC.
 const READ_WRITE_ONCE_POD: &str = "ReadWriteOncePod";
 
-/// `pod` uses the PVC and does not run. The wait has an empty driver if the PVC does not name one.
+/// Returns a wait if a PVC is `Lost`, or is in another state in which its pod cannot use it.
+///
+/// `pod` is a pod that uses the PVC and is not running. The wait's driver is empty if the PVC does
+/// not show its driver.
 pub(super) fn unusable_pvc_wait(
     claim: &PartialPvc,
     classes: &StorageClassesByName,
@@ -70,7 +76,10 @@ pub(super) fn unusable_pvc_wait(
     Some(wait.with_reason(StuckAfter::OneMinute, &reason))
 }
 
-/// `pod` needs a PVC that does not exist. Only the template of an ephemeral volume leads to a driver.
+/// Returns the wait of a pod for a PVC that does not exist.
+///
+/// The wait has a driver only if the PVC belongs to an ephemeral volume, whose template leads to a
+/// StorageClass.
 pub(super) fn missing_pvc_wait(
     name: &str,
     classes: &StorageClassesByName,

@@ -1,4 +1,4 @@
-//! What PersistentVolumes, VolumeAttachments and the contents of snapshots wait for.
+//! Finds out what a PV, a VolumeAttachment or a VolumeSnapshotContent waits for.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -11,15 +11,19 @@ use crate::api::well_known_names::{
     MIGRATED_TO_ANNOTATION, PROVISIONED_BY_ANNOTATION, PROVISIONER_FINALIZER,
 };
 
-/// The snapshot controller allows the deletion of a content with one of these annotations.
+/// The annotations with which the snapshot-controller allows the deletion of a
+/// VolumeSnapshotContent or a VolumeGroupSnapshotContent.
 const BEING_DELETED_ANNOTATIONS: [&str; 2] = [
     "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted",
     "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-deleted",
 ];
 
+/// The fields of a PV that show its driver, its PVC, its nodes and its phase.
 pub(super) type PartialPv = PartialObject<PvSpec, PvStatus>;
+/// The fields of a VolumeAttachment that show its PV, its node and its progress.
 pub(super) type PartialAttachment = PartialObject<AttachmentSpec, AttachmentStatus>;
-/// Of a snapshot or of a group.
+/// The fields of a VolumeSnapshotContent or VolumeGroupSnapshotContent that show its driver, its
+/// snapshot and its progress.
 pub(super) type PartialSnapshotContent = PartialObject<PartialContentSpec, PartialContentStatus>;
 
 #[derive(Default, Deserialize)]
@@ -89,6 +93,7 @@ pub(super) struct PartialContentStatus {
     error: Option<StatusError>,
 }
 
+/// An error in the status of a VolumeAttachment, a VolumeSnapshot or a VolumeSnapshotContent.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct StatusError {
@@ -104,11 +109,12 @@ impl PartialPv {
         Some(DriverVolume { driver: driver.clone(), name: self.metadata.name.clone() })
     }
 
+    /// Returns the name of the provisioner that created the PV.
     pub(super) fn provisioner(&self) -> Option<&str> {
         self.metadata.annotations.get(PROVISIONED_BY_ANNOTATION).map(String::as_str)
     }
 
-    /// The PVC that it is, was or will be bound to, as `namespace/name`.
+    /// Returns the PVC to which the PV is, was or will be bound, as `namespace/name`.
     pub(super) fn pvc_name(&self) -> Option<String> {
         self.spec.claim_ref.as_ref().map(PartialMetadata::full_name)
     }
@@ -162,7 +168,8 @@ impl PartialPv {
 }
 
 impl PartialAttachment {
-    /// Its PersistentVolume and node, if it is attached and meant to stay.
+    /// Returns the PV and the node, if the VolumeAttachment is attached, has no error, and is not
+    /// being deleted.
     pub(super) fn attached_pv(&self) -> Option<(String, String)> {
         let is_settled = self.status.attached
             && self.status.attach_error.is_none()
@@ -199,7 +206,7 @@ impl PartialSnapshotContent {
         &self.spec.driver
     }
 
-    /// Its VolumeSnapshot or VolumeGroupSnapshot.
+    /// Returns the reference to the VolumeSnapshot or VolumeGroupSnapshot that this object is for.
     pub(super) fn snapshot_ref(&self) -> &PartialMetadata {
         &self.spec.user
     }

@@ -1,7 +1,14 @@
-//! Reads all that can wait for a driver, from the claim to the deletion of its volume.
+//! Collects all objects that wait for a driver, from a new PVC to the deletion of its volume.
 //!
-//! Each list is judged page by page, and only what waits is kept. So the pods that do not run come
-//! first: they tell which claims and volumes are needed later.
+//! Each list is evaluated page by page, and only the objects that wait are kept. The order of the
+//! steps therefore matters:
+//!
+//! 1. Read the pods that do not run, and the snapshots that are not ready. They tell which PVCs and
+//!    PVs the later steps need to remember.
+//! 2. Scan the PVCs, PVs and VolumeAttachments, and create an [`ObservedWait`] for each that waits.
+//! 3. Find the driver of each wait whose object does not name a driver.
+//! 4. Read the events of the objects that wait, and derive the pods' waits for mounts from them.
+//! 5. Add a reason to each wait, decide whether the wait is stuck, and group the waits by driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,29 +29,32 @@ use super::{running_pods, unusable_pvcs};
 
 const PVCS_PLURAL: &str = "persistentvolumeclaims";
 
-/// What waits, by driver and oldest first. None if the objects are forbidden.
+/// The waiting objects of one kind, by driver and oldest first. It is `None` if the objects of that
+/// kind cannot be listed.
 pub(super) type WaitingByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
 
+/// All objects of the cluster that wait for an operation, by kind and driver.
 pub(super) struct WaitingObjects {
     pub(super) claims: WaitingByDriver,
     pub(super) attachments: WaitingByDriver,
     pub(super) mounts: WaitingByDriver,
     pub(super) volumes: WaitingByDriver,
     pub(super) snapshots: WaitingByDriver,
-    /// Provisioners that have made volumes of another kind than CSI.
+    /// The names of the provisioners that have created a PV which is not a CSI volume.
     pub(super) non_csi_provisioners: BTreeSet<String>,
 }
 
-/// None if the objects are forbidden.
+/// The waits of all objects of one kind, or `None` if the objects of that kind cannot be listed.
 type ListedWaits = Option<Vec<ObservedWait>>;
 
-/// Something for each claim, by `namespace/name`.
+/// A map whose keys are the names of PVCs, as `namespace/name`.
 type ByPvc<'a, T> = BTreeMap<&'a str, T>;
 
 /// The PersistentVolumes that are attached and meant to stay, each with a node.
 type AttachedPvNodes = BTreeSet<(String, String)>;
 
 impl WaitingObjects {
+    /// Reads all objects that wait for one of the drivers that `is_wanted` accepts.
     pub(super) async fn read(
         reader: &ClusterReader,
         classes: &StorageClassesByName,
@@ -204,13 +214,15 @@ impl WaitingObjects {
         })
     }
 
-    /// The drivers for which something other than a claim waits.
+    /// Returns the names of the drivers for which a VolumeAttachment, a mount, a PV or a snapshot
+    /// waits. A name can occur more than once.
     pub(super) fn drivers_with_non_pvc_waits(&self) -> impl Iterator<Item = &String> {
         let all = [&self.attachments, &self.mounts, &self.volumes, &self.snapshots];
         all.into_iter().flatten().flat_map(BTreeMap::keys)
     }
 }
 
+/// Calls `wait_of` for each object of a list, and returns the waits that `wait_of` has returned.
 async fn list_waits<T: DeserializeOwned>(
     reader: &ClusterReader,
     list: ListRequest<'_>,
@@ -221,7 +233,10 @@ async fn list_waits<T: DeserializeOwned>(
     Ok(is_allowed.then_some(all))
 }
 
-/// Gives a driver to each wait that has none. The others are removed, and reported as unchecked.
+/// Sets the driver of each wait that has no driver, by calling `driver_of` with the object's name.
+///
+/// Waits whose driver stays unknown are removed. If any of these waits is stuck, it is reported as
+/// unchecked.
 fn assign_drivers(
     reader: &ClusterReader,
     waits: &mut Vec<ObservedWait>,
@@ -244,7 +259,11 @@ fn assign_drivers(
     waits.retain(|wait| !wait.driver.is_empty());
 }
 
-/// A restore may wait for any time, but only as long as its VolumeSnapshot is really not ready.
+/// Adjusts the wait of a PVC that restores a VolumeSnapshot.
+///
+/// A restore may wait for any length of time, but only while its VolumeSnapshot is really not
+/// ready. The restore is stuck if the snapshot CRD is missing, or if the provisioner has stopped
+/// retrying although the VolumeSnapshot is no longer pending.
 fn judge_restore(
     wait: ObservedWait,
     snapshot: &str,
@@ -274,7 +293,8 @@ fn judge_restore(
     }
 }
 
-/// One pod of each claim: the one that is furthest from running, or else one that is deleted.
+/// Chooses for each PVC the pod that the report names: the pod that is furthest from running. A
+/// deleted pod is chosen only if the PVC has no other pod, and only once its containers terminated.
 fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     let progress = |pod: &ConsumerPod| match pod.stage {
         PodStage::Unscheduled(_) => 0,
@@ -296,6 +316,7 @@ fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
 /// A pod, one of its volumes, and the name by which its user knows that volume.
 type VolumeUse<'a> = (&'a ConsumerPod, &'a DriverVolume, &'a str);
 
+/// Returns each pair of a pod and one of its volumes, if the volume belongs to a wanted driver.
 fn find_volume_uses<'a>(
     pods: &'a [ConsumerPod],
     volumes: &'a ByPvc<Option<DriverVolume>>,
@@ -311,7 +332,10 @@ fn find_volume_uses<'a>(
     all.filter(|(_, volume, _)| is_wanted(&volume.driver)).collect()
 }
 
-/// What pods wait for on their nodes. An attachment that waits gets the name of the pod instead.
+/// Returns the waits of pods for their volumes on their nodes.
+///
+/// If a waiting VolumeAttachment already explains why a pod does not start, the pod gets no wait of
+/// its own. The pod's name is added to the VolumeAttachment's wait instead.
 async fn find_mount_waits(
     reader: &ClusterReader,
     pods: &[ConsumerPod],
@@ -367,7 +391,9 @@ async fn find_mount_waits(
     Ok(waits)
 }
 
-/// Adds the bound claims whose pod the scheduler refuses because of their driver.
+/// Adds a wait for each bound PVC whose pod the scheduler refuses because of the PVC's driver.
+///
+/// A PVC gets at most one such wait, and none if the PVC is already reported as unusable.
 fn add_scheduling_waits(claims: &mut Vec<ObservedWait>, used: &[VolumeUse]) {
     let unusable = claims.iter().filter(|it| it.waiting.operation == Operation::Use);
     let mut seen: BTreeSet<_> = unusable.map(|it| it.waiting.name.clone()).collect();
@@ -388,7 +414,7 @@ fn is_in_demand(wait: &mut ObservedWait, events: &EventsByUid) -> bool {
     event.inspect(|it| wait.waiting.reason.clone_from(&it.message)).is_some()
 }
 
-/// Gives the state of its node as the reason, if a wait has no better one.
+/// Sets the reason of an unexplained wait if the wait's node was deleted or is not ready.
 fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
     let is_silent = wait.limit == StuckAfter::OneMinute && wait.waiting.reason.is_empty();
     // A bound claim keeps the node that was chosen for its first pod.

@@ -1,4 +1,10 @@
-//! Decides whether something that waits for a driver is stuck, and why. No I/O and no clock.
+//! Decides whether an object that waits for an operation is stuck, and which reason to show.
+//!
+//! An [`ObservedWait`] starts with [`StuckAfter::OneMinute`]. The object's state can change that
+//! rule, and an error in the object or in its events can change it again: a transient error keeps
+//! the rule, and most other errors make the wait stuck immediately.
+//!
+//! This module does no I/O and does not read the clock.
 
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
@@ -7,13 +13,15 @@ use super::common_fields::NORMAL_WAIT_SECONDS;
 use super::events::AggregatedEvent;
 use crate::api::event_cause::FailureCause;
 
-/// The gRPC codes that healthy drivers return too, as the upstream sidecars and as we print them.
+/// The gRPC codes that healthy drivers return too. Each code is listed in the spelling of the
+/// upstream sidecars and in the spelling of our controllers.
 const TRANSIENT_CODES: [&str; 4] =
     ["code = DeadlineExceeded", "DEADLINE_EXCEEDED", "code = Aborted", "ABORTED"];
-/// "Still in use": the PVC of a force-deleted pod can be deleted before the volume is unmounted.
+/// The gRPC code for "the volume is still in use", which is transient only for a deletion. The PVC
+/// of a force-deleted pod can be deleted before the volume is unmounted.
 const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
-/// Parts of transient errors that have no [`FailureCause`], because Kubernetes, an upstream sidecar or an
-/// older release of ours reported them.
+/// The texts by which transient errors without a [`FailureCause`] are recognized. Kubernetes, the
+/// upstream sidecars and older releases of our controllers report such errors.
 const TRANSIENT_TEXTS: [&str; 6] = [
     "the object has been modified",
     "is still attached to node",
@@ -24,27 +32,31 @@ const TRANSIENT_TEXTS: [&str; 6] = [
     "has no volume yet",
 ];
 
-/// An object that waits.
+/// A PVC, PV, inline volume or snapshot that waits for an operation to finish.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Waiting {
-    /// `namespace/name` of a PVC or snapshot, or the name of a PersistentVolume or inline volume.
+    /// The name of the object: `namespace/name` for a PVC or snapshot, and only the name for a PV
+    /// or an inline volume.
     pub name: String,
-    /// What it waits for.
+    /// The operation that the object waits for.
     pub operation: Operation,
-    /// `namespace/name` of a pod that needs it. The first one, if there are several.
+    /// A pod that needs the object, as `namespace/name`. If several pods need the object, this is
+    /// the first pod.
     pub pod: Option<String>,
-    /// The node, if one is chosen.
+    /// The name of the node on which the volume is needed, if a node is chosen.
     pub node: Option<String>,
-    /// When the wait began, if the object or its events say so.
+    /// The time at which the wait began, if the object or its events record that time.
     pub since: Option<Timestamp>,
-    /// The most informative error, or else the latest event. Empty if there is neither.
+    /// The explanation of the wait: the most informative error, or else the message of the latest
+    /// event. It is empty if neither exists.
     pub reason: String,
-    /// Whether it has an error, or has waited for the driver for more than a minute.
+    /// Whether the wait is a problem. That is usually the case if the object has an error, or has
+    /// waited for the driver for more than a minute. [`Operation`] has the exact rules.
     pub stuck: bool,
 }
 
-/// What an object waits for.
+/// The operation that a PVC, PV, inline volume or snapshot waits for.
 ///
 /// Unless a variant says otherwise, a wait is stuck if it has an error, or has lasted for over a
 /// minute by the clock of the API server.
@@ -52,66 +64,85 @@ pub struct Waiting {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Operation {
-    /// CreateVolume, since the PVC got its node and provisioner.
+    /// A PVC waits for CreateVolume. The wait starts when the PVC gets its node and provisioner.
     ///
-    /// A restore is never stuck while its VolumeSnapshot is not ready; the snapshot is judged instead.
-    /// Otherwise, a clone or restore that takes over a minute is stuck.
+    /// A restore is never stuck while its VolumeSnapshot is not ready, because the snapshot has a
+    /// wait of its own. Otherwise, a clone or restore that takes over a minute is stuck.
     Provision,
-    /// A larger volume, since the size was changed.
+    /// A PVC waits for its volume to be expanded. The wait starts when the PVC's size is changed.
     ///
-    /// The kubelet's part is stuck only with an error, or after five minutes with a running pod.
+    /// While the kubelet has to finish the expansion, the wait is stuck only if it has an error, or
+    /// after five minutes with a running pod.
     Expand,
-    /// ControllerPublishVolume, since the VolumeAttachment was created. An attached VolumeAttachment
-    /// with an `attachError` is stuck at once, because the storage has lost the attachment.
+    /// A volume waits for ControllerPublishVolume. The wait starts when the VolumeAttachment is
+    /// created.
     ///
-    /// In [`Driver::mounts`](super::Driver::mounts), the volume stays attached to another node, or only the
-    /// pod's events show the attachment. That wait starts when the pod got its node, or at the first event
-    /// `FailedAttachVolume`. It is never stuck while a pod on the other node uses the volume.
+    /// An attached VolumeAttachment with an `attachError` is stuck at once, because the storage has
+    /// lost the attachment.
     ///
-    /// A failing NodeUnstageVolume causes no event, and shows only as this wait. If the new pod has already
-    /// waited a minute for the previous pod, the seconds until the detachment begins are reported as stuck.
+    /// In [`Driver::mounts`](super::Driver::mounts), this operation means that the volume stays
+    /// attached to another node, or that only the pod's events show the attachment. That wait
+    /// starts when the pod gets its node, or at the first event `FailedAttachVolume`. It is never
+    /// stuck while a pod on the other node uses the volume.
+    ///
+    /// A failing NodeUnstageVolume causes no event, and shows only as this wait. If the new pod has
+    /// already waited a minute for the previous pod, the seconds until the detachment begins are
+    /// reported as stuck.
     Attach,
-    /// ControllerUnpublishVolume, since the VolumeAttachment was deleted.
+    /// A volume waits for ControllerUnpublishVolume. The wait starts when the VolumeAttachment is
+    /// deleted.
     Detach,
-    /// A node for the PVC's pod, since the scheduler first refused the pod.
+    /// A PVC waits until its pod gets a node. The wait starts when the scheduler first refuses the
+    /// pod.
     ///
-    /// It is stuck after a minute only if the scheduler reports too little storage, or only a missing
-    /// driver, or if Kubernetes will not request a volume, as for a pod with a `nodeName`.
+    /// The wait is stuck after a minute only in three cases: the scheduler reports too little
+    /// storage, the scheduler reports only a missing driver, or Kubernetes will not request a
+    /// volume, as for a pod with a `nodeName`.
     Schedule,
-    /// A volume populator. It is never stuck, because the populator is not part of the driver.
+    /// A PVC waits for a volume populator. The wait is never stuck, because the populator is not
+    /// part of the driver.
     Populate,
-    /// New attributes, since the PVC's VolumeAttributesClass was changed.
+    /// A PVC waits for its volume to get new attributes. The wait starts when the PVC's
+    /// VolumeAttributesClass is changed.
     Modify,
-    /// NodeStageVolume or NodePublishVolume, since the first event `FailedMount` or `FailedMapVolume`.
-    /// This includes inline volumes, and mounts after a reboot.
+    /// A pod waits for NodeStageVolume or NodePublishVolume. The wait starts at the first event
+    /// `FailedMount` or `FailedMapVolume`. It also covers inline volumes, and mounts after a
+    /// reboot.
     ///
-    /// Within the first minute, it is stuck only from the driver's third error. It is not stuck if its
-    /// errors ended five minutes before the errors of another volume.
+    /// Within the first minute, the wait is stuck only from the driver's third error. It is not
+    /// stuck if the volume's errors ended five minutes before the errors of another volume.
     Mount,
-    /// NodeUnpublishVolume for a deleted pod whose containers have terminated, since the end of the
-    /// grace period. It is listed only when it is stuck, and for all CSI volumes of the pod.
+    /// A deleted pod whose containers have terminated waits for NodeUnpublishVolume. The wait
+    /// starts at the end of the pod's grace period.
+    ///
+    /// The wait is listed only when it is stuck, and then for all CSI volumes of the pod.
     Unmount,
-    /// DeleteVolume or a finalizer of the driver's controllers, since the PV was released or deleted.
-    /// A deleted PVC waits until its clones are created.
+    /// A PV waits for DeleteVolume, or for the driver's controllers to remove a finalizer. The wait
+    /// starts when the PV is released or deleted.
+    ///
+    /// A deleted PVC has this wait until its clones are created.
     Delete,
-    /// A node that the PV's `nodeAffinity` needs, and that is deleted or not ready.
+    /// A PV waits for a node that its `nodeAffinity` requires, and that is deleted or not ready.
     ///
-    /// It is stuck at once if a pod waits and the PV needs one particular node. It is never stuck if the
-    /// PV needs an area such as a zone, because an autoscaler can add a node there.
+    /// The wait is stuck at once if a pod waits and the PV needs one particular node. It is never
+    /// stuck if the PV needs an area such as a zone, because an autoscaler can add a node there.
     ///
-    /// A topology key identifies one node if it is `kubernetes.io/hostname`. Any other key must have a
-    /// different value on each node. In addition, more than six nodes must have the key, or on some node
-    /// its value must be the node's name, host name or CSI node ID.
+    /// A topology key identifies one node if it is `kubernetes.io/hostname`. Any other key must
+    /// have a different value on each node. In addition, more than six nodes must have the key, or
+    /// on some node its value must be the node's name, host name or CSI node ID.
     Node,
-    /// A snapshot or group snapshot that is ready to use, since its content was created. After the
-    /// storage has taken the snapshot, it is stuck only with an error.
+    /// A snapshot or group snapshot waits to become ready to use. The wait starts when its
+    /// VolumeSnapshotContent is created. After the storage has taken the snapshot, the wait is
+    /// stuck only if it has an error.
     ///
-    /// It is also stuck if the snapshot-controller has not processed the VolumeSnapshot or
-    /// VolumeGroupSnapshot for a minute. The reason mentions any CRD that is missing.
+    /// The wait is also stuck if the snapshot-controller has not processed the VolumeSnapshot or
+    /// VolumeGroupSnapshot for a minute. The reason then mentions any CRD that is missing.
     Snapshot,
-    /// DeleteSnapshot or DeleteVolumeGroupSnapshot, since the content was deleted.
+    /// A snapshot waits for DeleteSnapshot or DeleteVolumeGroupSnapshot. The wait starts when its
+    /// VolumeSnapshotContent is deleted.
     DeleteSnapshot,
-    /// A PVC that its pod can use, since the pod began to wait or the PVC was created or deleted.
+    /// A pod waits for a PVC that is missing, or is in a state in which the pod cannot use it. The
+    /// wait starts when the pod begins to wait, or when the PVC is created or deleted.
     ///
     /// | state of the PVC | stuck |
     /// |---|---|
@@ -124,57 +155,69 @@ pub enum Operation {
     Use,
 }
 
-/// A wait before the verdict.
+/// A waiting object, together with the data that is needed to decide whether the object is stuck.
 pub(super) struct ObservedWait {
-    /// Empty as long as no object has named the driver.
+    /// The name of the driver that the object waits for. It is empty while the driver is unknown.
     pub(super) driver: String,
     /// Of the object whose events explain it.
     pub(super) uid: String,
     pub(super) limit: StuckAfter,
+    /// The entry for the report. Its field `stuck` is set only after all data has been read.
     pub(super) waiting: Waiting,
 }
 
-/// When a wait is too long.
+/// The rule that says when a wait counts as stuck. A greater value becomes stuck sooner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StuckAfter {
-    /// It is not the driver's turn, or the work takes as long as the data needs.
+    /// The wait is never stuck, because the driver does not cause it, or because its duration
+    /// depends on the amount of data.
     Never,
-    /// It is the kubelet's turn, but only if a pod runs with the volume.
+    /// The wait is for the kubelet, which acts only while a pod runs with the volume. The wait is
+    /// not stuck unless such a pod is found later.
     WhileInUse,
+    /// The wait is stuck when it has lasted for more than a minute.
     OneMinute,
-    /// There is an error.
+    /// The wait is stuck regardless of its duration, because it has an error.
     Immediately,
 }
 
 impl ObservedWait {
+    /// Creates a wait that becomes stuck after a minute, and has no start time, pod or reason yet.
     pub(super) fn new(driver: &str, operation: Operation, name: String, uid: &str) -> Self {
         let (pod, node, since, reason) = (None, None, None, String::new());
         let waiting = Waiting { name, operation, pod, node, since, reason, stuck: false };
         Self { driver: driver.into(), uid: uid.into(), limit: StuckAfter::OneMinute, waiting }
     }
 
+    /// Sets the time at which the wait began.
     pub(super) fn since(mut self, time: Option<Timestamp>) -> Self {
         self.waiting.since = time;
         self
     }
 
+    /// Sets the pod that needs the waiting object, and the node of that pod.
     pub(super) fn for_pod(mut self, pod: &str, node: Option<&str>) -> Self {
         self.waiting.pod = Some(pod.to_owned());
         self.waiting.node = node.map(str::to_owned);
         self
     }
 
+    /// Sets the reason that the report shows for the wait, and the rule for when it becomes stuck.
     pub(super) fn with_reason(mut self, limit: StuckAfter, reason: &str) -> Self {
         self.limit = limit;
         reason.clone_into(&mut self.waiting.reason);
         self
     }
 
+    /// Makes an error message the reason of the wait, and decides from the message's text whether
+    /// the wait is stuck immediately. Changes nothing if `error` is `None`.
     pub(super) fn with_error(self, error: Option<&str>) -> Self {
         let Some(error) = error else { return self };
         self.with_cause(guess_cause(error), error)
     }
 
+    /// Makes an error message the reason of the wait, and decides from the error's cause and gRPC
+    /// code whether the wait is stuck immediately.
     fn with_cause(self, cause: FailureCause, error: &str) -> Self {
         let is_deletion = self.waiting.operation == Operation::Delete;
         let more = TRANSIENT_DELETION_CODES.iter().filter(|_| is_deletion);
@@ -189,7 +232,9 @@ impl ObservedWait {
         self.with_reason(limit, error)
     }
 
-    /// Adds what the events of its object say. An error in the object itself comes first.
+    /// Completes the wait's reason and start time from the events of the waiting object.
+    ///
+    /// An error in the object itself takes precedence over the events.
     pub(super) fn with_events(mut self, events: &[AggregatedEvent]) -> Self {
         use Operation::*;
         let Waiting { operation, since, .. } = self.waiting;
@@ -241,8 +286,10 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
     }
 }
 
-/// The cause of an error that has only a text. Our own texts here are frozen: older releases wrote
-/// them, and the controllers now set a [`FailureCause`], so their wording is free.
+/// Derives the cause of an error from its text, for errors that come without a [`FailureCause`].
+///
+/// Some of the texts here come from older releases of our controllers, and must not be changed.
+/// Current controllers set a [`FailureCause`], so their messages can be reworded freely.
 fn guess_cause(error: &str) -> FailureCause {
     let words: Vec<_> = error.rsplitn(6, ' ').collect();
     match words[..] {
@@ -275,6 +322,7 @@ mod tests {
         Timestamp::from_second(second).ok()
     }
 
+    /// Builds an event that occurred at `second`. It is a warning if its reason contains `Failed`.
     fn event(reason: &str, message: &str, second: i64) -> AggregatedEvent {
         let (first, last, is_warning) =
             (timestamp(second), timestamp(second), reason.contains("Failed"));
@@ -290,7 +338,8 @@ mod tests {
         }
     }
 
-    /// The first second at which it is stuck, and the reason.
+    /// Returns the first second, counted from 100, at which a wait with these events is stuck, and
+    /// the reason of the wait.
     fn stuck_second_and_reason(
         operation: Operation,
         since: Option<i64>,

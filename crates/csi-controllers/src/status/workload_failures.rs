@@ -1,7 +1,7 @@
-//! Explains why the pods of a driver do not run.
+//! Explains why the pods of a driver's DaemonSet, Deployment or StatefulSet do not run.
 //!
-//! Only a workload with missing or unready pods costs requests. Its pods are read as a table, and one pod for
-//! each status in that table is then read in full.
+//! Only a workload with missing or unready pods causes requests. Its pods are first read as a
+//! table. Then one pod is read in full for each different status in that table.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use super::driver_workloads::DriverWorkload;
 use super::events::latest_warning;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 
-/// The number of different statuses that are explained for one workload.
+/// The largest number of different pod statuses that are explained for one workload.
 const MAX_EXPLAINED_STATUSES: usize = 8;
-/// The kubelet's reasons for a container whose image it cannot get.
+/// The reasons that the kubelet gives for a waiting container whose image it cannot get.
 const IMAGE_FAILURE_REASONS: [&str; 5] = [
     "ErrImagePull",
     "ImagePullBackOff",
@@ -24,27 +24,29 @@ const IMAGE_FAILURE_REASONS: [&str; 5] = [
     "InvalidImageName",
     "ImageInspectError",
 ];
-/// The kubelet's reasons for a container that it is still starting.
+/// The reasons that the kubelet gives for a waiting container that is starting normally.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
-/// The kubelet's events for a pod that it cannot prepare, for example because a ConfigMap is missing.
+/// The reasons of the kubelet's events for a pod that it cannot prepare, for example because a
+/// ConfigMap is missing.
 const SETUP_FAILURE_EVENT_REASONS: [&str; 2] = ["FailedMount", "FailedCreatePodSandBox"];
 
-/// Why pods of a driver's own DaemonSet, Deployment or StatefulSet do not run.
+/// A failure that keeps pods of a driver's own DaemonSet, Deployment or StatefulSet from running.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct WorkloadFailure {
-    /// Such as `Deployment storage/csi-controller`.
+    /// The kind and name of the workload, such as `Deployment storage/csi-controller`.
     pub workload: String,
-    /// One affected pod, as `namespace/name`. `None` if the workload cannot create its pods.
+    /// One affected pod as `namespace/name`, or `None` if the workload cannot create its pods.
     pub pod: Option<String>,
-    /// The number of pods that have the same status.
+    /// The number of the workload's pods that have the same status as [`pod`](Self::pod).
     pub pods: usize,
-    /// The container that crashes, and whose log has the cause.
+    /// The name of the container that crashes, if a crash is the failure. Its log has the cause.
     pub crashing_container: Option<String>,
-    /// What is wrong, with the message of Kubernetes.
+    /// The description of the failure, including the message from Kubernetes.
     pub reason: String,
 }
 
+/// The fields of a driver's pod that show why the pod does not run.
 type PartialWorkloadPod = PartialObject<IgnoredAny, WorkloadPodStatus>;
 
 #[derive(Default, Deserialize)]
@@ -79,17 +81,23 @@ struct ContainerStateDetails {
     exit_code: i32,
 }
 
-/// What keeps a container from running. A pod is explained by its first kind of obstacle, because the later
-/// kinds are often consequences: the upstream sidecars exit while the driver is away.
+/// The kind of failure that keeps a container from running.
+///
+/// If several containers of a pod fail, the report shows the kind that comes first here. The later
+/// kinds are often only consequences: the upstream sidecars exit while the driver is unreachable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ContainerFailureKind {
+    /// The kubelet cannot get the container's image.
     Image,
+    /// The kubelet cannot create the container, for example because a Secret is missing.
     Configuration,
     DriverCrash,
     SidecarCrash,
 }
 
-/// Returns nothing for a healthy workload, and during a rolling update that makes progress.
+/// Returns the failures that keep a workload's pods from being created or from running.
+///
+/// The list is empty for a healthy workload, and during a rolling update that makes progress.
 pub(super) async fn find_failures(
     reader: &ClusterReader,
     app: &DriverWorkload,
@@ -133,7 +141,7 @@ pub(super) async fn find_failures(
     Ok(failures)
 }
 
-/// Returns one pod that is not ready for each status in the table, and the number of such pods.
+/// Reads a workload's pods as a table, and groups the unready pods by their status.
 async fn group_unready_pods(
     reader: &ClusterReader,
     app: &DriverWorkload,
@@ -160,7 +168,8 @@ async fn group_unready_pods(
 }
 
 impl PartialWorkloadPod {
-    /// Returns why the kubelet has not started any container of a pod that is not new.
+    /// Reads the pod's events to find out why the kubelet has started none of its containers.
+    /// Returns `None` if the pod is less than a minute old or is being deleted.
     async fn failure_from_events(
         &self,
         reader: &ClusterReader,
@@ -176,7 +185,8 @@ impl PartialWorkloadPod {
         Ok(warning.map(|message| format!("it cannot start: {message}")))
     }
 
-    /// Returns the crashing container, if that is the cause, and the reason why the pod does not run.
+    /// Returns the failure that the pod's status shows: a container that cannot start or crashes,
+    /// or a pod that cannot be scheduled. A pod that is being deleted has no failure.
     fn failure_from_status(
         &self,
         app: &DriverWorkload,
@@ -209,6 +219,7 @@ impl PartialWorkloadPod {
 }
 
 impl ContainerStatus {
+    /// Returns a failure if the container cannot start or crashes repeatedly.
     fn failure(&self, app: &DriverWorkload) -> Option<(ContainerFailureKind, String)> {
         let exit = match (&self.state.waiting, &self.state.terminated) {
             (Some(waiting), _) if waiting.reason == "CrashLoopBackOff" => {
@@ -230,6 +241,7 @@ impl ContainerStatus {
         Some((obstacle, reason))
     }
 
+    /// Returns why a waiting container cannot start, or `None` if the container starts normally.
     fn start_failure(
         &self,
         ContainerStateDetails { reason, message, .. }: &ContainerStateDetails,
