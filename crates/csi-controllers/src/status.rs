@@ -142,10 +142,11 @@ pub use self::leaders::Leader;
 use self::node_topology::NodeTopology;
 use self::nodes::DriverNodes;
 pub use self::nodes::{Node, NodeState};
+use self::outages::DriverHealthReports;
 use self::pvcs::{PartialStorageClass, StorageClassesByName};
 pub use self::reader::ReadError;
 use self::reader::{ClusterReader, ListRequest, STORAGE_API};
-use self::wait_collection::{WaitingByDriver, WaitingObjects};
+use self::wait_collection::WaitingObjects;
 pub use self::waiting::{Operation, Waiting};
 pub use self::workload_failures::WorkloadFailure;
 pub use crate::api::health_report::{Outage, Pause};
@@ -231,96 +232,189 @@ pub struct Driver {
 pub async fn read(
     client: Client,
     driver: Option<&PluginName>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Report, ReadError> {
-    let reader = ClusterReader::new(client, limit);
+    let reader = ClusterReader::new(client, timeout);
     let is_wanted = |name: &str| match driver {
         Some(driver) => name == driver.as_str(),
         // Provisioners that are not CSI drivers usually have a slash in their names.
         None => name.parse::<PluginName>().is_ok(),
     };
-    let (mut declared, classes, topology) = tokio::try_join!(
-        read_csi_drivers(&reader),
-        read_storage_classes(&reader),
-        NodeTopology::read(&reader)
-    )?;
-    let (mut nodes, leases, mut waits, mut reports, mut apps) = tokio::try_join!(
-        DriverNodes::read(&reader, &topology, &is_wanted),
-        ClusterLeases::read(&reader),
-        WaitingObjects::read(&reader, &classes, &topology, &is_wanted),
-        outages::read(&reader),
-        CandidateWorkloads::read(&reader),
-    )?;
-    let mut names: BTreeSet<_> = declared.keys().cloned().collect();
-    names.extend(nodes.iter().flat_map(|it| it.by_driver.keys()).cloned());
-    // Nothing says whether a provisioner is a CSI driver. Others often have names such as nfs-client.
-    let is_csi = |name: &&String| name.contains('.') && !waits.non_csi_provisioners.contains(*name);
-    names.extend(classes.values().map(|it| &it.provisioner).filter(is_csi).cloned());
-    // A claim does not say so either. Without CSINodes, it is all that a user has.
-    let claimed = waits.claims.iter().flat_map(BTreeMap::keys);
-    names.extend(claimed.filter(|it| nodes.is_none() || is_csi(it)).cloned());
-    names.extend(reports.iter().flat_map(BTreeMap::keys).cloned());
-    names.extend(waits.drivers_with_non_pvc_waits().cloned());
+    let mut cluster = ClusterState::read(&reader, &is_wanted).await?;
+    let mut names = cluster.driver_names();
     names.extend(driver.map(PluginName::to_string));
 
+    let is_requested_by_name = driver.is_some();
     let mut drivers = Vec::new();
-    for name in names.iter().filter(|name| is_wanted(name)).cloned() {
-        let own = nodes.as_mut().map(|it| it.by_driver.remove(&name).unwrap_or_default());
-        let registered = own.as_ref().map(|own| own.iter().filter(|it| it.registered).count());
-        let own = own.unwrap_or_default();
-        let absent_from = driver.and(nodes.as_ref()).map(|it| it.node_names_except(&own));
-        let classes = classes.iter().filter(|(_, class)| class.provisioner == name);
-        let storage_classes: Vec<_> = classes.map(|(class, _)| class.clone()).collect();
-        let csi_driver = declared.remove(&name).unwrap_or_default();
-        let annotated =
-            NAMESPACE_ANNOTATIONS.iter().filter_map(|key| csi_driver.annotations.get(*key));
-        let mut namespaces: BTreeSet<_> = annotated.cloned().collect();
-        namespaces
-            .extend(nodes.as_mut().and_then(|it| it.namespaces.remove(&name)).unwrap_or_default());
-        let is_needed = driver.is_some() || !storage_classes.is_empty();
-        let installation =
-            apps.find_installation(&reader, &name, &csi_driver, &names, &namespaces).await?;
-        let mut workload_failures = Vec::new();
-        for app in &installation.apps {
-            workload_failures.extend(workload_failures::find_failures(&reader, app).await?);
+    for name in &names {
+        if is_wanted(name) {
+            drivers.push(cluster.take_driver(&reader, name, &names, is_requested_by_name).await?);
         }
-        let updating_daemon_set = match registered == Some(0) && own.is_empty() && is_needed {
-            true => installation.updating_daemon_set(&reader).await?,
-            false => None,
-        };
-        let node = own.iter().find(|it| it.registered && it.state != NodeState::NodeDown);
-        let leaders = match &leases {
-            Some(leases) => Some(
-                leases.find_leaders(&reader, &name, namespaces, node.map(|it| &*it.name)).await?,
-            ),
-            None => None,
-        };
-        let take =
-            |all: &mut WaitingByDriver| Some(all.as_mut()?.remove(&name).unwrap_or_default());
-        let reports = reports.as_mut().map(|all| all.remove(&name).unwrap_or_default());
-        let unsupported = reports.iter().flat_map(|reports| &reports.warnings).cloned().collect();
-        let (outages, pauses) = reports.map(|reports| (reports.outages, reports.pauses)).unzip();
-        drivers.push(Driver {
-            outages,
-            pauses,
-            unsupported,
+    }
+    Ok(Report { drivers, unchecked: reader.finish()? })
+}
+
+/// The data from the cluster-wide lists, before it is split into one [`Driver`] for each driver.
+///
+/// An optional field is `None` if its objects cannot be listed.
+struct ClusterState {
+    /// The metadata of each CSIDriver, by the driver's name.
+    csi_drivers: BTreeMap<String, PartialMetadata>,
+    classes: StorageClassesByName,
+    nodes: Option<DriverNodes>,
+    leases: Option<ClusterLeases>,
+    waits: WaitingObjects,
+    /// The outages, pauses and warnings that the controllers report, by the driver's name.
+    health_reports: Option<BTreeMap<String, DriverHealthReports>>,
+    workloads: CandidateWorkloads,
+}
+
+impl ClusterState {
+    /// Reads the cluster-wide lists. `is_wanted` says whether the report covers a driver.
+    async fn read(
+        reader: &ClusterReader,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Self, ReadError> {
+        let (csi_drivers, classes, topology) = tokio::try_join!(
+            read_csi_drivers(reader),
+            read_storage_classes(reader),
+            NodeTopology::read(reader),
+        )?;
+        let (nodes, leases, waits, health_reports, workloads) = tokio::try_join!(
+            DriverNodes::read(reader, &topology, is_wanted),
+            ClusterLeases::read(reader),
+            WaitingObjects::read(reader, &classes, &topology, is_wanted),
+            outages::read_health_reports(reader),
+            CandidateWorkloads::read(reader),
+        )?;
+        Ok(Self { csi_drivers, classes, nodes, leases, waits, health_reports, workloads })
+    }
+
+    /// Returns the names of all CSI drivers that an object of the cluster mentions.
+    fn driver_names(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<_> = self.csi_drivers.keys().cloned().collect();
+        if let Some(nodes) = &self.nodes {
+            names.extend(nodes.by_driver.keys().cloned());
+        }
+        // Neither a StorageClass nor a PVC says whether its provisioner is a CSI driver. Other
+        // provisioners often have names without a dot, such as nfs-client.
+        let is_csi_driver =
+            |name: &str| name.contains('.') && !self.waits.non_csi_provisioners.contains(name);
+        for class in self.classes.values() {
+            if is_csi_driver(&class.provisioner) {
+                names.insert(class.provisioner.clone());
+            }
+        }
+        for provisioner in self.waits.pvcs.iter().flat_map(BTreeMap::keys) {
+            // For a user who may not list CSINodes, the PVCs are the only source of driver names.
+            if self.nodes.is_none() || is_csi_driver(provisioner) {
+                names.insert(provisioner.clone());
+            }
+        }
+        if let Some(health_reports) = &self.health_reports {
+            names.extend(health_reports.keys().cloned());
+        }
+        names.extend(self.waits.drivers_with_non_pvc_waits().cloned());
+        names
+    }
+
+    /// Builds the report of one driver, and reads the driver's workloads and pods for it.
+    ///
+    /// The driver's data is moved out of `self`, so call this function only once for each driver.
+    async fn take_driver(
+        &mut self,
+        reader: &ClusterReader,
+        name: &str,
+        all_drivers: &BTreeSet<String>,
+        is_requested_by_name: bool,
+    ) -> Result<Driver, ReadError> {
+        let csi_driver = self.csi_drivers.remove(name).unwrap_or_default();
+        let mut namespaces = annotated_namespaces(&csi_driver);
+        let storage_classes = self.storage_classes_of(name);
+
+        let mut nodes = Vec::new();
+        let mut registered = None;
+        let mut absent_from = Vec::new();
+        if let Some(all_nodes) = &mut self.nodes {
+            nodes = all_nodes.by_driver.remove(name).unwrap_or_default();
+            registered = Some(nodes.iter().filter(|node| node.registered).count());
+            namespaces.extend(all_nodes.pod_namespaces.remove(name).unwrap_or_default());
+            if is_requested_by_name {
+                absent_from = all_nodes.node_names_except(&nodes);
+            }
+        }
+
+        let installation = self
+            .workloads
+            .find_installation(reader, name, &csi_driver, all_drivers, &namespaces)
+            .await?;
+        let mut workload_failures = Vec::new();
+        for workload in &installation.workloads {
+            workload_failures.extend(workload_failures::find_failures(reader, workload).await?);
+        }
+        let is_on_no_node = registered == Some(0) && nodes.is_empty();
+        let is_needed = is_requested_by_name || !storage_classes.is_empty();
+        let mut updating_daemon_set = None;
+        if is_on_no_node && is_needed {
+            updating_daemon_set = installation.updating_daemon_set(reader).await?;
+        }
+
+        let mut leaders = None;
+        if let Some(leases) = &self.leases {
+            let running_node =
+                nodes.iter().find(|node| node.registered && node.state != NodeState::NodeDown);
+            let node_name = running_node.map(|node| node.name.as_str());
+            leaders = Some(leases.find_leaders(reader, name, namespaces, node_name).await?);
+        }
+
+        let mut outages = None;
+        let mut pauses = None;
+        let mut unsupported = Vec::new();
+        if let Some(health) = take_entry(&mut self.health_reports, name) {
+            outages = Some(health.outages);
+            pauses = Some(health.pauses);
+            unsupported.extend(health.warnings);
+        }
+
+        Ok(Driver {
+            name: name.to_owned(),
             registered,
             updating_daemon_set,
             workload_failures,
             image: installation.csi_identity_image(),
             storage_classes,
             leaders,
-            claims: take(&mut waits.claims),
-            attachments: take(&mut waits.attachments),
-            mounts: take(&mut waits.mounts),
-            volumes: take(&mut waits.volumes),
-            snapshots: take(&mut waits.snapshots),
-            nodes: own,
-            absent_from: absent_from.unwrap_or_default(),
-            name,
-        });
+            outages,
+            pauses,
+            unsupported,
+            claims: take_entry(&mut self.waits.pvcs, name),
+            attachments: take_entry(&mut self.waits.attachments, name),
+            mounts: take_entry(&mut self.waits.mounts, name),
+            volumes: take_entry(&mut self.waits.pvs, name),
+            snapshots: take_entry(&mut self.waits.snapshots, name),
+            nodes,
+            absent_from,
+        })
     }
-    Ok(Report { drivers, unchecked: reader.finish()? })
+
+    /// Returns the names of the StorageClasses whose provisioner is the given driver.
+    fn storage_classes_of(&self, driver: &str) -> Vec<String> {
+        let classes = self.classes.iter().filter(|(_, class)| class.provisioner == driver);
+        classes.map(|(name, _)| name.clone()).collect()
+    }
+}
+
+/// Removes and returns a driver's entry in a map, or an empty value if the driver has no entry.
+/// Returns `None` if the whole map is missing, because its objects could not be listed.
+fn take_entry<T: Default>(by_driver: &mut Option<BTreeMap<String, T>>, driver: &str) -> Option<T> {
+    let by_driver = by_driver.as_mut()?;
+    Some(by_driver.remove(driver).unwrap_or_default())
+}
+
+/// Returns the namespaces in which a driver is installed, according to its CSIDriver's annotations.
+fn annotated_namespaces(csi_driver: &PartialMetadata) -> BTreeSet<String> {
+    let annotations = &csi_driver.annotations;
+    NAMESPACE_ANNOTATIONS.iter().filter_map(|key| annotations.get(*key)).cloned().collect()
 }
 
 /// Lists the CSIDrivers, and returns their metadata by name.
@@ -331,15 +425,19 @@ async fn read_csi_drivers(
     struct PartialCsiDriver {
         metadata: PartialMetadata,
     }
-    let mut names = BTreeMap::new();
-    let add = |PartialCsiDriver { metadata }| drop(names.insert(metadata.name.clone(), metadata));
-    reader.for_each_object(ListRequest::new(STORAGE_API, "csidrivers"), add).await?;
-    Ok(names)
+    let mut csi_drivers = BTreeMap::new();
+    let add_driver = |PartialCsiDriver { metadata }| {
+        csi_drivers.insert(metadata.name.clone(), metadata);
+    };
+    reader.for_each_object(ListRequest::new(STORAGE_API, "csidrivers"), add_driver).await?;
+    Ok(csi_drivers)
 }
 
 async fn read_storage_classes(reader: &ClusterReader) -> Result<StorageClassesByName, ReadError> {
     let mut classes = StorageClassesByName::new();
-    let add = |it: PartialStorageClass| _ = classes.insert(it.metadata.name.clone(), it);
-    reader.for_each_object(ListRequest::new(STORAGE_API, "storageclasses"), add).await?;
+    let add_class = |class: PartialStorageClass| {
+        classes.insert(class.metadata.name.clone(), class);
+    };
+    reader.for_each_object(ListRequest::new(STORAGE_API, "storageclasses"), add_class).await?;
     Ok(classes)
 }

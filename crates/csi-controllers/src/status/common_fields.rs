@@ -15,7 +15,13 @@ pub(super) const NORMAL_WAIT_SECONDS: i64 = 60;
 /// Returns whether `time` is at most a minute before or after `now`. A time in the future counts
 /// too, because a node's clock may be ahead.
 pub(super) fn is_within_a_minute(time: Option<Timestamp>, now: Timestamp) -> bool {
-    time.is_some_and(|time| (now.as_second() - time.as_second()).abs() <= NORMAL_WAIT_SECONDS)
+    time.is_some_and(|time| seconds_between(time, now).abs() <= NORMAL_WAIT_SECONDS)
+}
+
+/// Returns the number of whole seconds from `start` to `end`, which is negative if `end` is
+/// earlier.
+pub(super) fn seconds_between(start: Timestamp, end: Timestamp) -> i64 {
+    end.as_second() - start.as_second()
 }
 
 /// A Kubernetes object of which only the fields that `status` needs are parsed.
@@ -101,12 +107,13 @@ struct ManagedSpecFields {
     #[serde(rename = "f:resources")]
     resources: BTreeMap<String, IgnoredAny>,
     #[serde(rename = "f:volumeAttributesClassName")]
-    attributes: Option<IgnoredAny>,
+    attributes_class: Option<IgnoredAny>,
 }
 
 impl<'de> Deserialize<'de> for LenientTime {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        Ok(Self(Option::<String>::deserialize(input)?.and_then(|it| it.parse().ok())))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = Option::<String>::deserialize(deserializer)?;
+        Ok(Self(text.and_then(|text| text.parse().ok())))
     }
 }
 
@@ -127,7 +134,7 @@ impl PartialMetadata {
 
 impl ManagedFields {
     pub(super) fn has_annotation(&self, key: &str) -> bool {
-        self.metadata.annotations.keys().any(|it| it.strip_prefix("f:") == Some(key))
+        self.metadata.annotations.keys().any(|field| field.strip_prefix("f:") == Some(key))
     }
 
     pub(super) fn has_requested_size(&self) -> bool {
@@ -135,7 +142,7 @@ impl ManagedFields {
     }
 
     pub(super) fn has_attributes_class(&self) -> bool {
-        self.spec.attributes.is_some()
+        self.spec.attributes_class.is_some()
     }
 }
 

@@ -59,6 +59,12 @@ pub(super) enum PodStage {
     Unmounting,
 }
 
+/// The stage of a pod, and the time since which the pod waits in that stage.
+struct StageWithTime {
+    stage: PodStage,
+    since: Option<Timestamp>,
+}
+
 /// An entry of a pod's `spec.volumes` that may belong to a CSI driver.
 pub(super) enum PodVolumeSource {
     /// A PVC, as `namespace/name`.
@@ -151,30 +157,24 @@ impl PartialConsumerPod {
     /// Converts the parsed pod into a [`ConsumerPod`]. Returns `None` if the pod has no PVC and no
     /// inline CSI volume, or if the pod no longer needs its volumes.
     pub(super) fn into_consumer_pod(self) -> Option<ConsumerPod> {
-        let (stage, since) = self.stage()?;
-        let restarted_at =
-            since.filter(|_| stage == PodStage::Mounting && self.status.phase == "Running");
-        let Self { metadata: PartialMetadata { namespace, name, uid, .. }, spec, .. } = self;
-        let source = |it: PodVolume| match (it.persistent_volume_claim, it.csi, it.ephemeral) {
-            (Some(claim), ..) => {
-                Some(PodVolumeSource::Pvc(format!("{namespace}/{}", claim.claim_name)))
-            }
-            (_, Some(csi), _) => {
-                Some(PodVolumeSource::Inline(DriverVolume { driver: csi.driver, name: it.name }))
-            }
-            (.., Some(ephemeral)) => Some(PodVolumeSource::Ephemeral(
-                format!("{namespace}/{name}-{}", it.name),
-                ephemeral.volume_claim_template,
-            )),
-            _ => None,
-        };
-        let mut volumes: Vec<_> = spec.volumes.into_iter().filter_map(source).collect();
+        let StageWithTime { stage, since } = self.stage()?;
+        let has_restarted = stage == PodStage::Mounting && self.status.phase == "Running";
+        let restarted_at = if has_restarted { since } else { None };
+
+        let Self { metadata, spec, .. } = self;
+        let PartialMetadata { namespace, name, uid, .. } = metadata;
+        let mut volumes = Vec::new();
+        for volume in spec.volumes {
+            volumes.extend(volume.into_source(&namespace, &name));
+        }
+        if volumes.is_empty() {
+            return None;
+        }
         volumes.shrink_to_fit();
-        let (name, node) = (format!("{namespace}/{name}"), spec.node_name);
-        (!volumes.is_empty()).then_some(ConsumerPod {
-            name,
+        Some(ConsumerPod {
+            name: format!("{namespace}/{name}"),
             uid,
-            node,
+            node: spec.node_name,
             stage,
             since,
             restarted_at,
@@ -183,53 +183,94 @@ impl PartialConsumerPod {
     }
 
     /// Returns the pod's stage, or `None` if the pod no longer needs its volumes.
-    fn stage(&self) -> Option<(PodStage, Option<Timestamp>)> {
+    fn stage(&self) -> Option<StageWithTime> {
         let Self { metadata, spec, status } = self;
-        let condition = |name| status.conditions.iter().find(|it| it.r#type == name);
-        let scheduled = condition("PodScheduled");
-        let since = scheduled.and_then(|it| it.last_transition_time.0);
-        let sandbox = condition("PodReadyToStartContainers");
+        let phase = status.phase.as_str();
+        let deleted_at = metadata.deletion_timestamp.0;
+        let has_terminated = matches!(phase, "Succeeded" | "Failed");
+        if has_terminated && deleted_at.is_some() && metadata.finalizers.is_empty() {
+            return Some(StageWithTime { stage: PodStage::Unmounting, since: deleted_at });
+        }
+        if !matches!(phase, "Pending" | "Running") {
+            return None;
+        }
+
+        let scheduled = status.condition("PodScheduled");
+        let scheduled_at = scheduled.and_then(|condition| condition.last_transition_time.0);
+        let since = scheduled_at.or(metadata.creation_timestamp.0);
+        if deleted_at.is_some() {
+            return Some(StageWithTime { stage: PodStage::Stopping, since });
+        }
+        if phase == "Pending" && spec.node_name.is_none() {
+            let message = scheduled.map(|condition| condition.message.clone()).unwrap_or_default();
+            return Some(StageWithTime { stage: PodStage::Unscheduled(message), since });
+        }
+
+        let sandbox = status.condition("PodReadyToStartContainers");
         let has_sandbox = sandbox.is_some_and(StatusCondition::is_true);
-        let containers = || status.container_statuses.iter().chain(&status.init_container_statuses);
-        // After a reboot, the containers have ended and the kubelet mounts the volumes again.
-        let lost_sandbox =
-            sandbox.filter(|_| !has_sandbox && containers().all(|it| it.state.running.is_none()));
-        let is_untouched = containers().all(|it| {
-            let reason = it.state.waiting.as_ref().map(|it| it.reason.as_str());
-            matches!(reason, Some("ContainerCreating" | "PodInitializing"))
-        });
-        let stage = match (status.phase.as_str(), metadata.deletion_timestamp.0) {
-            ("Succeeded" | "Failed", deleted @ Some(_)) if metadata.finalizers.is_empty() => {
-                return Some((PodStage::Unmounting, deleted));
-            }
-            ("Pending", None) if spec.node_name.is_none() => {
-                PodStage::Unscheduled(scheduled.map(|it| it.message.clone()).unwrap_or_default())
-            }
-            ("Pending", None) if is_untouched && !has_sandbox => PodStage::Mounting,
-            ("Pending" | "Running", None) => match lost_sandbox {
-                Some(it) => return Some((PodStage::Mounting, it.last_transition_time.0)),
-                None => PodStage::Mounted,
-            },
-            ("Pending" | "Running", Some(_)) => PodStage::Stopping,
-            _ => return None,
-        };
-        Some((stage, since.or(metadata.creation_timestamp.0)))
+        let are_all_being_created = status.containers().all(ContainerStatus::is_being_created);
+        if phase == "Pending" && are_all_being_created && !has_sandbox {
+            return Some(StageWithTime { stage: PodStage::Mounting, since });
+        }
+        // After a reboot, the containers have terminated and the kubelet mounts the volumes again.
+        if let Some(sandbox) = sandbox
+            && !has_sandbox
+            && status.containers().all(|container| container.state.running.is_none())
+        {
+            let lost_at = sandbox.last_transition_time.0;
+            return Some(StageWithTime { stage: PodStage::Mounting, since: lost_at });
+        }
+        Some(StageWithTime { stage: PodStage::Mounted, since })
+    }
+}
+
+impl PodVolume {
+    /// Returns the volume's source, or `None` for a kind of volume that no CSI driver provides.
+    fn into_source(self, namespace: &str, pod_name: &str) -> Option<PodVolumeSource> {
+        if let Some(pvc) = self.persistent_volume_claim {
+            return Some(PodVolumeSource::Pvc(format!("{namespace}/{}", pvc.claim_name)));
+        }
+        if let Some(csi) = self.csi {
+            let volume = DriverVolume { driver: csi.driver, name: self.name };
+            return Some(PodVolumeSource::Inline(volume));
+        }
+        let ephemeral = self.ephemeral?;
+        let pvc_name = format!("{namespace}/{pod_name}-{}", self.name);
+        Some(PodVolumeSource::Ephemeral(pvc_name, ephemeral.volume_claim_template))
+    }
+}
+
+impl ConsumerPodStatus {
+    fn condition(&self, condition_type: &str) -> Option<&StatusCondition> {
+        self.conditions.iter().find(|condition| condition.r#type == condition_type)
+    }
+
+    /// Returns the statuses of the pod's containers, including its init containers.
+    fn containers(&self) -> impl Iterator<Item = &ContainerStatus> {
+        self.container_statuses.iter().chain(&self.init_container_statuses)
+    }
+}
+
+impl ContainerStatus {
+    fn is_being_created(&self) -> bool {
+        let reason = self.state.waiting.as_ref().map(|waiting| waiting.reason.as_str());
+        matches!(reason, Some("ContainerCreating" | "PodInitializing"))
     }
 }
 
 impl ConsumerPod {
     /// Returns the pod's PVCs as `namespace/name`, including the PVCs of its ephemeral volumes.
     pub(super) fn pvc_names(&self) -> impl Iterator<Item = &str> {
-        self.volumes.iter().filter_map(|it| match it {
+        self.volumes.iter().filter_map(|source| match source {
             PodVolumeSource::Pvc(name) | PodVolumeSource::Ephemeral(name, _) => Some(name.as_str()),
             PodVolumeSource::Inline(_) => None,
         })
     }
 
     /// Returns the template of a PVC, if the PVC belongs to an ephemeral volume of this pod.
-    pub(super) fn pvc_template(&self, claim: &str) -> Option<&PvcTemplate> {
+    pub(super) fn pvc_template(&self, pvc: &str) -> Option<&PvcTemplate> {
         self.volumes.iter().find_map(|source| match source {
-            PodVolumeSource::Ephemeral(name, template) if name == claim => Some(template),
+            PodVolumeSource::Ephemeral(name, template) if name == pvc => Some(template),
             _ => None,
         })
     }
@@ -239,8 +280,8 @@ impl ConsumerPod {
         matches!(self.stage, PodStage::Unscheduled(_) | PodStage::Mounting)
     }
 
-    /// The reasons of the events that [`Self::wait`] looks at.
-    pub(super) fn reasons() -> Vec<&'static str> {
+    /// Returns the reasons of the pod events that [`Self::volume_wait`] needs.
+    pub(super) fn event_reasons() -> Vec<&'static str> {
         [&VOLUME_EVENT_REASONS[..], &AFTER_MOUNT_EVENT_REASONS].concat()
     }
 
@@ -250,30 +291,20 @@ impl ConsumerPod {
         volume: &DriverVolume,
         events: &[AggregatedEvent],
     ) -> bool {
-        let is_own = |it: &AggregatedEvent| it.volume.as_ref() == Some(&volume.name);
-        let is_later = |it: &AggregatedEvent| {
-            AFTER_MOUNT_EVENT_REASONS.contains(&&*it.reason)
-                || is_own(it) && it.reason != "FailedAttachVolume"
+        let shows_attachment = |event: &AggregatedEvent| {
+            let is_about_volume = event.volume.as_ref() == Some(&volume.name);
+            is_after_mount(event) || (is_about_volume && event.reason != "FailedAttachVolume")
         };
-        self.stage == PodStage::Mounting
-            && !events.iter().any(|it| is_later(it) && it.last >= self.restarted_at)
+        let mut current_events = events.iter().filter(|event| event.last_time >= self.restarted_at);
+        self.stage == PodStage::Mounting && !current_events.any(shows_attachment)
     }
 
     /// Returns a wait if the scheduler refuses the pod because of the driver of one of its PVCs.
-    pub(super) fn scheduling_wait(&self, claim: &str, driver: &str) -> Option<ObservedWait> {
-        let PodStage::Unscheduled(reason) = &self.stage else { return None };
-        let limit = match reason.contains(&format!(" {driver} {DRIVER_NOT_INSTALLED_MESSAGE}")) {
-            // The nodes with the driver may just be full.
-            true if reason.contains("Insufficient") => StuckAfter::Never,
-            true => StuckAfter::OneMinute,
-            false if reason.contains(VOLUME_LIMIT_MESSAGE) => StuckAfter::Never,
-            false => return None,
-        };
-        Some(
-            self.new_wait(driver, Operation::Schedule, claim)
-                .since(self.since)
-                .with_reason(limit, reason),
-        )
+    pub(super) fn scheduling_wait(&self, pvc: &str, driver: &str) -> Option<ObservedWait> {
+        let PodStage::Unscheduled(message) = &self.stage else { return None };
+        let stuck_after = judge_scheduler_message(message, driver)?;
+        let wait = self.new_wait(driver, Operation::Schedule, pvc).since(self.since);
+        Some(wait.with_reason(stuck_after, message))
     }
 
     /// Returns the wait of this pod for a volume that is still attached to another node.
@@ -281,75 +312,97 @@ impl ConsumerPod {
     /// `other_pod` is the pod that uses the volume on `node`, if there is such a pod.
     pub(super) fn wait_for_other_node(
         &self,
-        claim: &str,
+        pvc: &str,
         driver: &str,
         node: &str,
-        holder: Option<&str>,
+        other_pod: Option<&str>,
     ) -> ObservedWait {
-        let wait = self.new_wait(driver, Operation::Attach, claim).since(self.since);
-        match holder {
-            Some(pod) => {
-                wait.with_reason(StuckAfter::Never, &format!("pod {pod} uses it on {node}"))
-            }
-            // Kubernetes detaches it only after NodeUnstageVolume, whose errors cause no event.
-            None => wait.with_reason(
-                StuckAfter::OneMinute,
-                &format!(
-                    "it stays attached to {node}, where no pod uses it; see that kubelet's log"
-                ),
-            ),
+        let wait = self.new_wait(driver, Operation::Attach, pvc).since(self.since);
+        if let Some(other_pod) = other_pod {
+            let reason = format!("pod {other_pod} uses it on {node}");
+            return wait.with_reason(StuckAfter::Never, &reason);
         }
+        // Kubernetes detaches a volume only after NodeUnstageVolume, whose errors cause no event.
+        let reason =
+            format!("it stays attached to {node}, where no pod uses it; see that kubelet's log");
+        wait.with_reason(StuckAfter::OneMinute, &reason)
     }
 
-    /// What it waits for on its node from a volume that the user knows as `name`.
+    /// Returns a wait if the pod waits on its node for a volume to be attached, mounted or
+    /// unmounted. `display_name` is the name of the PVC or inline volume, which the user knows.
     ///
-    /// A pod does not say which volume it waits for, and a slow start has many causes. So only an event
-    /// counts. A call that hangs causes one when the kubelet gives up, after two minutes.
-    pub(super) fn wait(
+    /// A pod does not say which volume it waits for, and a slow start has many causes. So only a
+    /// warning event about the volume counts. A call that hangs causes an event after two minutes,
+    /// when the kubelet gives up.
+    pub(super) fn volume_wait(
         &self,
-        name: &str,
+        display_name: &str,
         volume: &DriverVolume,
         events: &[AggregatedEvent],
     ) -> Option<ObservedWait> {
-        let wait = |operation| self.new_wait(&volume.driver, operation, name);
         if self.stage == PodStage::Unmounting {
-            let reason = "the pod's containers have terminated, but the kubelet has not removed the pod; see the kubelet's log";
-            return Some(
-                wait(Operation::Unmount)
-                    .since(self.since)
-                    .with_reason(StuckAfter::OneMinute, reason),
-            );
+            let reason = "the pod's containers have terminated, but the kubelet has not removed \
+                the pod; see the kubelet's log";
+            let wait = self.new_wait(&volume.driver, Operation::Unmount, display_name);
+            return Some(wait.since(self.since).with_reason(StuckAfter::OneMinute, reason));
         }
-        let own = events.iter().filter(|it| it.volume.as_ref() == Some(&volume.name));
-        let order = |event: &AggregatedEvent| {
-            VOLUME_EVENT_REASONS.iter().position(|it| *it == event.reason)
-        };
-        let event = own.max_by_key(|it| (it.last, order(it))).filter(|it| it.is_warning)?;
-        if event.last < self.restarted_at {
+        if self.stage != PodStage::Mounting {
             return None;
         }
-        let is_later = |it: &AggregatedEvent| {
-            AFTER_MOUNT_EVENT_REASONS.contains(&&*it.reason) && it.last >= event.last
+        let warning = self.current_volume_warning(volume, events)?;
+        let message = warning.message.as_str();
+        let is_attach_error = warning.reason == "FailedAttachVolume";
+
+        // With these messages, the pod waits for another pod, or for a detachment that is reported
+        // as a wait of its own.
+        let is_used_elsewhere = message.contains("Volume is already used")
+            || message.contains("already exclusively attached");
+        // A successful mount causes no event. The only sign is that the errors of this volume stop
+        // while the errors of another volume continue.
+        let has_recovered = !is_attach_error && has_much_later_warning(events, warning);
+        let stuck_after = if is_used_elsewhere || has_recovered {
+            StuckAfter::Never
+        } else {
+            StuckAfter::OneMinute
         };
-        if self.stage != PodStage::Mounting || events.iter().any(is_later) {
+
+        let operation = if is_attach_error { Operation::Attach } else { Operation::Mount };
+        let wait = self
+            .new_wait(&volume.driver, operation, display_name)
+            .since(warning.first_time.max(self.restarted_at))
+            .with_reason(stuck_after, message);
+        let is_repeated_driver_error =
+            message.contains("rpc error") && warning.count >= MIN_REPEATED_ERRORS;
+        if is_repeated_driver_error && !has_recovered {
+            return Some(wait.with_error(Some(message)));
+        }
+        Some(wait)
+    }
+
+    /// Returns the pod's latest event about a volume, if that event is a warning that still
+    /// applies.
+    fn current_volume_warning<'a>(
+        &self,
+        volume: &DriverVolume,
+        events: &'a [AggregatedEvent],
+    ) -> Option<&'a AggregatedEvent> {
+        // Events have times in whole seconds, so the order of their reasons breaks a tie.
+        let reason_order = |event: &AggregatedEvent| {
+            VOLUME_EVENT_REASONS.iter().position(|reason| *reason == event.reason)
+        };
+        let latest = events
+            .iter()
+            .filter(|event| event.volume.as_ref() == Some(&volume.name))
+            .max_by_key(|event| (event.last_time, reason_order(event)))?;
+        if !latest.is_warning || latest.last_time < self.restarted_at {
             return None;
         }
-        let says = |text| event.message.contains(text);
-        let is_attach = event.reason == "FailedAttachVolume";
-        let wait = wait(if is_attach { Operation::Attach } else { Operation::Mount });
-        // It waits for another pod, or for a detachment that is judged by itself.
-        let is_taken = says("Volume is already used") || says("already exclusively attached");
-        // A mount that succeeds causes no event. Its errors just end while those of another volume go on.
-        let second = |it: &AggregatedEvent| it.last.map_or(0, |it| it.as_second());
-        let is_over = !is_attach
-            && events
-                .iter()
-                .any(|it| it.is_warning && second(it) - second(event) > EVENT_REPEAT_SECONDS / 2);
-        let limit = if is_taken || is_over { StuckAfter::Never } else { StuckAfter::OneMinute };
-        let is_refused = says("rpc error") && event.count >= MIN_REPEATED_ERRORS && !is_over;
-        let wait =
-            wait.since(event.first.max(self.restarted_at)).with_reason(limit, &event.message);
-        Some(wait.with_error(is_refused.then_some(&event.message)))
+        let was_mounted_since =
+            events.iter().any(|event| is_after_mount(event) && event.last_time >= latest.last_time);
+        if was_mounted_since {
+            return None;
+        }
+        Some(latest)
     }
 
     /// Creates a wait of this pod for the PVC or inline volume with the given name.
@@ -357,4 +410,33 @@ impl ConsumerPod {
         ObservedWait::new(driver, operation, name.to_owned(), &self.uid)
             .for_pod(&self.name, self.node.as_deref())
     }
+}
+
+/// Returns when an unscheduled pod counts as stuck, given the scheduler's message. Returns `None`
+/// if the message mentions neither a missing driver nor a node's volume limit.
+pub(super) fn judge_scheduler_message(message: &str, driver: &str) -> Option<StuckAfter> {
+    if message.contains(&format!(" {driver} {DRIVER_NOT_INSTALLED_MESSAGE}")) {
+        // The nodes that have the driver may only lack CPU or memory.
+        if message.contains("Insufficient") {
+            return Some(StuckAfter::Never);
+        }
+        return Some(StuckAfter::OneMinute);
+    }
+    if message.contains(VOLUME_LIMIT_MESSAGE) {
+        return Some(StuckAfter::Never);
+    }
+    None
+}
+
+/// Returns whether an event proves that the kubelet has mounted all volumes of the pod.
+fn is_after_mount(event: &AggregatedEvent) -> bool {
+    AFTER_MOUNT_EVENT_REASONS.contains(&event.reason.as_str())
+}
+
+/// Returns whether one of `events` is a warning that came more than five minutes after `warning`.
+fn has_much_later_warning(events: &[AggregatedEvent], warning: &AggregatedEvent) -> bool {
+    let last_second = |event: &AggregatedEvent| event.last_time.map_or(0, |time| time.as_second());
+    events.iter().any(|event| {
+        event.is_warning && last_second(event) - last_second(warning) > EVENT_REPEAT_SECONDS / 2
+    })
 }

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::common_fields::{LenientTime, NORMAL_WAIT_SECONDS, PartialObject, is_within_a_minute};
 use super::events::objects_with_recent_event;
-use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata};
 
 /// The largest number of pods that are read with one request each. Listing the whole namespace is
 /// faster for more pods.
@@ -51,17 +51,31 @@ pub(super) enum RecentPodChange {
 /// namespace is missing if RBAC forbids listing its pods.
 pub(super) struct DriverPods(BTreeMap<String, NamespacePods>);
 
-/// A pod to read, as `namespace/name`, and whether its details are needed even if it looks healthy.
-pub(super) type PodQuery<'a> = (&'a str, bool);
+/// A pod that [`DriverPods::read`] should read.
+pub(super) struct PodQuery<'a> {
+    /// The pod's name, as `namespace/name`.
+    pub(super) pod: &'a str,
+    /// Whether to read the full pod, even if the table of pods shows the pod as healthy.
+    pub(super) needs_details: bool,
+}
 
 /// The state of the driver pods in one namespace.
 struct NamespacePods {
     /// The state of each requested pod that exists, by the pod's name.
     pods: BTreeMap<String, DriverPodState>,
-    /// The pods that the kubelet has begun to stop in the last minute. Only read if a pod is gone.
-    stopped: BTreeSet<String>,
-    /// The name without its random suffix, and the node, of each pod that is less than a minute old.
-    new: BTreeSet<(String, String)>,
+    /// The names of the pods that the kubelet began to stop in the last minute. The set is filled
+    /// only if a requested pod no longer exists.
+    recently_stopped: BTreeSet<String>,
+    /// The name prefix and the node of each pod in the namespace that is at most a minute old.
+    recently_created: BTreeSet<PodSlot>,
+}
+
+/// The node and the name prefix of a pod. A DaemonSet's pod and its replacement share both.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PodSlot {
+    /// The pod's name without its random suffix.
+    name_prefix: String,
+    node: String,
 }
 
 /// The result of reading one pod of a driver.
@@ -75,7 +89,7 @@ enum DriverPodState {
     Details {
         /// The statuses of the containers that may have written the identity annotation.
         containers: Vec<ContainerStatus>,
-        created: Option<Timestamp>,
+        created_at: Option<Timestamp>,
         change: Option<RecentPodChange>,
     },
 }
@@ -135,46 +149,55 @@ impl DriverPods {
     /// Reads the requested pods, one namespace after the other.
     pub(super) async fn read(
         reader: &ClusterReader,
-        pods: Vec<PodQuery<'_>>,
+        queries: Vec<PodQuery<'_>>,
     ) -> Result<Self, ReadError> {
-        let mut wanted = BTreeMap::<_, BTreeMap<_, bool>>::new();
-        for (pod, needs_details) in pods {
-            if let Some((namespace, name)) = split_pod_name(pod) {
-                *wanted.entry(namespace).or_default().entry(name).or_default() |= needs_details;
+        let mut requested = BTreeMap::<&str, BTreeMap<&str, bool>>::new();
+        for query in queries {
+            if let Some((namespace, name)) = split_pod_name(query.pod) {
+                let needs_details = requested.entry(namespace).or_default().entry(name);
+                *needs_details.or_default() |= query.needs_details;
             }
         }
-        let mut found = BTreeMap::new();
-        for (namespace, names) in wanted {
-            if let Some(pods) = read_namespace(reader, namespace, &names).await? {
-                found.insert(namespace.to_owned(), pods);
+        let mut by_namespace = BTreeMap::new();
+        for (namespace, needs_details_by_name) in requested {
+            if let Some(pods) = read_namespace(reader, namespace, &needs_details_by_name).await? {
+                by_namespace.insert(namespace.to_owned(), pods);
             }
         }
-        Ok(Self(found))
+        Ok(Self(by_namespace))
     }
 
     /// Returns the state of the process that published an identity from `pod` at `published_at`.
-    pub(super) fn publisher_state(&self, pod: Option<&str>, ran_at: Timestamp) -> PublisherState {
+    pub(super) fn publisher_state(
+        &self,
+        pod: Option<&str>,
+        published_at: Timestamp,
+    ) -> PublisherState {
         let Some((namespace, name)) = pod.and_then(split_pod_name) else {
             return PublisherState::Unknown(
                 "the annotation has no pod; set POD_NAME in the driver's container",
             );
         };
-        match self.0.get(namespace).map(|it| it.pods.get(name)) {
-            None | Some(Some(DriverPodState::Unparsable)) => {
-                PublisherState::Unknown("its pod cannot be read")
+        let unreadable = PublisherState::Unknown("its pod cannot be read");
+        let Some(namespace_pods) = self.0.get(namespace) else { return unreadable };
+        let containers = match namespace_pods.pods.get(name) {
+            None => return PublisherState::PodDeleted,
+            Some(DriverPodState::Unparsable) => return unreadable,
+            Some(DriverPodState::Healthy) => return PublisherState::Running,
+            Some(DriverPodState::Details { containers, .. }) => containers,
+        };
+        if containers.is_empty() {
+            return PublisherState::Terminated("its pod is not running".to_owned());
+        }
+        for container in containers {
+            if let Some(reason) = container.termination_reason(published_at) {
+                return PublisherState::Terminated(reason);
             }
-            Some(None) => PublisherState::PodDeleted,
-            Some(Some(DriverPodState::Healthy)) => PublisherState::Running,
-            Some(Some(DriverPodState::Details { containers: all, .. })) => {
-                match all.iter().find_map(|it| it.termination_reason(ran_at)) {
-                    Some(end) => PublisherState::Terminated(end),
-                    None if all.is_empty() => {
-                        PublisherState::Terminated("its pod is not running".to_owned())
-                    }
-                    None if all.iter().all(|it| it.ready) => PublisherState::Running,
-                    None => PublisherState::Unready,
-                }
-            }
+        }
+        if containers.iter().all(|container| container.ready) {
+            PublisherState::Running
+        } else {
+            PublisherState::Unready
         }
     }
 
@@ -186,85 +209,120 @@ impl DriverPods {
         &self,
         pod: &str,
         node: Option<&str>,
-        ran_at: Option<Timestamp>,
+        published_at: Option<Timestamp>,
     ) -> Option<RecentPodChange> {
         let (namespace, name) = split_pod_name(pod)?;
-        let NamespacePods { pods, stopped, new } = self.0.get(namespace)?;
-        match pods.get(name) {
-            Some(DriverPodState::Healthy | DriverPodState::Unparsable) => None,
-            // The process ran in an earlier pod with the same name.
-            Some(DriverPodState::Details { change: Some(_), created, .. })
-                if created.zip(ran_at).is_some_and(|(created, ran_at)| created > ran_at) =>
-            {
-                Some(RecentPodChange::Replaced)
-            }
-            Some(DriverPodState::Details { change, .. }) => *change,
-            None => {
-                let has_successor = node
-                    .is_some_and(|node| new.contains(&(stem(name).to_owned(), node.to_owned())));
-                (has_successor || stopped.contains(name)).then_some(RecentPodChange::Replaced)
-            }
+        let namespace_pods = self.0.get(namespace)?;
+        let Some(state) = namespace_pods.pods.get(name) else {
+            let has_replacement = node.is_some_and(|node| {
+                namespace_pods.recently_created.contains(&PodSlot::new(name, node))
+            });
+            let was_just_stopped = namespace_pods.recently_stopped.contains(name);
+            return (has_replacement || was_just_stopped).then_some(RecentPodChange::Replaced);
+        };
+        let DriverPodState::Details { change: Some(change), created_at, .. } = state else {
+            return None;
+        };
+        // If the pod is newer than the identity, an earlier pod with the same name published it.
+        if let Some(created_at) = *created_at
+            && let Some(published_at) = published_at
+            && created_at > published_at
+        {
+            return Some(RecentPodChange::Replaced);
         }
+        Some(*change)
+    }
+}
+
+impl PodSlot {
+    fn new(pod_name: &str, node: &str) -> Self {
+        let name_prefix = pod_name.rsplit_once('-').map_or(pod_name, |(prefix, _)| prefix);
+        Self { name_prefix: name_prefix.to_owned(), node: node.to_owned() }
     }
 }
 
 impl PartialDriverPod {
-    /// Keeps the containers that have the flag. A configuration file turns the option on in the
-    /// container that registers the driver. Keeps all if the driver sets the option in its code.
-    fn into_entry(self, now: Timestamp) -> (String, DriverPodState) {
+    /// Converts the pod into a [`DriverPodState`] with the containers that may publish the
+    /// identity.
+    ///
+    /// These are the containers with the flag `--publish-identity`. Without that flag, they are the
+    /// containers that register the driver, where a configuration file can turn publishing on. If
+    /// the pod has neither, the driver turns publishing on in its code, and all containers count.
+    fn into_state(self, now: Timestamp) -> DriverPodState {
         let change = self.recent_change(now);
-        let with_flag = |flag: &str| -> Vec<_> {
-            let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
-            let has_flag = |container: &&ContainerCommand| {
-                container.command.iter().chain(&container.args).any(|arg| arg.contains(flag))
-            };
-            containers.filter(has_flag).map(|container| &container.name).collect()
-        };
-        let mut names = with_flag("--publish-identity");
-        if names.is_empty() {
-            names = with_flag("-kubelet-registration-path");
+        let mut publishers = self.spec.containers_with_flag("--publish-identity");
+        if publishers.is_empty() {
+            publishers = self.spec.containers_with_flag("-kubelet-registration-path");
         }
-        let mut statuses = self.status.container_statuses;
-        if !names.is_empty() {
-            statuses.extend(self.status.init_container_statuses);
-            statuses.retain(|it| names.contains(&&it.name));
+        let mut containers = self.status.container_statuses;
+        if !publishers.is_empty() {
+            containers.extend(self.status.init_container_statuses);
+            containers.retain(|container| publishers.contains(&container.name.as_str()));
         }
-        statuses.shrink_to_fit();
-        let created = self.metadata.creation_timestamp.0;
-        (self.metadata.name, DriverPodState::Details { containers: statuses, created, change })
+        containers.shrink_to_fit();
+        let created_at = self.metadata.creation_timestamp.0;
+        DriverPodState::Details { containers, created_at, change }
     }
 
     /// Returns whether the pod started, or its deletion began, in the last minute.
     fn recent_change(&self, now: Timestamp) -> Option<RecentPodChange> {
+        // The deletion timestamp is the end of the grace period, not the start of the deletion.
         if let Some(deadline) = self.metadata.deletion_timestamp.0 {
-            let grace = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
-            let began = deadline.checked_sub(SignedDuration::from_secs(grace)).ok();
-            return is_within_a_minute(began, now).then_some(RecentPodChange::Replaced);
+            let grace_seconds = self.metadata.deletion_grace_period_seconds.unwrap_or_default();
+            let deleted_at = deadline.checked_sub(SignedDuration::from_secs(grace_seconds)).ok();
+            return is_within_a_minute(deleted_at, now).then_some(RecentPodChange::Replaced);
         }
         // The minute starts again after the images are pulled, but not after a crash.
         let containers =
             self.status.container_statuses.iter().chain(&self.status.init_container_statuses);
-        let first_runs = containers.filter(|container| container.last_state.terminated.is_none());
-        let started = first_runs.filter_map(|it| it.state.running.as_ref()?.started_at.0).max();
-        is_within_a_minute(started.or(self.metadata.creation_timestamp.0), now)
-            .then_some(RecentPodChange::Started)
+        let latest_first_start = containers.filter_map(ContainerStatus::first_start_time).max();
+        let started_at = latest_first_start.or(self.metadata.creation_timestamp.0);
+        is_within_a_minute(started_at, now).then_some(RecentPodChange::Started)
+    }
+}
+
+impl DriverPodSpec {
+    /// Returns the names of the containers and init containers whose command line contains `flag`.
+    fn containers_with_flag(&self, flag: &str) -> Vec<&str> {
+        let mut names = Vec::new();
+        for container in self.containers.iter().chain(&self.init_containers) {
+            let mut command_line = container.command.iter().chain(&container.args);
+            if command_line.any(|argument| argument.contains(flag)) {
+                names.push(container.name.as_str());
+            }
+        }
+        names
     }
 }
 
 impl ContainerStatus {
+    /// Returns the container's start time, if the container runs and has never restarted.
+    fn first_start_time(&self) -> Option<Timestamp> {
+        if self.last_state.terminated.is_some() {
+            return None;
+        }
+        self.state.running.as_ref()?.started_at.0
+    }
+
     /// Returns a message if the process that ran in this container at `published_at` has
     /// terminated since. All compared times come from the clock of the same node.
-    fn termination_reason(&self, ran_at: Timestamp) -> Option<String> {
+    fn termination_reason(&self, published_at: Timestamp) -> Option<String> {
         let Self { name, state, last_state, .. } = self;
         let Some(running) = &state.running else {
             let details = state.waiting.as_ref().or(state.terminated.as_ref());
-            let reason = details.and_then(|it| it.reason.as_deref()).unwrap_or("no reason");
+            let reason = details.and_then(|details| details.reason.as_deref());
+            let reason = reason.unwrap_or("no reason");
             return Some(format!("container {name} is not running ({reason})"));
         };
-        let started = running.started_at.0.map(|it| it.as_second() - START_TIME_TOLERANCE_SECONDS);
-        let finished = last_state.terminated.as_ref().and_then(|it| it.finished_at.0);
-        (started > Some(ran_at.as_second()) || finished > Some(ran_at))
-            .then(|| format!("container {name} was restarted and has published nothing since"))
+        let has_started_since = running.started_at.0.is_some_and(|started_at| {
+            started_at.as_second() - START_TIME_TOLERANCE_SECONDS > published_at.as_second()
+        });
+        let finished_at = last_state.terminated.as_ref().and_then(|exit| exit.finished_at.0);
+        let has_exited_since = finished_at.is_some_and(|finished_at| finished_at > published_at);
+        if has_started_since || has_exited_since {
+            return Some(format!("container {name} was restarted and has published nothing since"));
+        }
+        None
     }
 }
 
@@ -275,80 +333,89 @@ impl ContainerStatus {
 async fn read_namespace(
     reader: &ClusterReader,
     namespace: &str,
-    names: &BTreeMap<&str, bool>,
+    needs_details_by_name: &BTreeMap<&str, bool>,
 ) -> Result<Option<NamespacePods>, ReadError> {
     let list = ListRequest::new(CORE_API, "pods").namespace(namespace);
-    let (mut pods, mut doubtful, mut new) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-    let sort = |[name, ready, status, restarts, age, node]: [&str; 6], _: &_| {
-        // Up to two minutes, the table has the age in seconds.
-        let seconds = age.strip_suffix('s').and_then(|number| number.parse::<i64>().ok());
-        if seconds.is_some_and(|seconds| seconds <= NORMAL_WAIT_SECONDS) {
-            new.insert((stem(name).to_owned(), node.to_owned()));
+    let mut pods = BTreeMap::new();
+    let mut names_to_read = BTreeSet::new();
+    let mut recently_created = BTreeSet::new();
+    let add_row = |[name, ready, status, restarts, age, node]: [&str; 6], _: &RowMetadata| {
+        // The table gives the age in seconds only for pods that are less than two minutes old.
+        let age_seconds = age.strip_suffix('s').and_then(|number| number.parse::<i64>().ok());
+        if age_seconds.is_some_and(|seconds| seconds <= NORMAL_WAIT_SECONDS) {
+            recently_created.insert(PodSlot::new(name, node));
         }
-        let Some(needs_details) = names.get(name) else { return };
-        let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
-        if !needs_details
-            && is_ready
-            && status == "Running"
-            && restarts == "0"
-            && has_random_suffix(name)
-        {
+        let Some(needs_details) = needs_details_by_name.get(name) else { return };
+        let is_ready = ready.split_once('/').is_some_and(|(ready, total)| ready == total);
+        let is_healthy = is_ready && status == "Running" && restarts == "0";
+        if !needs_details && is_healthy && has_random_suffix(name) {
             pods.insert(name.to_owned(), DriverPodState::Healthy);
         } else {
-            doubtful.insert(name.to_owned());
+            names_to_read.insert(name.to_owned());
         }
     };
-    if !reader
-        .for_each_row(list, ["Name", "Ready", "Status", "Restarts", "Age", "Node"], sort)
-        .await?
-    {
+    let columns = ["Name", "Ready", "Status", "Restarts", "Age", "Node"];
+    let was_listed = reader.for_each_row(list, columns, add_row).await?;
+    if !was_listed {
         return Ok(None);
     }
-    let selectors = match doubtful.len() {
-        ..=MAX_SINGLE_POD_REQUESTS => {
-            doubtful.iter().map(|name| format!("metadata.name={name}")).collect()
-        }
-        _ => vec![String::new()],
-    };
-    let doubtful = &doubtful;
-    let lists = stream::iter(selectors).map(|selector| async move {
-        let mut found = Vec::new();
-        let add = |pod: PartialDriverPod| {
-            found.extend(
-                doubtful.contains(&pod.metadata.name).then(|| pod.into_entry(reader.now())),
-            );
-        };
-        reader.for_each_object(list.field_selector(&selector), add).await?;
-        Ok(found)
-    });
-    pods.extend(lists.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?);
-    for name in doubtful {
+
+    pods.extend(read_full_pods(reader, list, &names_to_read).await?);
+    for name in &names_to_read {
         if reader.is_unparsable("pods", &format!("{namespace}/{name}")) {
             pods.insert(name.clone(), DriverPodState::Unparsable);
         }
     }
-    let stopped = match pods.len() < names.len() {
-        true => objects_with_recent_event(reader, namespace, "Pod", &["Killing"]).await?,
-        false => BTreeSet::new(),
-    };
-    Ok(Some(NamespacePods { pods, stopped, new }))
+
+    let is_any_pod_missing = pods.len() < needs_details_by_name.len();
+    let mut recently_stopped = BTreeSet::new();
+    if is_any_pod_missing {
+        recently_stopped =
+            objects_with_recent_event(reader, namespace, "Pod", &["Killing"]).await?;
+    }
+    Ok(Some(NamespacePods { pods, recently_stopped, recently_created }))
 }
 
-/// The part of a name that all pods of a DaemonSet share.
-fn stem(name: &str) -> &str {
-    name.rsplit_once('-').map_or(name, |(stem, _)| stem)
+/// Reads the named pods in full, and returns the name and the state of each pod that exists.
+async fn read_full_pods(
+    reader: &ClusterReader,
+    list: ListRequest<'_>,
+    names: &BTreeSet<String>,
+) -> Result<Vec<(String, DriverPodState)>, ReadError> {
+    let selectors = if names.len() <= MAX_SINGLE_POD_REQUESTS {
+        names.iter().map(|name| format!("metadata.name={name}")).collect()
+    } else {
+        // The empty selector lists all pods of the namespace.
+        vec![String::new()]
+    };
+    let requests = stream::iter(selectors).map(|selector| async move {
+        let mut pods = Vec::new();
+        let add_pod = |pod: PartialDriverPod| {
+            if names.contains(&pod.metadata.name) {
+                pods.push((pod.metadata.name.clone(), pod.into_state(reader.now())));
+            }
+        };
+        reader.for_each_object(list.field_selector(&selector), add_pod).await?;
+        Ok(pods)
+    });
+    requests.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await
 }
 
 /// Returns whether a pod's name ends with a random suffix that Kubernetes generated. A name without
 /// such a suffix may belong to a newer pod by now, as in a StatefulSet.
 fn has_random_suffix(name: &str) -> bool {
     let suffix = name.rsplit_once('-').map_or("", |(_, suffix)| suffix);
-    suffix.len() == 5 && !suffix.contains(|it| "aeiouy013.".contains(it))
+    // Kubernetes never uses these characters in a random suffix.
+    suffix.len() == 5 && !suffix.contains(|character| "aeiouy013.".contains(character))
 }
 
 /// Splits a pod's `namespace/name` into its two parts. Returns `None` if the namespace is not
 /// valid, because the namespace becomes part of a URL.
 fn split_pod_name(pod: &str) -> Option<(&str, &str)> {
-    let is_valid = |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
-    pod.split_once('/').filter(|(namespace, _)| !namespace.is_empty() && is_valid(namespace))
+    let (namespace, name) = pod.split_once('/')?;
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || character == '-';
+    if namespace.is_empty() || !namespace.chars().all(is_allowed) {
+        return None;
+    }
+    Some((namespace, name))
 }

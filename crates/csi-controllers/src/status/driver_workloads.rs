@@ -31,8 +31,8 @@ pub(super) struct DriverWorkload {
     pub(super) metadata: PartialMetadata,
     /// The label selector that matches the workload's pods, such as `app=csi,role=node`.
     pub(super) selector: String,
-    /// The specification of its pods.
-    pod: Value,
+    /// The `spec` of the workload's pod template.
+    pod_spec: Value,
     pub(super) counts: PodCounts,
     /// The message of a Deployment's `ReplicaFailure` condition, which says why the Deployment
     /// cannot create pods.
@@ -59,7 +59,7 @@ pub(super) struct CandidateWorkloads {
 
 /// The DaemonSets, Deployments and StatefulSets that belong to one driver.
 pub(super) struct DriverInstallation<'a> {
-    pub(super) apps: Vec<&'a DriverWorkload>,
+    pub(super) workloads: Vec<&'a DriverWorkload>,
     /// Whether only an administrator can have created these workloads.
     is_trusted: bool,
 }
@@ -96,16 +96,11 @@ struct WorkloadStatus {
 impl CandidateWorkloads {
     /// Lists the DaemonSets of all namespaces, and keeps the node plugins.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Self, ReadError> {
-        let is_node_plugin = |pod: &Value| {
-            pod["volumes"].as_array().is_some_and(|volumes| has_plugin_directory(volumes))
+        let is_node_plugin = |pod_spec: &Value| {
+            pod_spec["volumes"].as_array().is_some_and(|volumes| has_plugin_directory(volumes))
         };
-        let node_plugins = read_workloads(
-            reader,
-            "DaemonSet",
-            ListRequest::new(APPS_API, "daemonsets"),
-            is_node_plugin,
-        )
-        .await?;
+        let list = ListRequest::new(APPS_API, "daemonsets");
+        let node_plugins = read_workloads(reader, "DaemonSet", list, is_node_plugin).await?;
         Ok(Self { node_plugins, controllers: BTreeMap::new() })
     }
 
@@ -117,35 +112,48 @@ impl CandidateWorkloads {
         reader: &ClusterReader,
         driver: &str,
         csi_driver: &PartialMetadata,
-        drivers: &BTreeSet<String>,
-        declared: &BTreeSet<String>,
+        all_drivers: &BTreeSet<String>,
+        known_namespaces: &BTreeSet<String>,
     ) -> Result<DriverInstallation<'_>, ReadError> {
-        let mut own = node_plugins_of(&self.node_plugins, driver, csi_driver, drivers);
-        let running = own.iter().filter(|app| app.counts.existing > 0);
-        let mut namespaces = declared.clone();
-        namespaces.extend(running.map(|app| app.metadata.namespace.clone()));
+        let mut workloads = node_plugins_of(&self.node_plugins, driver, csi_driver, all_drivers);
+        let mut namespaces = known_namespaces.clone();
+        for node_plugin in &workloads {
+            if node_plugin.counts.existing > 0 {
+                namespaces.insert(node_plugin.metadata.namespace.clone());
+            }
+        }
         let is_trusted = !namespaces.is_empty();
         if is_trusted {
-            own.retain(|app| namespaces.contains(&app.metadata.namespace));
+            workloads.retain(|node_plugin| namespaces.contains(&node_plugin.metadata.namespace));
         }
-        namespaces.extend(own.iter().map(|app| app.metadata.namespace.clone()));
+        for node_plugin in &workloads {
+            namespaces.insert(node_plugin.metadata.namespace.clone());
+        }
         for namespace in &namespaces {
             if !self.controllers.contains_key(namespace) {
-                self.controllers
-                    .insert(namespace.clone(), read_controllers(reader, namespace).await?);
+                let controllers = read_controllers(reader, namespace).await?;
+                self.controllers.insert(namespace.clone(), controllers);
             }
         }
 
-        // A controller often has the driver's name only in its code, but shares its image with the node plugin.
-        let images: BTreeSet<_> = own.iter().flat_map(|app| app.driver_images()).collect();
-        let is_own = |app: &&DriverWorkload| {
-            let has_image = app.driver_images().any(|image| images.contains(image));
-            app.mentions_driver(driver)
-                || (has_image && !drivers.iter().any(|other| app.mentions_driver(other)))
+        // A controller often has the driver's name only in its code, but shares its image with the
+        // node plugin.
+        let node_plugin_images: BTreeSet<_> =
+            workloads.iter().flat_map(|node_plugin| node_plugin.driver_images()).collect();
+        let belongs_to_driver = |controller: &DriverWorkload| {
+            let shares_image =
+                controller.driver_images().any(|image| node_plugin_images.contains(image));
+            controller.mentions_driver(driver)
+                || (shares_image && !controller.mentions_any_driver(all_drivers))
         };
-        let controllers = namespaces.iter().flat_map(|namespace| &self.controllers[namespace]);
-        own.extend(controllers.filter(is_own));
-        Ok(DriverInstallation { apps: own, is_trusted })
+        for namespace in &namespaces {
+            for controller in &self.controllers[namespace] {
+                if belongs_to_driver(controller) {
+                    workloads.push(controller);
+                }
+            }
+        }
+        Ok(DriverInstallation { workloads, is_trusted })
     }
 }
 
@@ -156,16 +164,14 @@ impl DriverInstallation<'_> {
         &self,
         reader: &ClusterReader,
     ) -> Result<Option<String>, ReadError> {
-        for DriverWorkload { metadata, .. } in
-            self.apps.iter().filter(|app| app.kind == "DaemonSet")
-        {
-            let changed = objects_with_recent_event(
-                reader,
-                &metadata.namespace,
-                "DaemonSet",
-                &POD_CHANGE_EVENT_REASONS,
-            )
-            .await?;
+        for DriverWorkload { kind, metadata, .. } in &self.workloads {
+            if *kind != "DaemonSet" {
+                continue;
+            }
+            let namespace = &metadata.namespace;
+            let changed =
+                objects_with_recent_event(reader, namespace, kind, &POD_CHANGE_EVENT_REASONS)
+                    .await?;
             if changed.contains(&metadata.name) {
                 return Ok(Some(metadata.full_name()));
             }
@@ -181,41 +187,44 @@ impl DriverInstallation<'_> {
         if !self.is_trusted {
             return None;
         }
-        let running =
-            self.apps.iter().filter(|app| app.counts.ready > 0 && app.counts.is_rollout_complete());
-        let ours = running
-            .flat_map(|app| app.containers())
+        let container = self
+            .workloads
+            .iter()
+            .filter(|workload| workload.counts.ready > 0 && workload.counts.is_rollout_complete())
+            .flat_map(|workload| workload.containers())
             .find(|container| runs_csi_identity_image(container))?;
-        Some(ours["image"].as_str()?.to_owned())
+        container["image"].as_str().map(str::to_owned)
     }
 }
 
 impl DriverWorkload {
-    /// Whether a container is a sidecar, and not the driver.
-    pub(super) fn is_sidecar(&self, name: &str) -> bool {
+    /// Returns whether the container with this name is a CSI sidecar, and not the driver itself.
+    pub(super) fn has_sidecar_named(&self, name: &str) -> bool {
         self.containers().any(|container| container["name"] == name && is_sidecar(container))
     }
 
     fn containers(&self) -> impl Iterator<Item = &Value> {
-        containers(&self.pod)
+        all_containers(&self.pod_spec)
     }
 
     /// Returns the images of the containers that are not sidecars, without their tags.
     fn driver_images(&self) -> impl Iterator<Item = &str> {
-        let drivers = self.containers().filter(|container| !is_sidecar(container));
-        drivers.filter_map(|container| container["image"].as_str()).map(|image| {
-            let tagged = image
-                .rsplit_once(':')
-                .filter(|(_, tag)| !tag.contains('/') && !image.contains('@'));
-            tagged.map_or(image, |(repository, _)| repository)
-        })
+        self.containers()
+            .filter(|container| !is_sidecar(container))
+            .filter_map(|container| container["image"].as_str())
+            .map(without_tag)
     }
 
     /// Returns whether the pod template contains the driver's name as a whole word. A longer name
     /// that contains the driver's name does not count.
     fn mentions_driver(&self, driver: &str) -> bool {
-        let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter);
-        self.pod.to_string().split(is_separator).any(|word| word == driver)
+        let is_separator =
+            |character: char| !character.is_ascii_alphanumeric() && !"-.".contains(character);
+        self.pod_spec.to_string().split(is_separator).any(|word| word == driver)
+    }
+
+    fn mentions_any_driver(&self, drivers: &BTreeSet<String>) -> bool {
+        drivers.iter().any(|driver| self.mentions_driver(driver))
     }
 }
 
@@ -233,17 +242,14 @@ pub(super) async fn node_plugin_namespaces(
     node: &str,
 ) -> Result<BTreeSet<String>, ReadError> {
     let mut namespaces = BTreeSet::new();
-    let add = |pod: PartialObject<PodVolumesSpec, IgnoredAny>| {
+    let add_pod = |pod: PartialObject<PodVolumesSpec, IgnoredAny>| {
         if has_plugin_directory(&pod.spec.volumes) {
             namespaces.insert(pod.metadata.namespace);
         }
     };
-    reader
-        .for_each_object(
-            ListRequest::new(CORE_API, "pods").field_selector(&format!("spec.nodeName={node}")),
-            add,
-        )
-        .await?;
+    let selector = format!("spec.nodeName={node}");
+    let list = ListRequest::new(CORE_API, "pods").field_selector(&selector);
+    reader.for_each_object(list, add_pod).await?;
     Ok(namespaces)
 }
 
@@ -252,32 +258,37 @@ pub(super) async fn node_plugin_namespaces(
 /// These are the DaemonSets that mention the driver's name. If no DaemonSet does, a DaemonSet that
 /// mentions no driver can belong to the driver, by the rules in this module's overview.
 fn node_plugins_of<'a>(
-    all: &'a [DriverWorkload],
+    node_plugins: &'a [DriverWorkload],
     driver: &str,
     csi_driver: &PartialMetadata,
-    drivers: &BTreeSet<String>,
+    all_drivers: &BTreeSet<String>,
 ) -> Vec<&'a DriverWorkload> {
-    let is_named = |driver: &str| all.iter().any(|app| app.mentions_driver(driver));
-    if is_named(driver) {
-        return all.iter().filter(|app| app.mentions_driver(driver)).collect();
+    let is_mentioned =
+        |driver: &str| node_plugins.iter().any(|plugin| plugin.mentions_driver(driver));
+    if is_mentioned(driver) {
+        return node_plugins.iter().filter(|plugin| plugin.mentions_driver(driver)).collect();
     }
-    let is_only_unnamed = drivers.iter().all(|other| other == driver || is_named(other));
-    let is_own = |app: &&DriverWorkload| match helm_release(csi_driver) {
-        Some(release) => helm_release(&app.metadata) == Some(release),
-        None => is_only_unnamed,
+    let is_only_unmentioned_driver =
+        all_drivers.iter().all(|other| other == driver || is_mentioned(other));
+    let belongs_to_driver = |plugin: &DriverWorkload| match helm_release(csi_driver) {
+        Some(release) => helm_release(&plugin.metadata) == Some(release),
+        None => is_only_unmentioned_driver,
     };
-    let has_registrar = |app: &&DriverWorkload| {
-        app.containers().any(|container| has_flag(container, "-kubelet-registration-path"))
+    let has_registrar = |plugin: &DriverWorkload| {
+        plugin.containers().any(|container| has_flag(container, "-kubelet-registration-path"))
     };
-    let unnamed =
-        all.iter().filter(|app| !drivers.iter().any(|driver| app.mentions_driver(driver)));
-    unnamed.filter(has_registrar).filter(is_own).collect()
+    node_plugins
+        .iter()
+        .filter(|plugin| !plugin.mentions_any_driver(all_drivers))
+        .filter(|plugin| has_registrar(plugin) && belongs_to_driver(plugin))
+        .collect()
 }
 
 /// Returns the namespace and the name of the Helm release that has created an object.
 fn helm_release(object: &PartialMetadata) -> Option<(&String, &String)> {
-    let annotation = |key| object.annotations.get(key);
-    annotation("meta.helm.sh/release-namespace").zip(annotation("meta.helm.sh/release-name"))
+    let namespace = object.annotations.get("meta.helm.sh/release-namespace")?;
+    let name = object.annotations.get("meta.helm.sh/release-name")?;
+    Some((namespace, name))
 }
 
 /// Returns the Deployments and StatefulSets of a namespace that have a CSI sidecar, or a driver
@@ -286,23 +297,16 @@ async fn read_controllers(
     reader: &ClusterReader,
     namespace: &str,
 ) -> Result<Vec<DriverWorkload>, ReadError> {
-    let has_sidecar = |pod: &Value| {
-        containers(pod)
+    let runs_controllers = |pod_spec: &Value| {
+        all_containers(pod_spec)
             .any(|container| is_sidecar(container) || has_flag(container, "-controllers"))
     };
-    let mut apps = Vec::new();
+    let mut workloads = Vec::new();
     for (kind, plural) in [("Deployment", "deployments"), ("StatefulSet", "statefulsets")] {
-        apps.extend(
-            read_workloads(
-                reader,
-                kind,
-                ListRequest::new(APPS_API, plural).namespace(namespace),
-                has_sidecar,
-            )
-            .await?,
-        );
+        let list = ListRequest::new(APPS_API, plural).namespace(namespace);
+        workloads.extend(read_workloads(reader, kind, list, runs_controllers).await?);
     }
-    Ok(apps)
+    Ok(workloads)
 }
 
 /// Lists the workloads of one kind, and returns the workloads whose pod spec `is_wanted` accepts.
@@ -312,36 +316,51 @@ async fn read_workloads(
     list: ListRequest<'_>,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Result<Vec<DriverWorkload>, ReadError> {
-    let mut apps = Vec::new();
-    let add = |PartialObject { metadata, mut spec, status }: PartialObject<
-        WorkloadSpec,
-        WorkloadStatus,
-    >| {
-        let Some(pod) = spec.template.get_mut("spec").map(Value::take).filter(&is_wanted) else {
+    let mut workloads = Vec::new();
+    let add_workload = |workload: PartialObject<WorkloadSpec, WorkloadStatus>| {
+        let PartialObject { metadata, mut spec, status } = workload;
+        let Some(pod_spec) = spec.template.get_mut("spec").map(Value::take) else { return };
+        if !is_wanted(&pod_spec) {
             return;
-        };
-        let labels = spec.selector["matchLabels"].as_object().into_iter().flatten();
-        let labels =
-            labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
+        }
         let counts = PodCounts {
             desired: spec.replicas.unwrap_or(status.desired_number_scheduled),
             existing: status.replicas,
             ready: status.ready_replicas,
             updated: status.updated_replicas,
         };
-        let mut conditions = status.conditions.into_iter();
-        let failure = conditions
-            .find(|condition| condition.r#type == "ReplicaFailure" && condition.is_true());
-        let replica_failure = failure.map(|condition| condition.message);
-        let selector = Vec::from_iter(labels).join(",");
-        apps.push(DriverWorkload { kind, metadata, selector, pod, counts, replica_failure });
+        let replica_failure = status
+            .conditions
+            .into_iter()
+            .find(|condition| condition.r#type == "ReplicaFailure" && condition.is_true())
+            .map(|condition| condition.message);
+        let selector = format_match_labels(&spec.selector);
+        workloads.push(DriverWorkload {
+            kind,
+            metadata,
+            selector,
+            pod_spec,
+            counts,
+            replica_failure,
+        });
     };
-    reader.for_each_object(list, add).await?;
-    Ok(apps)
+    reader.for_each_object(list, add_workload).await?;
+    Ok(workloads)
 }
 
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    ["containers", "initContainers"].into_iter().filter_map(|list| pod[list].as_array()).flatten()
+/// Formats the `matchLabels` of a label selector as `key=value,key=value`.
+fn format_match_labels(selector: &Value) -> String {
+    let mut labels = Vec::new();
+    for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
+        labels.push(format!("{key}={}", value.as_str().unwrap_or_default()));
+    }
+    labels.join(",")
+}
+
+/// Returns the containers and init containers of a pod spec.
+fn all_containers(pod_spec: &Value) -> impl Iterator<Item = &Value> {
+    let fields = ["containers", "initContainers"];
+    fields.into_iter().filter_map(|field| pod_spec[field].as_array()).flatten()
 }
 
 /// Returns whether a container is an upstream sidecar or a `csi-identity` sidecar.
@@ -363,8 +382,18 @@ fn runs_csi_identity_image(container: &Value) -> bool {
     let mut variables = container["env"].as_array().into_iter().flatten();
     let is_switched = variables
         .any(|variable| variable["name"] == "CSI_IDENTITY_REPLACES" && variable["value"] != image);
-    let name = image.rsplit('/').next().and_then(|name| name.split([':', '@']).next());
-    is_switched || (name == Some("csi-identity") && container["args"][0] == "agent")
+    let last_segment = image.rsplit('/').next();
+    let image_name = last_segment.and_then(|segment| segment.split([':', '@']).next());
+    is_switched || (image_name == Some("csi-identity") && container["args"][0] == "agent")
+}
+
+/// Returns an image reference without its tag. A reference with a digest is returned unchanged.
+fn without_tag(image: &str) -> &str {
+    match image.rsplit_once(':') {
+        // A colon that is followed by a slash belongs to the registry's port.
+        Some((repository, tag)) if !tag.contains('/') && !image.contains('@') => repository,
+        _ => image,
+    }
 }
 
 /// Returns whether a pod's volumes include a plugin directory of the kubelet as a `hostPath`. Both

@@ -5,18 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
-use super::common_fields::{LenientTime, PartialMetadata, is_within_a_minute};
+use super::common_fields::{LenientTime, PartialMetadata, is_within_a_minute, seconds_between};
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use crate::api::event_cause::{self, FailureCause};
 
 /// The field selector that excludes the most frequent events of a healthy cluster. A field selector
 /// has no "or", so it cannot list the wanted reasons instead.
-const NON_ROUTINE_EVENTS_SELECTOR: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,reason!=Started,\
-    reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
+const NON_ROUTINE_EVENTS_SELECTOR: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,\
+    reason!=Started,reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
 /// The field selector for the warning events of pods, without the frequent warnings that are not
 /// about mounts.
-const POD_WARNINGS_SELECTOR: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,reason!=Unhealthy,\
-    reason!=FailedScheduling";
+const POD_WARNINGS_SELECTOR: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,\
+    reason!=Unhealthy,reason!=FailedScheduling";
+
 /// The age after which a warning event counts as outdated, because an ongoing failure would have
 /// repeated the event. The kubelet repeats the event of a failing mount at least every five
 /// minutes.
@@ -41,10 +42,12 @@ pub(super) struct AggregatedEvent {
     pub(super) is_warning: bool,
     /// The total number of times that the events occurred.
     pub(super) count: u32,
-    pub(super) first: Option<Timestamp>,
-    pub(super) last: Option<Timestamp>,
-    /// When the message was last sent.
-    pub(super) sent: Option<Timestamp>,
+    /// The time of the earliest of the events.
+    pub(super) first_time: Option<Timestamp>,
+    /// The time of the latest of the events.
+    pub(super) last_time: Option<Timestamp>,
+    /// The time at which the event with the text in `message` last occurred.
+    pub(super) message_time: Option<Timestamp>,
 }
 
 /// How much an event says about the cause of a wait. The least informative rank comes first.
@@ -81,7 +84,20 @@ impl AggregatedEvent {
         } else {
             EventRank::Failure
         };
-        (rank, self.sent, self.is_warning)
+        (rank, self.message_time, self.is_warning)
+    }
+
+    /// Adds another event with the same reason and volume, and keeps the more relevant message.
+    fn merge(&mut self, other: Self) {
+        let count = self.count.saturating_add(other.count);
+        let first_time = [self.first_time, other.first_time].into_iter().flatten().min();
+        let last_time = self.last_time.max(other.last_time);
+        if self.relevance() <= other.relevance() {
+            *self = other;
+        }
+        self.count = count;
+        self.first_time = first_time;
+        self.last_time = last_time;
     }
 }
 
@@ -101,29 +117,34 @@ struct PartialEvent {
     last_timestamp: LenientTime,
 }
 
+impl PartialEvent {
+    /// Returns the time at which the event last occurred, or else the time of its creation.
+    fn last_time(&self) -> Option<Timestamp> {
+        self.last_timestamp.0.or(self.metadata.creation_timestamp.0)
+    }
+}
+
 impl EventsByUid {
     /// Lists the events of the cluster, and keeps an event if `reasons_by_uid` has the event's
     /// reason for the event's object. Makes no request if `reasons_by_uid` is empty.
     pub(super) async fn read(
         reader: &ClusterReader,
-        wanted: &BTreeMap<&str, Vec<&str>>,
+        reasons_by_uid: &BTreeMap<&str, Vec<&str>>,
     ) -> Result<Self, ReadError> {
         let mut events = Self(BTreeMap::new());
-        let add = |it: PartialEvent| {
-            if wanted.get(&*it.involved_object.uid).is_some_and(|all| all.contains(&&*it.reason)) {
-                events.add(it);
+        if reasons_by_uid.is_empty() {
+            return Ok(events);
+        }
+        let add_event = |event: PartialEvent| {
+            let reasons = reasons_by_uid.get(event.involved_object.uid.as_str());
+            if reasons.is_some_and(|reasons| reasons.contains(&event.reason.as_str())) {
+                events.add(event);
             }
         };
-        if !wanted.is_empty() {
-            reader
-                .for_each_object(
-                    ListRequest::new(CORE_API, "events")
-                        .or_default_namespace()
-                        .field_selector(NON_ROUTINE_EVENTS_SELECTOR),
-                    add,
-                )
-                .await?;
-        }
+        let list = ListRequest::new(CORE_API, "events")
+            .or_default_namespace()
+            .field_selector(NON_ROUTINE_EVENTS_SELECTOR);
+        reader.for_each_object(list, add_event).await?;
         Ok(events)
     }
 
@@ -133,39 +154,34 @@ impl EventsByUid {
     }
 
     /// Stores an event, and merges it with any stored event of the same object, reason and volume.
-    fn add(&mut self, object: PartialEvent) {
-        let created = object.metadata.creation_timestamp.0;
-        let (volume, message) = match split_volume_name(&object.message) {
+    fn add(&mut self, event: PartialEvent) {
+        let last_time = event.last_time();
+        let (volume, message) = match split_volume_name(&event.message) {
             Some((volume, rest)) => (Some(volume.to_owned()), rest),
-            None => (None, object.message),
+            None => (None, event.message),
         };
-        let new = AggregatedEvent {
-            reason: object.reason,
+        let cause = event.metadata.annotations.get(event_cause::CAUSE_ANNOTATION);
+        let new_event = AggregatedEvent {
+            reason: event.reason,
             volume,
             message,
-            cause: object
-                .metadata
-                .annotations
-                .get(event_cause::CAUSE_ANNOTATION)
-                .map(|it| FailureCause::from_annotation_value(it)),
-            is_warning: object.r#type == "Warning",
-            count: object.count.map_or(1, i32::unsigned_abs),
-            first: object.first_timestamp.0.or(created),
-            last: object.last_timestamp.0.or(created),
-            sent: object.last_timestamp.0.or(created),
+            cause: cause.map(|value| FailureCause::from_annotation_value(value)),
+            is_warning: event.r#type == "Warning",
+            count: event.count.map_or(1, i32::unsigned_abs),
+            first_time: event.first_timestamp.0.or(event.metadata.creation_timestamp.0),
+            last_time,
+            message_time: last_time,
         };
-        let all = self.0.entry(object.involved_object.uid).or_default();
-        let Some(old) =
-            all.iter_mut().find(|it| it.reason == new.reason && it.volume == new.volume)
-        else {
-            all.reserve_exact(1);
-            return all.push(new);
-        };
-        old.count = old.count.saturating_add(new.count);
-        old.first = old.first.into_iter().chain(new.first).min();
-        old.last = old.last.max(new.last);
-        if old.relevance() <= new.relevance() {
-            *old = AggregatedEvent { count: old.count, first: old.first, last: old.last, ..new };
+        let object_events = self.0.entry(event.involved_object.uid).or_default();
+        let similar_event = object_events
+            .iter_mut()
+            .find(|stored| stored.reason == new_event.reason && stored.volume == new_event.volume);
+        match similar_event {
+            Some(stored) => stored.merge(new_event),
+            None => {
+                object_events.reserve_exact(1);
+                object_events.push(new_event);
+            }
         }
     }
 }
@@ -176,30 +192,29 @@ pub(super) async fn pods_with_mount_failures(
     reader: &ClusterReader,
 ) -> Result<BTreeSet<String>, ReadError> {
     let mut pods = BTreeSet::new();
-    let add = |it: PartialEvent| {
-        let last = it.last_timestamp.0.or(it.metadata.creation_timestamp.0);
-        let is_current = last
-            .is_some_and(|it| reader.now().as_second() - it.as_second() <= EVENT_REPEAT_SECONDS);
-        // Tokens, Secrets and ConfigMaps of running pods fail often.
-        let is_other = ["kube-api-access", "secret cache", "configmap cache"]
+    let add_event = |event: PartialEvent| {
+        let is_mount_failure = ["FailedMount", "FailedMapVolume"].contains(&event.reason.as_str());
+        let is_current = event
+            .last_time()
+            .is_some_and(|time| seconds_between(time, reader.now()) <= EVENT_REPEAT_SECONDS);
+        // Running pods often fail to mount tokens, Secrets and ConfigMaps, which need no driver.
+        let is_builtin_volume = ["kube-api-access", "secret cache", "configmap cache"]
             .iter()
-            .any(|text| it.message.contains(text));
-        // The name becomes part of a selector, and the API server does not check it.
-        let name = &it.involved_object.name;
-        let is_valid = name.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
-        let is_mount = ["FailedMount", "FailedMapVolume"].contains(&&*it.reason);
-        if is_mount && is_current && is_valid && !is_other && !name.is_empty() {
-            pods.insert(format!("{}/{name}", it.metadata.namespace));
+            .any(|text| event.message.contains(text));
+        // The name becomes part of a field selector, and the API server does not validate the name
+        // of an event's object.
+        let name = &event.involved_object.name;
+        let is_allowed =
+            |character: char| character.is_ascii_alphanumeric() || "-.".contains(character);
+        let is_valid_name = !name.is_empty() && name.chars().all(is_allowed);
+        if is_mount_failure && is_current && is_valid_name && !is_builtin_volume {
+            pods.insert(format!("{}/{name}", event.metadata.namespace));
         }
     };
-    reader
-        .for_each_object(
-            ListRequest::new(CORE_API, "events")
-                .or_default_namespace()
-                .field_selector(POD_WARNINGS_SELECTOR),
-            add,
-        )
-        .await?;
+    let list = ListRequest::new(CORE_API, "events")
+        .or_default_namespace()
+        .field_selector(POD_WARNINGS_SELECTOR);
+    reader.for_each_object(list, add_event).await?;
     Ok(pods)
 }
 
@@ -213,19 +228,15 @@ pub(super) async fn objects_with_recent_event(
 ) -> Result<BTreeSet<String>, ReadError> {
     let mut names = BTreeSet::new();
     for reason in reasons {
-        let add = |event: PartialEvent| {
-            let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
-            if event.reason == *reason && is_within_a_minute(last, reader.now()) {
+        let add_event = |event: PartialEvent| {
+            if event.reason == *reason && is_within_a_minute(event.last_time(), reader.now()) {
                 names.insert(event.involved_object.name);
             }
         };
-        let fields = format!("involvedObject.kind={kind},reason={reason}");
-        reader
-            .for_each_object(
-                ListRequest::new(CORE_API, "events").namespace(namespace).field_selector(&fields),
-                add,
-            )
-            .await?;
+        let selector = format!("involvedObject.kind={kind},reason={reason}");
+        let list =
+            ListRequest::new(CORE_API, "events").namespace(namespace).field_selector(&selector);
+        reader.for_each_object(list, add_event).await?;
     }
     Ok(names)
 }
@@ -238,25 +249,23 @@ pub(super) async fn latest_warning(
     object: &PartialMetadata,
     reasons: &[&str],
 ) -> Result<Option<String>, ReadError> {
-    let mut latest = None;
-    let add = |event: PartialEvent| {
-        let last = event.last_timestamp.0.or(event.metadata.creation_timestamp.0);
-        if reasons.contains(&&*event.reason) && event.involved_object.uid == object.uid {
-            latest = latest.take().max(last.map(|time| (time, event.message)));
+    let mut latest: Option<(Timestamp, String)> = None;
+    let add_event = |event: PartialEvent| {
+        if reasons.contains(&event.reason.as_str()) && event.involved_object.uid == object.uid {
+            let time_and_message = event.last_time().map(|time| (time, event.message));
+            if time_and_message > latest {
+                latest = time_and_message;
+            }
         }
     };
-    let fields = format!("involvedObject.uid={},type=Warning", object.uid);
-    reader
-        .for_each_object(
-            ListRequest::new(CORE_API, "events")
-                .namespace(&object.namespace)
-                .field_selector(&fields),
-            add,
-        )
-        .await?;
-    let is_current =
-        |time: &Timestamp| reader.now().duration_since(*time).as_secs() <= WORKLOAD_RETRY_SECONDS;
-    Ok(latest.filter(|(time, _)| is_current(time)).map(|(_, message)| message))
+    let selector = format!("involvedObject.uid={},type=Warning", object.uid);
+    let list =
+        ListRequest::new(CORE_API, "events").namespace(&object.namespace).field_selector(&selector);
+    reader.for_each_object(list, add_event).await?;
+
+    let Some((time, message)) = latest else { return Ok(None) };
+    let is_current = reader.now().duration_since(time).as_secs() <= WORKLOAD_RETRY_SECONDS;
+    Ok(is_current.then_some(message))
 }
 
 /// Splits an event's message into the name of the volume and the message without that name.

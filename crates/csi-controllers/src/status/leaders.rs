@@ -11,7 +11,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::common_fields::{LenientTime, NORMAL_WAIT_SECONDS, PartialMetadata};
-use super::driver_pods::DriverPods;
+use super::driver_pods::{DriverPods, PodQuery};
 use super::driver_workloads::node_plugin_namespaces;
 use super::reader::{ClusterReader, ListRequest, ReadError};
 use crate::Controller;
@@ -52,7 +52,7 @@ pub struct Leader {
 
 /// All Leases of the cluster, except the heartbeat Leases of the nodes.
 pub(super) struct ClusterLeases {
-    all: Vec<PartialLease>,
+    leases: Vec<PartialLease>,
     /// The API server's time, against which the expiry of the Leases is checked.
     now: Timestamp,
 }
@@ -75,11 +75,14 @@ struct LeaseSpec {
 impl ClusterLeases {
     /// Lists the Leases of the cluster. Returns `None` if they cannot be listed.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Option<Self>, ReadError> {
-        let list = ListRequest::new("/apis/coordination.k8s.io/v1", "leases");
-        let list = list.field_selector("metadata.namespace!=kube-node-lease");
-        let mut all = Vec::new();
-        let is_allowed = reader.for_each_object(list, |lease| all.push(lease)).await?;
-        Ok(is_allowed.then(|| Self { all, now: reader.now() }))
+        let list = ListRequest::new("/apis/coordination.k8s.io/v1", "leases")
+            .field_selector("metadata.namespace!=kube-node-lease");
+        let mut leases = Vec::new();
+        let was_listed = reader.for_each_object(list, |lease| leases.push(lease)).await?;
+        if !was_listed {
+            return Ok(None);
+        }
+        Ok(Some(Self { leases, now: reader.now() }))
     }
 
     /// Returns a [`Leader`] for each controller of `driver` that has a Lease.
@@ -94,38 +97,62 @@ impl ClusterLeases {
         mut namespaces: BTreeSet<String>,
         node: Option<&str>,
     ) -> Result<Vec<Leader>, ReadError> {
-        let candidates = |controller: &Controller| {
-            let name = sanitize_name(&controller.lease_name(driver));
-            self.all.iter().filter(move |lease| lease.metadata.name == name)
-        };
         let controllers = Controller::value_variants();
+        // The node's pods are read only if a Lease is outside the known namespaces.
+        let are_all_trusted = controllers
+            .iter()
+            .flat_map(|controller| self.leases_named_for(controller, driver))
+            .all(|lease| lease.is_trusted(&namespaces));
         if let Some(node) = node
-            && !controllers.iter().flat_map(candidates).all(|lease| lease.is_trusted(&namespaces))
+            && !are_all_trusted
         {
             namespaces.extend(node_plugin_namespaces(reader, node).await?);
         }
+
         let mut leaders = Vec::new();
         for controller in controllers {
-            let (own, mut others): (Vec<_>, Vec<_>) =
-                candidates(controller).partition(|lease| lease.is_trusted(&namespaces));
-            // An earlier installation may have left a Lease in another namespace.
-            let mut lease = own.into_iter().max_by_key(|lease| lease.expiry_second());
-            if lease.is_none() && namespaces.is_empty() {
-                // Nobody can create a Lease that is older than the real one.
-                others.sort_by_key(|lease| lease.metadata.creation_timestamp.0);
-                lease = (!others.is_empty()).then(|| others.remove(0));
-            }
-            for other in others {
-                let name = other.metadata.full_name();
-                reader.add_unchecked(format!(
-                    "Lease {name} is ignored: nothing shows that {driver} runs in that namespace"
-                ));
-            }
-            if let (Some(lease), Some(controller)) = (lease, controller.to_possible_value()) {
-                leaders.push(self.judge_lease(reader, lease, controller.get_name()).await?);
+            let Some(lease) = self.choose_lease(reader, controller, driver, &namespaces) else {
+                continue;
+            };
+            if let Some(flag_value) = controller.to_possible_value() {
+                leaders.push(self.judge_lease(reader, lease, flag_value.get_name()).await?);
             }
         }
         Ok(leaders)
+    }
+
+    /// Returns the Leases in all namespaces that have the name which a driver's controller uses.
+    fn leases_named_for(&self, controller: &Controller, driver: &str) -> Vec<&PartialLease> {
+        let name = sanitize_name(&controller.lease_name(driver));
+        self.leases.iter().filter(|lease| lease.metadata.name == name).collect()
+    }
+
+    /// Returns the Lease that a controller really uses, if several namespaces have a Lease with its
+    /// name. Leases that are ignored because of their namespace are reported as unchecked.
+    fn choose_lease(
+        &self,
+        reader: &ClusterReader,
+        controller: &Controller,
+        driver: &str,
+        namespaces: &BTreeSet<String>,
+    ) -> Option<&PartialLease> {
+        let candidates = self.leases_named_for(controller, driver);
+        let (trusted, mut untrusted): (Vec<_>, Vec<_>) =
+            candidates.into_iter().partition(|lease| lease.is_trusted(namespaces));
+        // An earlier installation may have left an expired Lease in another namespace.
+        let mut chosen = trusted.into_iter().max_by_key(|lease| lease.expiry_second());
+        if chosen.is_none() && namespaces.is_empty() && !untrusted.is_empty() {
+            // Nobody can create a Lease that is older than the driver's real Lease.
+            untrusted.sort_by_key(|lease| lease.metadata.creation_timestamp.0);
+            chosen = Some(untrusted.remove(0));
+        }
+        for lease in untrusted {
+            let name = lease.metadata.full_name();
+            reader.add_unchecked(format!(
+                "Lease {name} is ignored: nothing shows that {driver} runs in that namespace"
+            ));
+        }
+        chosen
     }
 
     /// Builds the [`Leader`] for a Lease. If the Lease says that the leader's driver is not ready,
@@ -137,44 +164,61 @@ impl ClusterLeases {
         controller: &str,
     ) -> Result<Leader, ReadError> {
         let is_held = lease.expiry_second() + CLOCK_SKEW_SECONDS >= self.now.as_second();
-        let holder = lease.spec.holder_identity.clone().filter(|it| is_held && !it.is_empty());
-        let named = lease.metadata.annotations.get(NOT_READY_ANNOTATION);
-        let not_ready = holder.is_some() && named == holder.as_ref();
+        let holder = match &lease.spec.holder_identity {
+            Some(identity) if is_held && !identity.is_empty() => Some(identity.clone()),
+            _ => None,
+        };
+        let unready_replica = lease.metadata.annotations.get(NOT_READY_ANNOTATION);
+        let not_ready = holder.is_some() && unready_replica == holder.as_ref();
         let is_overdue = self.now.as_second() - lease.expiry_second() > NORMAL_WAIT_SECONDS;
-        // A holder that is not ready lets go now and then, also if no other replica exists.
-        let is_given_up = holder.is_none()
-            && named.is_some()
+        // A holder whose driver is not ready releases the Lease from time to time, even if no other
+        // replica exists.
+        let is_released_without_successor = holder.is_none()
+            && unready_replica.is_some()
             && !lease.metadata.annotations.contains_key(SUCCESSOR_ANNOTATION);
+
         let mut updating = false;
-        if let Some(identity) = named.filter(|_| not_ready || (is_given_up && !is_overdue)) {
-            // The identity is the name of the pod and a random suffix.
-            let name = identity.split_once('_').map_or(identity.as_str(), |(name, _)| name);
-            let pod = format!("{}/{name}", lease.metadata.namespace);
-            updating = DriverPods::read(reader, vec![(&pod, true)])
-                .await?
-                .recent_change(&pod, None, None)
-                .is_some();
+        if let Some(identity) = unready_replica
+            && (not_ready || (is_released_without_successor && !is_overdue))
+        {
+            updating = has_pod_just_changed(reader, &lease.metadata.namespace, identity).await?;
         }
+        let abandoned =
+            holder.is_none() && (is_overdue || (is_released_without_successor && !updating));
         Ok(Leader {
             controller: controller.to_owned(),
             lease: lease.metadata.full_name(),
-            not_ready,
-            abandoned: holder.is_none() && (is_overdue || (is_given_up && !updating)),
-            updating,
             holder,
+            not_ready,
+            abandoned,
+            updating,
         })
     }
 }
 
 impl PartialLease {
     /// Returns whether the Lease is in `kube-system` or in one of the driver's namespaces.
-    fn is_trusted(&self, namespaces: &BTreeSet<String>) -> bool {
-        self.metadata.namespace == SYSTEM_NAMESPACE || namespaces.contains(&self.metadata.namespace)
+    fn is_trusted(&self, driver_namespaces: &BTreeSet<String>) -> bool {
+        let namespace = &self.metadata.namespace;
+        namespace == SYSTEM_NAMESPACE || driver_namespaces.contains(namespace)
     }
 
     /// Returns the time at which the Lease expires, in seconds since the Unix epoch.
     fn expiry_second(&self) -> i64 {
-        let renewed = self.spec.renew_time.0.map_or(0, |it| it.as_second());
-        renewed + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))
+        let renewed_at = self.spec.renew_time.0.map_or(0, |time| time.as_second());
+        renewed_at + i64::from(self.spec.lease_duration_seconds.unwrap_or(0))
     }
+}
+
+/// Returns whether the pod of a Lease's holder was started or replaced in the last minute.
+async fn has_pod_just_changed(
+    reader: &ClusterReader,
+    namespace: &str,
+    holder_identity: &str,
+) -> Result<bool, ReadError> {
+    // The identity is the name of the pod, an underscore and a random suffix.
+    let name = holder_identity.split_once('_').map_or(holder_identity, |(name, _)| name);
+    let pod = format!("{namespace}/{name}");
+    let pods = DriverPods::read(reader, vec![PodQuery { pod: &pod, needs_details: true }]).await?;
+    Ok(pods.recent_change(&pod, None, None).is_some())
 }

@@ -27,8 +27,8 @@ pub(super) struct NodeTopology {
 /// The values that one label has on the nodes of the cluster.
 #[derive(Default)]
 struct NodeLabelUsage {
-    /// For each value, whether any node with that value is ready.
-    values: BTreeMap<String, bool>,
+    /// Maps each value of the label to whether a node with that value is ready.
+    has_ready_node: BTreeMap<String, bool>,
     /// Whether two nodes have the same value.
     is_shared: bool,
     /// Whether some node has its own name, host name or CSI node ID as the value.
@@ -88,8 +88,8 @@ impl NodeTopology {
     /// Lists the Nodes, and records their health and labels.
     pub(super) async fn read(reader: &ClusterReader) -> Result<Self, ReadError> {
         let mut topology = Self::default();
-        let add = |[name, status]: [&str; 2], metadata: &RowMetadata| {
-            // Such as Ready,SchedulingDisabled
+        let add_row = |[name, status]: [&str; 2], metadata: &RowMetadata| {
+            // The column has a list such as `Ready,SchedulingDisabled`.
             let health = match status.split(',').next() {
                 Some("Ready") => NodeHealth::Ready,
                 Some("") => NodeHealth::Unknown,
@@ -98,42 +98,56 @@ impl NodeTopology {
             topology.add_node(name, health, metadata);
         };
         let list = ListRequest::new(CORE_API, "nodes").with_row_metadata();
-        topology.was_listed = reader.for_each_row(list, ["Name", "Status"], add).await?;
+        topology.was_listed = reader.for_each_row(list, ["Name", "Status"], add_row).await?;
         Ok(topology)
     }
 
     /// Returns whether the Node with this name exists and is ready.
     pub(super) fn health(&self, node: &str) -> NodeHealth {
-        let missing = if self.was_listed { NodeHealth::Missing } else { NodeHealth::Unknown };
-        self.nodes.get(node).copied().unwrap_or(missing)
+        let fallback = if self.was_listed { NodeHealth::Missing } else { NodeHealth::Unknown };
+        self.nodes.get(node).copied().unwrap_or(fallback)
     }
 
     /// Returns why no ready node satisfies a PV's node affinity, or `None` if a ready node may
     /// satisfy it. If the affinity has several terms, the term that is easiest to satisfy is used.
     pub(super) fn unmet_affinity(&self, affinity: &PvNodeAffinity) -> Option<UnmetNodeAffinity> {
-        // A term needs all its requirements, and the volume needs only one of its terms.
-        let of_term = |term: &NodeSelectorTerm| {
-            let unmet = term.match_expressions.iter().filter_map(|it| self.unmet_requirement(it));
-            unmet.max_by_key(|obstacle| obstacle.needs_specific_node)
-        };
-        let all = affinity.required.node_selector_terms.iter().map(of_term);
-        let all = all.collect::<Option<Vec<_>>>()?;
-        all.into_iter().min_by_key(|it| (it.needs_specific_node, it.health == NodeHealth::Missing))
+        let mut unmet_terms = Vec::new();
+        for term in &affinity.required.node_selector_terms {
+            // The PV needs only one of its terms, so a term that may be met ends the search.
+            unmet_terms.push(self.unmet_term(term)?);
+        }
+        unmet_terms
+            .into_iter()
+            .min_by_key(|unmet| (unmet.needs_specific_node, unmet.health == NodeHealth::Missing))
     }
 
     fn add_node(&mut self, name: &str, health: NodeHealth, metadata: &RowMetadata) {
         self.nodes.insert(name.to_owned(), health);
-        let ids = metadata.annotations.get(NODE_IDS_ANNOTATION);
-        let ids: BTreeMap<String, String> =
-            ids.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
-        let mut names = vec![name, name.split('.').next().unwrap_or(name)];
-        names.extend(ids.values().chain(metadata.labels.get(HOSTNAME_LABEL)).map(String::as_str));
+
+        let annotation = metadata.annotations.get(NODE_IDS_ANNOTATION);
+        let node_ids: BTreeMap<String, String> =
+            annotation.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+        let short_name = name.split('.').next().unwrap_or(name);
+        let mut node_names = vec![name, short_name];
+        node_names.extend(node_ids.values().map(String::as_str));
+        node_names.extend(metadata.labels.get(HOSTNAME_LABEL).map(String::as_str));
+
         for (key, value) in &metadata.labels {
             let label = self.labels.entry(key.clone()).or_default();
-            label.is_shared |= label.values.contains_key(value);
-            label.has_node_name |= names.contains(&value.as_str());
-            *label.values.entry(value.clone()).or_default() |= health != NodeHealth::NotReady;
+            label.is_shared |= label.has_ready_node.contains_key(value);
+            label.has_node_name |= node_names.contains(&value.as_str());
+            let has_ready_node = label.has_ready_node.entry(value.clone()).or_default();
+            *has_ready_node |= health != NodeHealth::NotReady;
         }
+    }
+
+    /// Returns why no ready node satisfies a term of a node affinity, or `None` if a ready node may
+    /// satisfy the term. A term needs all of its requirements.
+    fn unmet_term(&self, term: &NodeSelectorTerm) -> Option<UnmetNodeAffinity> {
+        term.match_expressions
+            .iter()
+            .filter_map(|requirement| self.unmet_requirement(requirement))
+            .max_by_key(|unmet| unmet.needs_specific_node)
     }
 
     /// Returns why no ready node has the label that a requirement needs, or `None` if a ready node
@@ -147,17 +161,25 @@ impl NodeTopology {
             return None;
         }
         let label = self.labels.get(key);
+        let mut has_matching_node = false;
+        for value in values {
+            match label.and_then(|label| label.has_ready_node.get(value)) {
+                Some(true) => return None,
+                Some(false) => has_matching_node = true,
+                None => {}
+            }
+        }
+
         let needs_specific_node =
             key == HOSTNAME_LABEL || label.is_some_and(NodeLabelUsage::identifies_single_node);
-        let is_up = values.iter().filter_map(|value| label?.values.get(value)).max();
-        let wanted = || format!("{key}={}", values.join(","));
-        let (health, reason) = match is_up {
-            Some(true) => return None,
-            Some(false) => (NodeHealth::NotReady, format!("no node with {} is ready", wanted())),
-            None if needs_specific_node => {
-                (NodeHealth::Missing, format!("its node was deleted: no node has {}", wanted()))
-            }
-            None => (NodeHealth::Missing, format!("no node has {}", wanted())),
+        let required_label = format!("{key}={}", values.join(","));
+        let health = if has_matching_node { NodeHealth::NotReady } else { NodeHealth::Missing };
+        let reason = if has_matching_node {
+            format!("no node with {required_label} is ready")
+        } else if needs_specific_node {
+            format!("its node was deleted: no node has {required_label}")
+        } else {
+            format!("no node has {required_label}")
         };
         Some(UnmetNodeAffinity { health, needs_specific_node, reason })
     }
@@ -166,7 +188,7 @@ impl NodeTopology {
 impl NodeLabelUsage {
     /// Returns whether each value of the label stands for one node, and not for a zone or a rack.
     fn identifies_single_node(&self) -> bool {
-        !self.is_shared && (self.has_node_name || self.values.len() > MAX_ZONES)
+        !self.is_shared && (self.has_node_name || self.has_ready_node.len() > MAX_ZONES)
     }
 }
 
@@ -180,10 +202,12 @@ mod tests {
     /// All nodes are ready, except a node that is called `down`.
     fn topology_with_nodes(nodes: &[(&str, &str)]) -> NodeTopology {
         let mut topology = NodeTopology { was_listed: true, ..NodeTopology::default() };
-        for (name, place) in nodes {
-            let ids = json!({"disk.acme.io": format!("id-{name}")}).to_string();
-            let metadata =
-                json!({"labels": {"place": place}, "annotations": {NODE_IDS_ANNOTATION: ids}});
+        for (name, label_value) in nodes {
+            let node_ids = json!({"disk.acme.io": format!("id-{name}")}).to_string();
+            let metadata = json!({
+                "labels": {"place": label_value},
+                "annotations": {NODE_IDS_ANNOTATION: node_ids},
+            });
             let health = if *name == "down" { NodeHealth::NotReady } else { NodeHealth::Ready };
             topology.add_node(name, health, &from_value(metadata).unwrap());
         }
@@ -201,45 +225,42 @@ mod tests {
     #[test]
     fn a_node_affinity_is_unmet_only_if_no_term_matches_a_ready_node() {
         let topology = topology_with_nodes(&[("up", "up"), ("down", "down")]);
-        let host = |values| selector_term("place", "In", values);
+        let label_in = |values| selector_term("place", "In", values);
         for (terms, expected) in [
             (vec![], None),
-            (vec![host(&["gone"])], Some(NodeHealth::Missing)),
-            (vec![host(&["gone", "down"])], Some(NodeHealth::NotReady)),
-            (vec![host(&["gone"]), host(&["down"])], Some(NodeHealth::NotReady)),
-            (vec![host(&["down", "up"])], None),
-            (vec![host(&["gone"]), host(&["up"])], None),
+            (vec![label_in(&["gone"])], Some(NodeHealth::Missing)),
+            (vec![label_in(&["gone", "down"])], Some(NodeHealth::NotReady)),
+            (vec![label_in(&["gone"]), label_in(&["down"])], Some(NodeHealth::NotReady)),
+            (vec![label_in(&["down", "up"])], None),
+            (vec![label_in(&["gone"]), label_in(&["up"])], None),
             (vec![selector_term("place", "NotIn", &["gone"])], None),
         ] {
             let affinity = node_affinity(&terms);
-            assert_eq!(
-                topology.unmet_affinity(&affinity).map(|it| it.health),
-                expected,
-                "{terms:?}"
-            );
+            let health = topology.unmet_affinity(&affinity).map(|unmet| unmet.health);
+            assert_eq!(health, expected, "{terms:?}");
             assert!(NodeTopology::default().unmet_affinity(&affinity).is_none());
         }
     }
 
     #[test]
     fn a_label_identifies_one_node_if_its_unique_values_are_node_names_or_more_than_six() {
-        let many = ["1", "2", "3", "4", "5", "6", "7"].map(|serial| ("node", serial));
+        let seven_nodes = ["1", "2", "3", "4", "5", "6", "7"].map(|serial| ("node", serial));
         type NodesWithLabel<'a> = &'a [(&'a str, &'a str)];
         let cases: [(NodesWithLabel<'_>, &str, bool); 9] = [
             (&[("a", "a")], "place", true),
             (&[("a.example.org", "a")], "place", true),
             (&[("a", "id-a")], "place", true),
-            (&many, "place", true),
+            (&seven_nodes, "place", true),
             (&[], HOSTNAME_LABEL, true),
             (&[], "place", false),
             (&[("a", "fsn1")], "place", false),
-            (&many[..3], "place", false),
+            (&seven_nodes[..3], "place", false),
             (&[("a", "a"), ("b", "a")], "place", false),
         ];
         for (nodes, key, expected) in cases {
-            let obstacle = topology_with_nodes(nodes)
-                .unmet_affinity(&node_affinity(&[selector_term(key, "In", &["empty"])]));
-            assert_eq!(obstacle.unwrap().needs_specific_node, expected, "{key} on {nodes:?}");
+            let affinity = node_affinity(&[selector_term(key, "In", &["empty"])]);
+            let unmet = topology_with_nodes(nodes).unmet_affinity(&affinity);
+            assert_eq!(unmet.unwrap().needs_specific_node, expected, "{key} on {nodes:?}");
         }
     }
 }

@@ -10,8 +10,8 @@ use csi_identity::State;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{NORMAL_WAIT_SECONDS, PartialMetadata};
-use super::driver_pods::{DriverPods, PublisherState, RecentPodChange};
+use super::common_fields::{NORMAL_WAIT_SECONDS, PartialMetadata, seconds_between};
+use super::driver_pods::{DriverPods, PodQuery, PublisherState, RecentPodChange};
 use super::node_topology::{NodeHealth, NodeTopology};
 use super::reader::{ClusterReader, ListRequest, ReadError, STORAGE_API};
 use crate::node_status::annotation::{IDENTITY_ANNOTATION_PREFIX, Identity};
@@ -59,9 +59,10 @@ pub enum NodeState {
 pub(super) struct DriverNodes {
     /// The nodes on which each driver is registered or tries to register, by the driver's name.
     pub(super) by_driver: BTreeMap<String, Vec<Node>>,
-    /// The namespaces of the pods that each driver's annotations name.
-    pub(super) namespaces: BTreeMap<String, BTreeSet<String>>,
-    names: Vec<String>,
+    /// The namespaces of the pods that have published each driver's identity, by the driver's name.
+    pub(super) pod_namespaces: BTreeMap<String, BTreeSet<String>>,
+    /// The names of all nodes that have a CSINode.
+    node_names: Vec<String>,
 }
 
 /// The data that one CSINode has about one driver.
@@ -73,6 +74,19 @@ struct CsiNodeEntry {
     is_new: bool,
     /// The driver's parsed identity annotation or the parse error, if the annotation exists.
     annotation: Option<Result<Identity, String>>,
+}
+
+/// A [`CsiNodeEntry`] together with the names of its driver and its node.
+struct DriverOnNode {
+    driver: String,
+    node_name: String,
+    entry: CsiNodeEntry,
+}
+
+/// A driver's state on a node, with the reason that the report shows for that state.
+struct StateWithReason {
+    state: NodeState,
+    reason: String,
 }
 
 #[derive(Deserialize)]
@@ -99,57 +113,69 @@ impl DriverNodes {
         topology: &NodeTopology,
         is_wanted: &impl Fn(&str) -> bool,
     ) -> Result<Option<Self>, ReadError> {
-        let (mut names, mut entries) = (Vec::new(), Vec::new());
-        let add = |it: PartialCsiNode| {
-            let wanted = it
-                .entries_by_driver(reader.now())
-                .into_iter()
-                .filter(|(driver, _)| is_wanted(driver));
-            let node = &it.metadata.name;
-            entries.extend(wanted.map(|(name, entry)| (name.to_owned(), node.clone(), entry)));
-            names.push(it.metadata.name);
+        let mut node_names = Vec::new();
+        let mut drivers_on_nodes = Vec::new();
+        let add_csi_node = |csi_node: PartialCsiNode| {
+            for (driver, entry) in csi_node.entries_by_driver(reader.now()) {
+                if is_wanted(driver) {
+                    drivers_on_nodes.push(DriverOnNode {
+                        driver: driver.to_owned(),
+                        node_name: csi_node.metadata.name.clone(),
+                        entry,
+                    });
+                }
+            }
+            node_names.push(csi_node.metadata.name);
         };
-        if !reader.for_each_object(ListRequest::new(STORAGE_API, "csinodes"), add).await? {
+        let list = ListRequest::new(STORAGE_API, "csinodes");
+        let was_listed = reader.for_each_object(list, add_csi_node).await?;
+        if !was_listed {
             return Ok(None);
         }
-        let pods = entries.iter().filter_map(|(.., entry)| {
-            let is_well =
-                entry.judge(NodeHealth::Ready, Some(PublisherState::Running)).0 == NodeState::Ready;
-            Some((entry.identity()?.pod.as_deref()?, !is_well))
-        });
-        let pods = DriverPods::read(reader, pods.collect()).await?;
 
-        let mut by_driver = BTreeMap::<_, Vec<_>>::new();
-        let mut namespaces = BTreeMap::<_, BTreeSet<_>>::new();
-        for (driver, name, entry) in entries {
-            let writer = entry
-                .identity()
-                .map(|it| pods.publisher_state(it.pod.as_deref(), it.last_change_time()));
-            // Uninstalling a chart takes the driver's rights away before it can clean up.
-            if !entry.is_listed && writer == Some(PublisherState::PodDeleted) {
-                continue;
-            }
-            let (state, reason) = entry.judge(topology.health(&name), writer);
-            let pod = entry.identity().and_then(|it| it.pod.as_deref());
-            let ran_at = entry.identity().map(Identity::last_change_time);
-            let updating = entry
-                .is_updating(state, pod.and_then(|it| pods.recent_change(it, Some(&name), ran_at)));
-            if let Some((namespace, _)) = pod.and_then(|it| it.split_once('/')) {
-                namespaces.entry(driver.clone()).or_default().insert(namespace.to_owned());
-            }
-            let is_current = !matches!(state, NodeState::Stale | NodeState::NodeDown);
-            let identity = entry.annotation.and_then(Result::ok).filter(|_| is_current);
-            let node =
-                Node { name, registered: entry.is_listed, state, reason, updating, identity };
-            by_driver.entry(driver).or_default().push(node);
+        let mut queries = Vec::new();
+        for DriverOnNode { entry, .. } in &drivers_on_nodes {
+            queries.extend(entry.pod_query());
         }
-        Ok(Some(Self { by_driver, namespaces, names }))
+        let pods = DriverPods::read(reader, queries).await?;
+
+        let mut nodes =
+            Self { by_driver: BTreeMap::new(), pod_namespaces: BTreeMap::new(), node_names };
+        for driver_on_node in drivers_on_nodes {
+            nodes.add(driver_on_node, topology, &pods);
+        }
+        Ok(Some(nodes))
     }
 
     /// Returns the names of all nodes that have a CSINode and are not in `excluded`.
-    pub(super) fn node_names_except(&self, nodes: &[Node]) -> Vec<String> {
-        let own: BTreeSet<_> = nodes.iter().map(|it| &it.name).collect();
-        self.names.iter().filter(|name| !own.contains(name)).cloned().collect()
+    pub(super) fn node_names_except(&self, excluded: &[Node]) -> Vec<String> {
+        let excluded: BTreeSet<_> = excluded.iter().map(|node| &node.name).collect();
+        self.node_names.iter().filter(|name| !excluded.contains(name)).cloned().collect()
+    }
+
+    /// Derives the state of one driver on one node, and adds the node to the driver's list.
+    fn add(&mut self, driver_on_node: DriverOnNode, topology: &NodeTopology, pods: &DriverPods) {
+        let DriverOnNode { driver, node_name, entry } = driver_on_node;
+        let pod = entry.identity().and_then(|identity| identity.pod.as_deref());
+        let published_at = entry.identity().map(Identity::last_change_time);
+        let publisher = published_at.map(|time| pods.publisher_state(pod, time));
+        // An uninstalled driver can leave its annotation behind, because uninstalling a chart
+        // removes the driver's RBAC permissions before the driver can clean up.
+        if !entry.is_listed && publisher == Some(PublisherState::PodDeleted) {
+            return;
+        }
+
+        let StateWithReason { state, reason } = entry.judge(topology.health(&node_name), publisher);
+        let change = pod.and_then(|pod| pods.recent_change(pod, Some(&node_name), published_at));
+        let updating = entry.is_updating(state, change);
+        if let Some((namespace, _)) = pod.and_then(|pod| pod.split_once('/')) {
+            self.pod_namespaces.entry(driver.clone()).or_default().insert(namespace.to_owned());
+        }
+        let is_outdated = matches!(state, NodeState::Stale | NodeState::NodeDown);
+        let identity = if is_outdated { None } else { entry.annotation.and_then(Result::ok) };
+        let registered = entry.is_listed;
+        let node = Node { name: node_name, registered, state, reason, updating, identity };
+        self.by_driver.entry(driver).or_default().push(node);
     }
 }
 
@@ -165,9 +191,12 @@ impl PartialCsiNode {
                 entries.entry(driver).or_default().annotation = Some(text.parse());
             }
         }
-        let age = self.metadata.creation_timestamp.0.map(|it| now.as_second() - it.as_second());
-        let is_new = age.is_some_and(|it| it <= NORMAL_WAIT_SECONDS);
-        entries.values_mut().for_each(|it| it.is_new = is_new);
+        let created_at = self.metadata.creation_timestamp.0;
+        let is_new =
+            created_at.is_some_and(|time| seconds_between(time, now) <= NORMAL_WAIT_SECONDS);
+        for entry in entries.values_mut() {
+            entry.is_new = is_new;
+        }
         entries
     }
 }
@@ -176,6 +205,14 @@ impl CsiNodeEntry {
     /// Returns the identity that the driver has published, if its annotation exists and is valid.
     fn identity(&self) -> Option<&Identity> {
         self.annotation.as_ref()?.as_ref().ok()
+    }
+
+    /// Returns the query for the pod that has published the identity. The query requests the full
+    /// pod if the CSINode already shows a problem, because a rolling update may explain it.
+    fn pod_query(&self) -> Option<PodQuery<'_>> {
+        let pod = self.identity()?.pod.as_deref()?;
+        let best_case = self.judge(NodeHealth::Ready, Some(PublisherState::Running));
+        Some(PodQuery { pod, needs_details: best_case.state != NodeState::Ready })
     }
 
     /// Returns whether a rolling update explains why the driver is not ready or not registered.
@@ -195,54 +232,104 @@ impl CsiNodeEntry {
 
     /// Derives the driver's state on the node from this entry, from the Node's health, and from the
     /// state of the process that published the identity.
-    fn judge(&self, health: NodeHealth, writer: Option<PublisherState>) -> (NodeState, String) {
+    fn judge(&self, health: NodeHealth, publisher: Option<PublisherState>) -> StateWithReason {
         use NodeState::*;
-        let (identity, writer) = match (health, &self.annotation, writer) {
-            // A driver can register before the node's network is up, or after the Nodes were read.
-            (NodeHealth::Missing | NodeHealth::NotReady, ..) if self.is_new => {
-                return (Unknown, "the Node is new and not ready yet".to_owned());
-            }
-            (NodeHealth::Missing, ..) => return (NodeDown, "the Node was deleted".to_owned()),
-            (NodeHealth::NotReady, ..) => return (NodeDown, "the Node is not ready".to_owned()),
-            (_, Some(Ok(identity)), Some(writer)) => (identity, writer),
-            (_, Some(Err(error)), _) => return (Unknown, format!("invalid annotation: {error}")),
-            _ => return (Unknown, "the driver runs without --publish-identity".to_owned()),
-        };
-        let unconfirmed = |why| (Unknown, format!("its last report is unconfirmed: {why}"));
-        match (writer, &identity.registration) {
-            (PublisherState::PodDeleted, _) => {
-                (Stale, "the pod that published the identity was deleted".to_owned())
-            }
-            (PublisherState::Terminated(reason), _) => (Stale, reason),
-            _ if !identity.is_ready() => (NotReady, identity.readiness.reason.clone()),
-            (_, Some(it)) if !identity.has_registration_state(State::Registered) => {
-                let colon = if it.reason.is_empty() { "" } else { ": " };
-                (NotRegistered, format!("{}{colon}{}", it.state, it.reason))
-            }
-            // The registrar sees a driver die before the next Probe does.
-            (_, Some(it)) if !it.reason.is_empty() => (NotReady, it.reason.clone()),
-            _ if !self.is_listed => {
-                (NotRegistered, "the CSINode does not list the driver".to_owned())
-            }
-            (PublisherState::Unready, _) => (NotReady, "its container is not ready".to_owned()),
-            (PublisherState::Unknown(why), _) => unconfirmed(why),
-            _ if health == NodeHealth::Unknown => unconfirmed("the Node cannot be read"),
-            (PublisherState::Running, _) => (Ready, String::new()),
+        // A driver can register before the node's network is up, or after the Nodes were listed.
+        if self.is_new && matches!(health, NodeHealth::Missing | NodeHealth::NotReady) {
+            return StateWithReason::new(Unknown, "the Node is new and not ready yet");
         }
+        if health == NodeHealth::Missing {
+            return StateWithReason::new(NodeDown, "the Node was deleted");
+        }
+        if health == NodeHealth::NotReady {
+            return StateWithReason::new(NodeDown, "the Node is not ready");
+        }
+        match (&self.annotation, publisher) {
+            (Some(Ok(identity)), Some(publisher)) => {
+                self.judge_identity(identity, health, publisher)
+            }
+            (Some(Err(error)), _) => {
+                StateWithReason::new(Unknown, format!("invalid annotation: {error}"))
+            }
+            _ => StateWithReason::new(Unknown, "the driver runs without --publish-identity"),
+        }
+    }
+
+    /// Derives the state of a driver that has published a valid identity on a node that is not
+    /// down.
+    ///
+    /// A published problem needs no confirmation. But the driver counts as ready only if the Node
+    /// and the pod confirm that the driver still runs.
+    fn judge_identity(
+        &self,
+        identity: &Identity,
+        health: NodeHealth,
+        publisher: PublisherState,
+    ) -> StateWithReason {
+        use NodeState::*;
+        if publisher == PublisherState::PodDeleted {
+            return StateWithReason::new(Stale, "the pod that published the identity was deleted");
+        }
+        if let PublisherState::Terminated(reason) = publisher {
+            return StateWithReason::new(Stale, reason);
+        }
+        if !identity.is_ready() {
+            return StateWithReason::new(NotReady, &identity.readiness.reason);
+        }
+        if let Some(registration) = &identity.registration {
+            if !identity.has_registration_state(State::Registered) {
+                let colon = if registration.reason.is_empty() { "" } else { ": " };
+                let reason = format!("{}{colon}{}", registration.state, registration.reason);
+                return StateWithReason::new(NotRegistered, reason);
+            }
+            // The registrar notices that a driver has died before the next Probe does.
+            if !registration.reason.is_empty() {
+                return StateWithReason::new(NotReady, &registration.reason);
+            }
+        }
+        if !self.is_listed {
+            return StateWithReason::new(NotRegistered, "the CSINode does not list the driver");
+        }
+        if publisher == PublisherState::Unready {
+            return StateWithReason::new(NotReady, "its container is not ready");
+        }
+
+        let unconfirmed =
+            |why| StateWithReason::new(Unknown, format!("its last report is unconfirmed: {why}"));
+        if let PublisherState::Unknown(why) = publisher {
+            return unconfirmed(why);
+        }
+        if health == NodeHealth::Unknown {
+            return unconfirmed("the Node cannot be read");
+        }
+        StateWithReason::new(Ready, String::new())
+    }
+}
+
+impl StateWithReason {
+    fn new(state: NodeState, reason: impl Into<String>) -> Self {
+        Self { state, reason: reason.into() }
     }
 }
 
 /// Returns whether a published identity shows a real failure, and not only a driver that is still
 /// starting.
 fn reports_failure(identity: &Identity) -> bool {
-    let registered = identity
-        .registration
-        .as_ref()
-        .filter(|_| identity.has_registration_state(State::Registered));
-    let has_worked = registered.is_some_and(|it| it.since < identity.readiness.since);
-    let is_refused =
-        [State::Refused, State::Blocked].into_iter().any(|it| identity.has_registration_state(it));
-    is_refused
-        || registered.is_some_and(|it| !it.reason.is_empty())
-        || !identity.is_ready() && (has_worked || !identity.is_starting())
+    if identity.has_registration_state(State::Refused)
+        || identity.has_registration_state(State::Blocked)
+    {
+        return true;
+    }
+    if let Some(registration) = &identity.registration
+        && identity.has_registration_state(State::Registered)
+    {
+        let has_registrar_error = !registration.reason.is_empty();
+        let became_unready_after_registration =
+            !identity.is_ready() && registration.since < identity.readiness.since;
+        if has_registrar_error || became_unready_after_registration {
+            return true;
+        }
+    }
+    // A driver that is neither ready nor starting has returned an error from Probe.
+    !identity.is_ready() && !identity.is_starting()
 }

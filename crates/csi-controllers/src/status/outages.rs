@@ -29,38 +29,39 @@ struct HealthEvent {
     last_timestamp: LenientTime,
 }
 
-/// Returns the current reports by driver, or None if events are forbidden.
-pub(super) async fn read(
+/// Returns the controllers' current health reports by driver, or `None` if events cannot be listed.
+///
+/// A killed process cannot withdraw its report. So a report is ignored once it has missed three
+/// heartbeats.
+pub(super) async fn read_health_reports(
     reader: &ClusterReader,
 ) -> Result<Option<BTreeMap<String, DriverHealthReports>>, ReadError> {
-    let mut drivers = BTreeMap::<_, DriverHealthReports>::new();
-    let add = |HealthEvent { metadata, involved_object, last_timestamp }| {
-        // The first time is from the API server's clock.
-        let written = metadata.last_write_time().or(last_timestamp.0).unwrap_or_default();
-        let is_current =
-            reader.now().duration_since(written).unsigned_abs() <= 3 * HEALTH_HEARTBEAT_INTERVAL;
-        let Some(text) = metadata.annotations.get(HEALTH_ANNOTATION).filter(|_| is_current) else {
+    let mut by_driver = BTreeMap::<String, DriverHealthReports>::new();
+    let add_event = |HealthEvent { metadata, involved_object, last_timestamp }| {
+        // The time in `managedFields` is preferred, because it comes from the API server's clock.
+        let written_at = metadata.last_write_time().or(last_timestamp.0).unwrap_or_default();
+        let age = reader.now().duration_since(written_at).unsigned_abs();
+        if age > 3 * HEALTH_HEARTBEAT_INTERVAL {
+            return;
+        }
+        let Some(json) = metadata.annotations.get(HEALTH_ANNOTATION) else { return };
+        let Ok(report) = serde_json::from_str::<HealthReport>(json) else {
+            let name = metadata.full_name();
+            reader.add_unchecked(format!("event {name}: invalid {HEALTH_ANNOTATION}"));
             return;
         };
-        match serde_json::from_str::<HealthReport>(text) {
-            Ok(report) if report.is_empty() => {}
-            Ok(HealthReport { outages, pause, warnings }) => {
-                let reports = drivers.entry(involved_object.name).or_default();
-                reports.outages.extend(outages);
-                reports.pauses.extend(pause);
-                reports.warnings.extend(warnings);
-            }
-            Err(_) => {
-                reader.add_unchecked(format!(
-                    "event {}: invalid {HEALTH_ANNOTATION}",
-                    metadata.full_name()
-                ));
-            }
+        if report.is_empty() {
+            return;
         }
+        let reports = by_driver.entry(involved_object.name).or_default();
+        reports.outages.extend(report.outages);
+        reports.pauses.extend(report.pause);
+        reports.warnings.extend(report.warnings);
     };
-    let fields = format!("involvedObject.kind=CSIDriver,reason={HEALTH_EVENT_REASON}");
+    let selector = format!("involvedObject.kind=CSIDriver,reason={HEALTH_EVENT_REASON}");
     let list = ListRequest::new(CORE_API, "events")
         .namespace(HEALTH_EVENT_NAMESPACE)
-        .field_selector(&fields);
-    Ok(reader.for_each_object(list, add).await?.then_some(drivers))
+        .field_selector(&selector);
+    let was_listed = reader.for_each_object(list, add_event).await?;
+    Ok(was_listed.then_some(by_driver))
 }

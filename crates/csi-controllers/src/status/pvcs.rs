@@ -7,13 +7,14 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
 use super::common_fields::{ManagedFields, PartialMetadata, PartialObject, StatusCondition};
-use super::consumer_pods::{ConsumerPod, DriverVolume, PodStage};
+use super::consumer_pods::{ConsumerPod, DriverVolume, PodStage, judge_scheduler_message};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
+use crate::api::quantity;
+use crate::api::snapshot_types::SNAPSHOT_API_GROUP;
 use crate::api::well_known_names::{
     CLONE_FINALIZER, MIGRATED_TO_ANNOTATION, PROVISIONER_ANNOTATIONS, SELECTED_NODE_ANNOTATION,
     STORAGE_CLASS_ANNOTATION,
 };
-use crate::api::{quantity, snapshot_types};
 
 /// The annotation of a PVC in which Kubernetes names the driver that has to expand the volume.
 const RESIZER_ANNOTATION: &str = "volume.kubernetes.io/storage-resizer";
@@ -91,183 +92,232 @@ pub(super) fn default_storage_class(
     classes: &StorageClassesByName,
 ) -> Option<&PartialStorageClass> {
     let is_default = |class: &&PartialStorageClass| {
-        class
-            .metadata
-            .annotations
-            .get(DEFAULT_CLASS_ANNOTATION)
-            .is_some_and(|value| value == "true")
+        let annotation = class.metadata.annotations.get(DEFAULT_CLASS_ANNOTATION);
+        annotation.is_some_and(|value| value == "true")
     };
     classes.values().filter(is_default).max_by_key(|class| class.metadata.creation_timestamp.0)
 }
 
 impl PartialPvc {
-    /// As `namespace/name`.
-    pub(super) fn name(&self) -> String {
+    /// Returns the PVC's name as `namespace/name`.
+    pub(super) fn full_name(&self) -> String {
         self.metadata.full_name()
     }
 
     /// Returns the VolumeSnapshot that is the data source of an unbound PVC, as `namespace/name`.
     pub(super) fn snapshot_to_restore(&self) -> Option<String> {
         let source = self.spec.data_source_ref.as_ref().or(self.spec.data_source.as_ref())?;
-        let is_snapshot = source.api_group.as_deref() == Some(snapshot_types::SNAPSHOT_API_GROUP)
+        let is_snapshot = source.api_group.as_deref() == Some(SNAPSHOT_API_GROUP)
             && source.kind == "VolumeSnapshot";
+        if !is_snapshot || !self.spec.volume_name.is_empty() {
+            return None;
+        }
         let namespace = source.namespace.as_ref().unwrap_or(&self.metadata.namespace);
-        (is_snapshot && self.spec.volume_name.is_empty())
-            .then(|| format!("{namespace}/{}", source.name))
+        Some(format!("{namespace}/{}", source.name))
     }
 
-    /// Its volume as far as the claim tells, for users who may not list PersistentVolumes.
-    pub(super) fn volume(&self, classes: &StorageClassesByName) -> Option<DriverVolume> {
-        let name = Some(&self.spec.volume_name).filter(|it| !it.is_empty())?.clone();
-        Some(DriverVolume { driver: self.driver(classes)?.to_owned(), name })
+    /// Returns the name and the driver of the PVC's PV, as far as the PVC itself shows them. This
+    /// is the fallback for users who may not list PVs.
+    pub(super) fn presumed_volume(&self, classes: &StorageClassesByName) -> Option<DriverVolume> {
+        if self.spec.volume_name.is_empty() {
+            return None;
+        }
+        let driver = self.driver(classes)?.to_owned();
+        Some(DriverVolume { driver, name: self.spec.volume_name.clone() })
     }
 
-    /// `pod` is one that uses the claim and does not run.
-    pub(super) fn wait(
+    /// Returns a wait if the PVC has a known driver and a pending operation.
+    ///
+    /// `pod` is a pod that uses the PVC and is not running.
+    pub(super) fn pending_wait(
         &self,
         classes: &StorageClassesByName,
         pod: Option<&ConsumerPod>,
     ) -> Option<ObservedWait> {
         let driver = self.driver(classes)?;
-        let new = |operation| ObservedWait::new(driver, operation, self.name(), &self.metadata.uid);
-        if let since @ Some(_) = self.metadata.deletion_timestamp.0 {
-            let finalizer = self.metadata.finalizers.iter().find(|it| *it == CLONE_FINALIZER)?;
-            let reason =
-                format!("its PVC keeps the finalizer {finalizer} until all clones are done");
-            return Some(
-                new(Operation::Delete).since(since).with_reason(StuckAfter::OneMinute, &reason),
-            );
+        if self.metadata.deletion_timestamp.0.is_some() {
+            return self.deletion_wait(driver);
         }
-        let mut wait = match self.spec.volume_name.is_empty() {
-            true => self.unbound_wait(new, classes, pod),
-            false => {
-                // Both can be pending. The one that becomes stuck first is shown.
-                let changes =
-                    self.modification_wait(new).into_iter().chain(self.expansion_wait(new));
-                changes.max_by_key(|wait| wait.limit)?
-            }
+        let mut wait = if self.spec.volume_name.is_empty() {
+            self.unbound_wait(driver, classes, pod)
+        } else {
+            // A modification and an expansion can both be pending. The report shows the wait that
+            // becomes stuck first.
+            let waits = [self.modification_wait(driver), self.expansion_wait(driver)];
+            waits.into_iter().flatten().max_by_key(|wait| wait.stuck_after)?
         };
-        wait.waiting.pod = pod.map(|it| it.name.clone());
+        wait.waiting.pod = pod.map(|pod| pod.name.clone());
         wait.waiting.node = self.annotation(SELECTED_NODE_ANNOTATION).map(str::to_owned);
         Some(wait)
+    }
+
+    /// Returns a wait if a deleted PVC still exists because it is the source of unfinished clones.
+    fn deletion_wait(&self, driver: &str) -> Option<ObservedWait> {
+        if !self.metadata.finalizers.iter().any(|finalizer| finalizer == CLONE_FINALIZER) {
+            return None;
+        }
+        let reason =
+            format!("its PVC keeps the finalizer {CLONE_FINALIZER} until all clones are done");
+        let wait = self.new_wait(driver, Operation::Delete);
+        let deleted_at = self.metadata.deletion_timestamp.0;
+        Some(wait.since(deleted_at).with_reason(StuckAfter::OneMinute, &reason))
     }
 
     /// Returns the wait of a PVC without a PV. The PVC waits for the scheduler until Kubernetes
     /// requests a volume, and then for the provisioner or a volume populator.
     fn unbound_wait(
         &self,
-        new: impl Fn(Operation) -> ObservedWait,
+        driver: &str,
         classes: &StorageClassesByName,
         pod: Option<&ConsumerPod>,
     ) -> ObservedWait {
-        let created = self.metadata.creation_timestamp.0;
-        // A claim that went back to the scheduler keeps the name of its provisioner.
-        let needs_node = self.annotation(SELECTED_NODE_ANNOTATION).is_none()
-            && self
-                .storage_class(classes)
-                .is_some_and(|it| it.volume_binding_mode == "WaitForFirstConsumer");
-        if needs_node || PROVISIONER_ANNOTATIONS.iter().all(|it| self.annotation(it).is_none()) {
-            let wait = new(Operation::Schedule).since(pod.map_or(created, |it| it.since));
-            let refusal = pod.and_then(|it| it.scheduling_wait("", &wait.driver));
-            let is_immediate =
-                self.storage_class(classes).is_some_and(|it| it.volume_binding_mode == "Immediate");
-            return match pod.map(|it| &it.stage) {
-                Some(PodStage::Unscheduled(_) | PodStage::Mounting) if is_immediate => {
-                    let since =
-                        wait.waiting.since.max(self.metadata.last_write_time()).max(created);
-                    let reason = "the kube-controller-manager has not asked for a volume";
-                    wait.since(since).with_reason(StuckAfter::OneMinute, reason)
-                }
-                Some(PodStage::Unscheduled(reason)) if reason.contains(NO_CAPACITY_MESSAGE) => {
-                    wait.with_reason(StuckAfter::OneMinute, reason)
-                }
-                Some(PodStage::Unscheduled(reason)) => {
-                    wait.with_reason(refusal.map_or(StuckAfter::Never, |it| it.limit), reason)
-                }
-                Some(PodStage::Mounting) if needs_node => wait.with_reason(
-                    StuckAfter::OneMinute,
-                    "its pod has a nodeName, so the scheduler selects no node for the PVC",
-                ),
-                _ => wait.with_reason(StuckAfter::Never, ""),
-            };
+        let has_provisioner_annotation =
+            PROVISIONER_ANNOTATIONS.iter().any(|key| self.annotation(key).is_some());
+        // A PVC that was handed back to the scheduler keeps its provisioner annotation.
+        if self.needs_selected_node(classes) || !has_provisioner_annotation {
+            return self.scheduling_wait(driver, classes, pod);
         }
-        // The claim may be much older than its first pod.
-        let keys = [SELECTED_NODE_ANNOTATION, PROVISIONER_ANNOTATIONS[0]];
-        let asked = self.write_time(|it| keys.iter().any(|key| it.has_annotation(key))).or(created);
-        let is_foreign = |it: &&PvcDataSourceRef| {
-            it.api_group
-                .as_deref()
-                .is_some_and(|group| !["", snapshot_types::SNAPSHOT_API_GROUP].contains(&group))
+        self.provisioning_wait(driver)
+    }
+
+    /// Returns the wait of a PVC for which Kubernetes has not requested a volume yet.
+    fn scheduling_wait(
+        &self,
+        driver: &str,
+        classes: &StorageClassesByName,
+        pod: Option<&ConsumerPod>,
+    ) -> ObservedWait {
+        let created_at = self.metadata.creation_timestamp.0;
+        let wait = self.new_wait(driver, Operation::Schedule);
+        let Some(pod) = pod else {
+            return wait.since(created_at).with_reason(StuckAfter::Never, "");
         };
-        match self.spec.data_source_ref.as_ref().filter(is_foreign) {
-            Some(PvcDataSourceRef { kind, name, .. }) => {
-                let reason = format!("a volume populator fills it from {kind} {name}");
-                new(Operation::Populate).since(asked).with_reason(StuckAfter::Never, &reason)
-            }
-            None => new(Operation::Provision).since(asked),
+        if pod.is_starting() && self.has_binding_mode(classes, "Immediate") {
+            let since = pod.since.max(self.metadata.last_write_time()).max(created_at);
+            let reason = "the kube-controller-manager has not asked for a volume";
+            return wait.since(since).with_reason(StuckAfter::OneMinute, reason);
         }
+
+        let wait = wait.since(pod.since);
+        if let PodStage::Unscheduled(message) = &pod.stage {
+            let stuck_after = if message.contains(NO_CAPACITY_MESSAGE) {
+                StuckAfter::OneMinute
+            } else {
+                judge_scheduler_message(message, driver).unwrap_or(StuckAfter::Never)
+            };
+            return wait.with_reason(stuck_after, message);
+        }
+        if pod.stage == PodStage::Mounting && self.needs_selected_node(classes) {
+            let reason = "its pod has a nodeName, so the scheduler selects no node for the PVC";
+            return wait.with_reason(StuckAfter::OneMinute, reason);
+        }
+        wait.with_reason(StuckAfter::Never, "")
+    }
+
+    /// Returns the wait of a PVC for which Kubernetes has requested a volume.
+    fn provisioning_wait(&self, driver: &str) -> ObservedWait {
+        // The PVC may be much older than its first pod, so the wait starts when Kubernetes wrote
+        // the annotations that request the volume.
+        let keys = [SELECTED_NODE_ANNOTATION, PROVISIONER_ANNOTATIONS[0]];
+        let annotated_at =
+            self.write_time(|fields| keys.iter().any(|key| fields.has_annotation(key)));
+        let requested_at = annotated_at.or(self.metadata.creation_timestamp.0);
+
+        if let Some(source) = &self.spec.data_source_ref
+            && source.needs_populator()
+        {
+            let reason =
+                format!("a volume populator fills it from {} {}", source.kind, source.name);
+            let wait = self.new_wait(driver, Operation::Populate).since(requested_at);
+            return wait.with_reason(StuckAfter::Never, &reason);
+        }
+        self.new_wait(driver, Operation::Provision).since(requested_at)
     }
 
     /// Returns a wait if the PVC requests more storage than its volume has.
-    fn expansion_wait(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
-        let bytes = |size: &StorageSize| quantity::quantity_to_bytes(size.storage.as_ref()?);
-        if bytes(&self.status.capacity)? >= bytes(&self.spec.resources.requests)? {
+    fn expansion_wait(&self, driver: &str) -> Option<ObservedWait> {
+        let capacity = self.status.capacity.bytes()?;
+        let requested = self.spec.resources.requests.bytes()?;
+        if capacity >= requested {
             return None;
         }
-        let began = |name| self.condition(name)?.last_transition_time.0;
-        let wait = match self.condition("FileSystemResizePending") {
-            Some(it) => new(Operation::Expand).since(it.last_transition_time.0).with_reason(
+        let mut wait = self.new_wait(driver, Operation::Expand);
+        if let Some(condition) = self.condition("FileSystemResizePending") {
+            wait = wait.since(condition.last_transition_time.0).with_reason(
                 StuckAfter::WhileInUse,
                 "the kubelet finishes the expansion when a pod uses the PVC",
-            ),
-            None => new(Operation::Expand).since(
-                self.write_time(ManagedFields::has_requested_size).or_else(|| began("Resizing")),
-            ),
-        };
-        let error = self
+            );
+        } else {
+            let requested_at = self.write_time(ManagedFields::has_requested_size);
+            let resizing = self.condition("Resizing");
+            let resizing_since = resizing.and_then(|condition| condition.last_transition_time.0);
+            wait = wait.since(requested_at.or(resizing_since));
+        }
+
+        let error_message = self
             .condition_message("ControllerResizeError")
             .or(self.condition_message("NodeResizeError"));
-        // Kubernetes before 1.31 says ControllerResizeFailed or NodeResizeFailed, and has no condition.
-        let state = self.status.allocated_resource_statuses.get("storage").map(String::as_str);
-        let refusal = state.filter(|it| it.ends_with("Infeasible") || it.ends_with("Failed"));
-        Some(wait.with_error(error.or(refusal)))
+        // Kubernetes before 1.31 sets no error condition. It only sets the resize status to
+        // ControllerResizeFailed or NodeResizeFailed.
+        let resize_status =
+            self.status.allocated_resource_statuses.get("storage").map(String::as_str);
+        let failed_status = resize_status
+            .filter(|status| status.ends_with("Infeasible") || status.ends_with("Failed"));
+        Some(wait.with_error(error_message.or(failed_status)))
     }
 
     /// Returns a wait if a bound PVC requests a VolumeAttributesClass that its volume does not have
     /// yet.
-    fn modification_wait(&self, new: impl Fn(Operation) -> ObservedWait) -> Option<ObservedWait> {
-        let wanted = &self.spec.volume_attributes_class_name;
+    fn modification_wait(&self, driver: &str) -> Option<ObservedWait> {
+        let requested_class = &self.spec.volume_attributes_class_name;
         let is_bound = self.status.capacity.storage.is_some();
-        let differs =
-            !wanted.is_empty() && *wanted != self.status.current_volume_attributes_class_name;
-        (is_bound && differs).then(|| {
-            let wait =
-                new(Operation::Modify).since(self.write_time(ManagedFields::has_attributes_class));
-            let ModifyVolumeStatus { target_volume_attributes_class_name: target, status } =
-                &self.status.modify_volume_status;
-            let wait = match status.as_str() {
-                "Pending" if target == wanted => {
-                    let reason = format!(
-                        "VolumeAttributesClass {wanted} does not exist, or is for another driver"
-                    );
-                    wait.with_reason(StuckAfter::OneMinute, &reason)
-                }
-                "Infeasible" if target == wanted => wait.with_reason(
-                    StuckAfter::Immediately,
-                    &format!("the driver refuses VolumeAttributesClass {wanted}"),
-                ),
-                _ => wait,
-            };
-            wait.with_error(self.condition_message("ModifyVolumeError"))
-        })
+        let is_change_requested = !requested_class.is_empty()
+            && *requested_class != self.status.current_volume_attributes_class_name;
+        if !is_bound || !is_change_requested {
+            return None;
+        }
+        let requested_at = self.write_time(ManagedFields::has_attributes_class);
+        let mut wait = self.new_wait(driver, Operation::Modify).since(requested_at);
+
+        let progress = &self.status.modify_volume_status;
+        if progress.target_volume_attributes_class_name == *requested_class {
+            if progress.status == "Pending" {
+                let reason = format!(
+                    "VolumeAttributesClass {requested_class} does not exist, \
+                    or is for another driver"
+                );
+                wait = wait.with_reason(StuckAfter::OneMinute, &reason);
+            } else if progress.status == "Infeasible" {
+                let reason = format!("the driver refuses VolumeAttributesClass {requested_class}");
+                wait = wait.with_reason(StuckAfter::Immediately, &reason);
+            }
+        }
+        Some(wait.with_error(self.condition_message("ModifyVolumeError")))
+    }
+
+    fn new_wait(&self, driver: &str, operation: Operation) -> ObservedWait {
+        ObservedWait::new(driver, operation, self.full_name(), &self.metadata.uid)
     }
 
     /// Returns the name of the PVC's driver, from the PVC's annotations or else its StorageClass.
     pub(super) fn driver<'a>(&'a self, classes: &'a StorageClassesByName) -> Option<&'a str> {
         let mut keys =
             [MIGRATED_TO_ANNOTATION, RESIZER_ANNOTATION].into_iter().chain(PROVISIONER_ANNOTATIONS);
-        keys.find_map(|key| self.annotation(key))
-            .or_else(|| Some(&self.storage_class(classes)?.provisioner))
+        if let Some(driver) = keys.find_map(|key| self.annotation(key)) {
+            return Some(driver);
+        }
+        Some(&self.storage_class(classes)?.provisioner)
+    }
+
+    /// Returns whether the PVC is provisioned only for a selected node, and has no such node yet.
+    fn needs_selected_node(&self, classes: &StorageClassesByName) -> bool {
+        self.annotation(SELECTED_NODE_ANNOTATION).is_none()
+            && self.has_binding_mode(classes, "WaitForFirstConsumer")
+    }
+
+    /// Returns whether the PVC's StorageClass exists and has the given `volumeBindingMode`.
+    fn has_binding_mode(&self, classes: &StorageClassesByName, mode: &str) -> bool {
+        self.storage_class(classes).is_some_and(|class| class.volume_binding_mode == mode)
     }
 
     fn storage_class<'a>(
@@ -286,20 +336,37 @@ impl PartialPvc {
     /// `has_fields` says whether an entry of `managedFields` covers these fields.
     ///
     /// Only `managedFields` records such a time, and it has only each client's last change.
-    fn write_time(&self, is_meant: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
-        let managers = self.metadata.managed_fields.iter().filter(|it| is_meant(&it.fields_v1));
-        managers.filter_map(|it| it.time.0).max()
+    fn write_time(&self, has_fields: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
+        self.metadata
+            .managed_fields
+            .iter()
+            .filter(|manager| has_fields(&manager.fields_v1))
+            .filter_map(|manager| manager.time.0)
+            .max()
     }
 
     fn annotation(&self, key: &str) -> Option<&str> {
         self.metadata.annotations.get(key).map(String::as_str)
     }
 
-    fn condition(&self, name: &str) -> Option<&StatusCondition> {
-        self.status.conditions.iter().find(|it| it.r#type == name)
+    fn condition(&self, condition_type: &str) -> Option<&StatusCondition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == condition_type)
     }
 
-    fn condition_message(&self, condition: &str) -> Option<&str> {
-        Some(&self.condition(condition)?.message)
+    fn condition_message(&self, condition_type: &str) -> Option<&str> {
+        Some(&self.condition(condition_type)?.message)
+    }
+}
+
+impl PvcDataSourceRef {
+    /// Returns whether the data source is a custom resource, which a volume populator has to copy.
+    fn needs_populator(&self) -> bool {
+        self.api_group.as_deref().is_some_and(|group| !["", SNAPSHOT_API_GROUP].contains(&group))
+    }
+}
+
+impl StorageSize {
+    fn bytes(&self) -> Option<i64> {
+        quantity::quantity_to_bytes(self.storage.as_ref()?)
     }
 }

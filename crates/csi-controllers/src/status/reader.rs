@@ -35,16 +35,16 @@ pub(super) const STORAGE_API: &str = "/apis/storage.k8s.io/v1";
 
 /// The response format that has the full objects.
 const OBJECTS_FORMAT: ResponseFormat =
-    ResponseFormat { accept: "application/json", query: "", page_size: 500 };
+    ResponseFormat { accept: "application/json", extra_query: "", page_size: 500 };
 /// The response format that has only the table rows that `kubectl get` prints.
 const TABLE_FORMAT: ResponseFormat = ResponseFormat {
     accept: "application/json;as=Table;v=v1;g=meta.k8s.io",
-    query: "&includeObject=None",
+    extra_query: "&includeObject=None",
     page_size: 5000,
 };
 /// The response format that has the table rows of `kubectl get` and each object's metadata.
 const TABLE_WITH_METADATA_FORMAT: ResponseFormat =
-    ResponseFormat { query: "&includeObject=Metadata", page_size: 500, ..TABLE_FORMAT };
+    ResponseFormat { extra_query: "&includeObject=Metadata", page_size: 500, ..TABLE_FORMAT };
 
 /// The largest number of unparsable objects that the report names for one resource.
 const MAX_UNPARSABLE_NAMES: usize = 10;
@@ -58,21 +58,26 @@ pub struct ReadError(String);
 /// The resource, namespace and selectors of a `list` request to the API server.
 #[derive(Clone, Copy)]
 pub(super) struct ListRequest<'a> {
-    group: &'static str,
+    /// The URL path of the API group and version, such as `/apis/apps/v1`.
+    api_path: &'static str,
     /// The plural name of the resource, such as `pods`.
     plural: &'static str,
     namespace: Option<&'a str>,
-    fields: Option<&'a str>,
-    labels: Option<&'a str>,
-    or_own: bool,
-    with_labels: bool,
-    is_custom: bool,
+    field_selector: Option<&'a str>,
+    label_selector: Option<&'a str>,
+    /// Whether to retry in the client's default namespace if RBAC forbids the cluster-wide list.
+    falls_back_to_default_namespace: bool,
+    /// Whether each row of a table should include the object's labels and annotations.
+    includes_row_metadata: bool,
+    /// Whether the resource is defined by a CRD, so that a 404 means that the CRD is not installed.
+    is_custom_resource: bool,
 }
 
 /// A client that lists objects for the status report, and records what it could not read.
 pub(super) struct ClusterReader {
     client: Client,
-    limit: Duration,
+    /// The timeout for reading one page of a list.
+    timeout: Duration,
     /// The API server's time, from the `Date` header of the first successful response.
     server_time: OnceLock<Timestamp>,
     /// The messages for the report that say what could not be checked.
@@ -102,11 +107,20 @@ enum ListAccess {
     MissingApi(String),
 }
 
+/// The API server's response to the request for one page of a list.
+enum PageResponse {
+    /// The JSON body of the page.
+    Body(Vec<u8>),
+    /// The API server returned no page, because the list is forbidden or its API is missing.
+    Refused(ListAccess),
+}
+
 /// The request parameters that select whether the API server returns full objects or a table.
 struct ResponseFormat {
     /// The value of the `Accept` header.
     accept: &'static str,
-    query: &'static str,
+    /// The text to append to the query string of the URL.
+    extra_query: &'static str,
     page_size: u32,
 }
 
@@ -156,17 +170,16 @@ pub(super) struct RowMetadata {
 
 impl<'a> ListRequest<'a> {
     /// Creates a request for all objects of a resource in all namespaces.
-    pub(super) fn new(group: &'static str, plural: &'static str) -> Self {
-        let (or_own, with_labels, is_custom) = (false, false, false);
+    pub(super) fn new(api_path: &'static str, plural: &'static str) -> Self {
         Self {
-            group,
+            api_path,
             plural,
             namespace: None,
-            fields: None,
-            labels: None,
-            or_own,
-            with_labels,
-            is_custom,
+            field_selector: None,
+            label_selector: None,
+            falls_back_to_default_namespace: false,
+            includes_row_metadata: false,
+            is_custom_resource: false,
         }
     }
 
@@ -175,47 +188,52 @@ impl<'a> ListRequest<'a> {
     }
 
     pub(super) fn field_selector(self, selector: &'a str) -> Self {
-        Self { fields: Some(selector), ..self }
+        Self { field_selector: Some(selector), ..self }
     }
 
     pub(super) fn label_selector(self, selector: &'a str) -> Self {
-        Self { labels: Some(selector), ..self }
+        Self { label_selector: Some(selector), ..self }
     }
 
     /// Makes the request fall back to the namespace of the user's kubeconfig context, if RBAC
     /// forbids listing all namespaces.
     pub(super) fn or_default_namespace(self) -> Self {
-        Self { or_own: true, ..self }
+        Self { falls_back_to_default_namespace: true, ..self }
     }
 
     /// Makes a table include the labels and annotations of the object in each row.
     pub(super) fn with_row_metadata(self) -> Self {
-        Self { with_labels: true, ..self }
+        Self { includes_row_metadata: true, ..self }
     }
 
-    fn request(
-        &self,
+    /// Builds the HTTP request for one page. `continue_token` is `None` for the first page.
+    fn to_http_request(
+        self,
         format: &ResponseFormat,
-        token: Option<String>,
+        continue_token: Option<String>,
     ) -> Result<Request<Body>, BoxError> {
-        let namespace = self.namespace.map(|it| format!("/namespaces/{it}")).unwrap_or_default();
-        let path = format!("{}{namespace}/{}", self.group, self.plural);
-        let query = ListParams {
-            field_selector: self.fields.map(str::to_owned),
-            label_selector: self.labels.map(str::to_owned),
-            continue_token: token,
+        let namespace_path = match self.namespace {
+            Some(namespace) => format!("/namespaces/{namespace}"),
+            None => String::new(),
+        };
+        let path = format!("{}{namespace_path}/{}", self.api_path, self.plural);
+        let params = ListParams {
+            field_selector: self.field_selector.map(str::to_owned),
+            label_selector: self.label_selector.map(str::to_owned),
+            continue_token,
             ..ListParams::default().limit(format.page_size)
         };
-        let uri = format!("{}{}", kube::core::Request::new(path).list(&query)?.uri(), format.query);
+        let plain_request = kube::core::Request::new(path).list(&params)?;
+        let uri = format!("{}{}", plain_request.uri(), format.extra_query);
         Ok(Request::get(uri).header(ACCEPT, format.accept).body(Body::empty())?)
     }
 }
 
 impl ClusterReader {
-    pub(super) fn new(client: Client, limit: Duration) -> Self {
+    pub(super) fn new(client: Client, timeout: Duration) -> Self {
         Self {
             client,
-            limit,
+            timeout,
             server_time: OnceLock::new(),
             unchecked: Mutex::default(),
             unlisted_resources: Mutex::default(),
@@ -237,13 +255,13 @@ impl ClusterReader {
         list: ListRequest<'_>,
         mut handle: impl FnMut(T),
     ) -> Result<bool, ReadError> {
-        let mut handle = |_: &[Value], object| handle(object);
-        let mut access = self.read_pages(list, &OBJECTS_FORMAT, &mut handle).await?;
-        if access == ListAccess::Forbidden && list.or_own {
+        let mut handle_item = |_columns: &[Value], object| handle(object);
+        let mut access = self.read_pages(list, &OBJECTS_FORMAT, &mut handle_item).await?;
+        if access == ListAccess::Forbidden && list.falls_back_to_default_namespace {
             self.unlisted_resources.lock().insert(list.plural);
             let namespace = self.client.default_namespace();
-            access =
-                self.read_pages(list.namespace(namespace), &OBJECTS_FORMAT, &mut handle).await?;
+            let fallback = list.namespace(namespace);
+            access = self.read_pages(fallback, &OBJECTS_FORMAT, &mut handle_item).await?;
             if access == ListAccess::Allowed {
                 self.record_forbidden(&format!("{} outside namespace {namespace}", list.plural));
             }
@@ -255,23 +273,19 @@ impl ClusterReader {
     /// version of the resource, and the first version that the cluster serves is used.
     pub(super) async fn for_each_custom_object<T: DeserializeOwned>(
         &self,
-        groups: &[&'static str],
+        api_paths: &[&'static str],
         plural: &'static str,
         mut handle: impl FnMut(T),
     ) -> Result<CrdListResult, ReadError> {
-        for group in groups {
-            let list = ListRequest { is_custom: true, ..ListRequest::new(group, plural) };
-            match self.read_pages(list, &OBJECTS_FORMAT, |_, object| handle(object)).await? {
-                ListAccess::MissingApi(_) => {}
-                access => {
-                    let is_allowed = self.record_access(list, access);
-                    return Ok(if is_allowed {
-                        CrdListResult::Listed
-                    } else {
-                        CrdListResult::Forbidden
-                    });
-                }
+        for api_path in api_paths {
+            let list =
+                ListRequest { is_custom_resource: true, ..ListRequest::new(api_path, plural) };
+            let access = self.read_pages(list, &OBJECTS_FORMAT, |_, object| handle(object)).await?;
+            if matches!(access, ListAccess::MissingApi(_)) {
+                continue;
             }
+            let was_listed = self.record_access(list, access);
+            return Ok(if was_listed { CrdListResult::Listed } else { CrdListResult::Forbidden });
         }
         Ok(CrdListResult::Missing)
     }
@@ -283,19 +297,24 @@ impl ClusterReader {
     pub(super) async fn for_each_row<const N: usize>(
         &self,
         list: ListRequest<'_>,
-        names: [&str; N],
+        column_names: [&str; N],
         mut handle: impl FnMut([&str; N], &RowMetadata),
     ) -> Result<bool, ReadError> {
-        let mut indices = None;
-        let handle = |columns: &[Value], row: TableRow| {
-            let find = |name| columns.iter().position(|it| it["name"] == name);
-            let indices = indices.get_or_insert_with(|| names.map(find));
-            let cell = |index: Option<usize>| row.cells.get(index?)?.as_str();
-            let labels = row.object.unwrap_or_default().metadata;
-            handle(indices.map(|index| cell(index).unwrap_or_default()), &labels);
+        let mut column_indices = None;
+        let handle_row = |columns: &[Value], row: TableRow| {
+            let find_column = |name| columns.iter().position(|column| column["name"] == name);
+            let indices = column_indices.get_or_insert_with(|| column_names.map(find_column));
+            let cells = indices.map(|index| {
+                let cell = index.and_then(|index| row.cells.get(index));
+                cell.and_then(Value::as_str).unwrap_or_default()
+            });
+            let metadata = row.object.unwrap_or_default().metadata;
+            handle(cells, &metadata);
         };
-        let format = if list.with_labels { &TABLE_WITH_METADATA_FORMAT } else { &TABLE_FORMAT };
-        Ok(self.record_access(list, self.read_pages(list, format, handle).await?))
+        let format =
+            if list.includes_row_metadata { &TABLE_WITH_METADATA_FORMAT } else { &TABLE_FORMAT };
+        let access = self.read_pages(list, format, handle_row).await?;
+        Ok(self.record_access(list, access))
     }
 
     /// Returns whether all lists of a resource so far were allowed and had no unparsable object.
@@ -306,18 +325,18 @@ impl ClusterReader {
 
     /// Returns whether an object may exist although no list has returned it, because a list of its
     /// resource was refused or the object could not be parsed.
-    pub(super) fn may_have_missed(&self, plural: &str, key: &str) -> bool {
-        self.unlisted_resources.lock().contains(plural) || self.is_unparsable(plural, key)
+    pub(super) fn may_have_missed(&self, plural: &str, full_name: &str) -> bool {
+        self.unlisted_resources.lock().contains(plural) || self.is_unparsable(plural, full_name)
     }
 
     /// Returns whether a list contained the object `namespace/name`, but could not parse it.
-    pub(super) fn is_unparsable(&self, plural: &str, key: &str) -> bool {
-        self.unparsable_objects.lock().get(plural).is_some_and(|keys| keys.contains(key))
+    pub(super) fn is_unparsable(&self, plural: &str, full_name: &str) -> bool {
+        self.unparsable_objects.lock().get(plural).is_some_and(|names| names.contains(full_name))
     }
 
     /// Adds a message to the report's list of things that could not be checked.
-    pub(super) fn add_unchecked(&self, line: String) {
-        self.unchecked.lock().insert(line);
+    pub(super) fn add_unchecked(&self, message: String) {
+        self.unchecked.lock().insert(message);
     }
 
     /// Returns the sorted messages about everything that could not be read or checked.
@@ -325,23 +344,24 @@ impl ClusterReader {
     /// Fails if not a single list has succeeded, which means that RBAC forbids all lists.
     pub(super) fn finish(self) -> Result<Vec<String>, ReadError> {
         if self.server_time.get().is_none() {
-            let message = "RBAC forbids all lists; expected permission to list at least csinodes or persistentvolumeclaims";
+            let message = "RBAC forbids all lists; \
+                expected permission to list at least csinodes or persistentvolumeclaims";
             return Err(ReadError(message.to_owned()));
         }
-        let mut lines = self.unchecked.into_inner();
-        for (plural, keys) in self.unparsable_objects.into_inner() {
-            let names: Vec<_> =
-                keys.iter().take(MAX_UNPARSABLE_NAMES).map(String::as_str).collect();
-            let more = match keys.len() - names.len() {
+        let mut messages = self.unchecked.into_inner();
+        for (plural, all_names) in self.unparsable_objects.into_inner() {
+            let shown_names: Vec<_> =
+                all_names.iter().take(MAX_UNPARSABLE_NAMES).map(String::as_str).collect();
+            let more = match all_names.len() - shown_names.len() {
                 0 => String::new(),
-                more => format!(" and {more} more"),
+                count => format!(" and {count} more"),
             };
-            let names = names.join(", ");
-            lines.insert(format!(
+            let names = shown_names.join(", ");
+            messages.insert(format!(
                 "{plural}: cannot read {names}{more}: a field has an unexpected value"
             ));
         }
-        Ok(Vec::from_iter(lines))
+        Ok(Vec::from_iter(messages))
     }
 
     /// Returns whether a list was allowed. If the list was refused, records the refusal for the
@@ -349,7 +369,7 @@ impl ClusterReader {
     fn record_access(&self, list: ListRequest<'_>, access: ListAccess) -> bool {
         match (access, list.namespace) {
             (ListAccess::Allowed, _) => return true,
-            (ListAccess::MissingApi(message), _) => _ = self.unchecked.lock().insert(message),
+            (ListAccess::MissingApi(message), _) => self.add_unchecked(message),
             (ListAccess::Forbidden, Some(namespace)) => {
                 self.record_forbidden(&format!("{} in namespace {namespace}", list.plural));
             }
@@ -360,8 +380,8 @@ impl ClusterReader {
     }
 
     /// Adds a message to the report which says that RBAC forbids listing the described objects.
-    fn record_forbidden(&self, what: &str) {
-        self.unchecked.lock().insert(format!("{what}: not allowed to list them"));
+    fn record_forbidden(&self, objects: &str) {
+        self.add_unchecked(format!("{objects}: not allowed to list them"));
     }
 
     /// Reads all pages of a list, and calls `handle` for each object or table row.
@@ -374,64 +394,66 @@ impl ClusterReader {
         format: &ResponseFormat,
         mut handle: impl FnMut(&[Value], T),
     ) -> Result<ListAccess, ReadError> {
-        let failed = |error| ReadError(format!("cannot list {}: {error}", list.plural));
-        let mut token = None;
+        let list_error = |cause| ReadError(format!("cannot list {}: {cause}", list.plural));
+        let mut continue_token = None;
         loop {
-            let body = match timeout(self.limit, self.get(list, format, token)).await {
-                Ok(Ok(Ok(body))) => body,
-                Ok(Ok(Err(access))) => return Ok(access),
-                Ok(Err(error)) => return Err(failed(format_with_causes(&*error))),
-                Err(_) => return Err(failed(format!("no response within {:?}", self.limit))),
+            let request = self.request_page(list, format, continue_token);
+            let response = timeout(self.timeout, request)
+                .await
+                .map_err(|_| list_error(format!("no response within {:?}", self.timeout)))?
+                .map_err(|error| list_error(format_with_causes(&*error)))?;
+            let body = match response {
+                PageResponse::Body(body) => body,
+                PageResponse::Refused(access) => return Ok(access),
             };
-            // The parser's messages quote the response, so they are not shown.
+            // The parser's error is not shown, because its message quotes the response.
             let page: RawListPage = serde_json::from_slice(&body)
-                .map_err(|_| failed("invalid response: expected a list in JSON".to_owned()))?;
+                .map_err(|_| list_error("invalid response: expected a list in JSON".to_owned()))?;
             let columns = page.column_definitions.unwrap_or_default();
             for item in page.items.into_iter().flatten() {
                 match serde_json::from_str(item.get()) {
                     Ok(object) => handle(&columns, object),
-                    Err(_) => {
-                        self.unparsable_objects
-                            .lock()
-                            .entry(list.plural)
-                            .or_default()
-                            .insert(key(item));
-                    }
+                    Err(_) => self.record_unparsable(list.plural, item),
                 }
             }
             match page.metadata["continue"].as_str() {
                 None | Some("") => return Ok(ListAccess::Allowed),
-                Some(next) => token = Some(next.to_owned()),
+                Some(token) => continue_token = Some(token.to_owned()),
             }
         }
     }
 
-    /// The body of a page, or why there is none.
-    async fn get(
+    fn record_unparsable(&self, plural: &'static str, object: &RawValue) {
+        let name = full_name_of_raw_object(object);
+        self.unparsable_objects.lock().entry(plural).or_default().insert(name);
+    }
+
+    /// Requests one page of a list. A forbidden list and a missing API are not errors.
+    async fn request_page(
         &self,
         list: ListRequest<'_>,
         format: &ResponseFormat,
-        token: Option<String>,
-    ) -> Result<Result<Vec<u8>, ListAccess>, BoxError> {
-        let request = list.request(format, token)?;
+        continue_token: Option<String>,
+    ) -> Result<PageResponse, BoxError> {
+        let request = list.to_http_request(format, continue_token)?;
         let (head, body) = self.client.send(request).await?.into_parts();
         let body = body.collect_bytes().await?;
         match head.status {
             StatusCode::OK => {
-                let date = head.headers.get(DATE);
-                let date = date.and_then(|it| DateTimeParser::new().parse_timestamp(it).ok());
+                let header = head.headers.get(DATE);
+                let date = header.and_then(|text| DateTimeParser::new().parse_timestamp(text).ok());
                 self.server_time.get_or_init(|| date.unwrap_or_else(Timestamp::now));
-                Ok(Ok(body.into()))
+                Ok(PageResponse::Body(body.into()))
             }
-            StatusCode::FORBIDDEN => Ok(Err(ListAccess::Forbidden)),
+            StatusCode::FORBIDDEN => Ok(PageResponse::Refused(ListAccess::Forbidden)),
             StatusCode::UNAUTHORIZED => Err("the credentials were refused; log in again".into()),
             code => {
                 let status: Status = serde_json::from_slice(&body).unwrap_or_default();
-                // A server without the core API is not an API server.
-                let is_optional =
-                    list.is_custom || (list.group != CORE_API && is_missing_api(&status));
-                if code == StatusCode::NOT_FOUND && is_optional {
-                    return Ok(Err(ListAccess::MissingApi(status.message)));
+                // The core API is never optional: a server without it is not an API server.
+                let is_optional_api = list.is_custom_resource
+                    || (list.api_path != CORE_API && is_missing_api(&status));
+                if code == StatusCode::NOT_FOUND && is_optional_api {
+                    return Ok(PageResponse::Refused(ListAccess::MissingApi(status.message)));
                 }
                 let message =
                     if status.message.is_empty() { "no message" } else { &status.message };
@@ -441,10 +463,13 @@ impl ClusterReader {
     }
 }
 
-fn key(object: &RawValue) -> String {
-    match serde_json::from_str(object.get()).map(|named: NamedObject| named.metadata) {
-        Ok(NamespacedName { namespace: Some(namespace), name }) => format!("{namespace}/{name}"),
-        Ok(NamespacedName { namespace: None, name }) => name,
-        Err(_) => "an object without a name".to_owned(),
+/// Returns the `namespace/name` of an object in raw JSON, or a placeholder if it has no name.
+fn full_name_of_raw_object(object: &RawValue) -> String {
+    let Ok(NamedObject { metadata }) = serde_json::from_str(object.get()) else {
+        return "an object without a name".to_owned();
+    };
+    match metadata.namespace {
+        Some(namespace) => format!("{namespace}/{}", metadata.name),
+        None => metadata.name,
     }
 }

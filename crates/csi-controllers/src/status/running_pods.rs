@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::Timestamp;
 
+use super::common_fields::seconds_between;
 use super::consumer_pods::{ConsumerPod, PartialConsumerPod, PodStage};
 use super::events::pods_with_mount_failures;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
@@ -20,11 +21,21 @@ const RUNNING_SELECTOR: &str = "status.phase=Running";
 /// the larger volume at the pod's next sync, within 90 s, and its call may then take two minutes.
 const NODE_EXPANSION_SECONDS: i64 = 300;
 
-/// A namespace, and a further field selector with its comma.
-type PodListFilter = (String, String);
+/// The namespace and the field selector of one request for running pods.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PodListFilter {
+    namespace: String,
+    /// The text to append to the field selector. It is empty, or starts with a comma.
+    extra_selector: String,
+}
 
-/// A claim as `namespace/name`, and a node to which its volume is attached.
-pub(super) type PvcOnNode<'a> = (&'a str, &'a str);
+/// A PVC, and a node to which the PVC's volume is attached.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PvcOnNode<'a> {
+    /// The PVC's name, as `namespace/name`.
+    pub(super) pvc: &'a str,
+    pub(super) node: &'a str,
+}
 
 /// Returns the running pods that fail to mount their volumes again, as after a reboot of their
 /// node.
@@ -33,17 +44,25 @@ pub(super) type PvcOnNode<'a> = (&'a str, &'a str);
 /// pods that the caller has already read, and are not returned again.
 pub(super) async fn find_remounting_pods(
     reader: &ClusterReader,
-    known: &[ConsumerPod],
+    known_pods: &[ConsumerPod],
 ) -> Result<Vec<ConsumerPod>, ReadError> {
-    let mut names = pods_with_mount_failures(reader).await?;
-    known.iter().for_each(|it| _ = names.remove(&it.name));
-    let scopes =
-        names.iter().map(|it| scope(it, format!(",metadata.name={}", split_full_name(it).1)));
+    let mut failing_pods = pods_with_mount_failures(reader).await?;
+    for pod in known_pods {
+        failing_pods.remove(&pod.name);
+    }
+    let mut filters = BTreeSet::new();
+    for pod in &failing_pods {
+        let (_, name) = split_full_name(pod);
+        filters.insert(PodListFilter::in_namespace_of(pod, format!(",metadata.name={name}")));
+    }
     let mut pods = Vec::new();
-    for_each_running_pod(reader, scopes.collect(), |pod| {
-        pods.extend((pod.stage == PodStage::Mounting && names.remove(&pod.name)).then_some(pod));
-    })
-    .await?;
+    let add_pod = |pod: ConsumerPod| {
+        // Removing the name skips a pod that is listed twice.
+        if pod.stage == PodStage::Mounting && failing_pods.remove(&pod.name) {
+            pods.push(pod);
+        }
+    };
+    for_each_running_pod(reader, filters, add_pod).await?;
     Ok(pods)
 }
 
@@ -53,29 +72,31 @@ pub(super) async fn find_remounting_pods(
 /// `known_pods` are the pods that the caller has already read. They are searched too.
 pub(super) async fn find_pods_using_pvcs<'a>(
     reader: &ClusterReader,
-    places: Vec<PvcOnNode<'a>>,
-    known: &[ConsumerPod],
-) -> Result<BTreeMap<PvcOnNode<'a>, Option<String>>, ReadError> {
-    let mut by_claim = BTreeMap::<&str, BTreeMap<&str, Option<String>>>::new();
-    let mut scopes = BTreeSet::new();
-    for (claim, node) in places {
-        by_claim.entry(claim).or_default().insert(node, None);
-        scopes.insert(scope(claim, format!(",spec.nodeName={node}")));
+    pvcs_on_nodes: Vec<PvcOnNode<'a>>,
+    known_pods: &[ConsumerPod],
+) -> Result<BTreeMap<PvcOnNode<'a>, String>, ReadError> {
+    let mut nodes_by_pvc = BTreeMap::<&str, BTreeSet<&str>>::new();
+    let mut filters = BTreeSet::new();
+    for PvcOnNode { pvc, node } in pvcs_on_nodes {
+        nodes_by_pvc.entry(pvc).or_default().insert(node);
+        filters.insert(PodListFilter::in_namespace_of(pvc, format!(",spec.nodeName={node}")));
     }
-    let mut note = |pod: &ConsumerPod| {
-        for claim in pod.pvc_names() {
-            let nodes = by_claim.get_mut(claim);
-            if let Some(holder) = nodes.and_then(|it| it.get_mut(pod.node.as_deref()?)) {
-                *holder = Some(pod.name.clone());
+    let mut pod_names = BTreeMap::new();
+    let mut record_pod = |pod: &ConsumerPod| {
+        let Some(pod_node) = pod.node.as_deref() else { return };
+        for pvc_name in pod.pvc_names() {
+            if let Some((&pvc, nodes)) = nodes_by_pvc.get_key_value(pvc_name)
+                && let Some(&node) = nodes.get(pod_node)
+            {
+                pod_names.insert(PvcOnNode { pvc, node }, pod.name.clone());
             }
         }
     };
-    known.iter().for_each(&mut note);
-    for_each_running_pod(reader, scopes, |pod| note(&pod)).await?;
-    let all = by_claim.into_iter().flat_map(|(claim, nodes)| {
-        nodes.into_iter().map(move |(node, holder)| ((claim, node), holder))
-    });
-    Ok(all.collect())
+    for pod in known_pods {
+        record_pod(pod);
+    }
+    for_each_running_pod(reader, filters, |pod| record_pod(&pod)).await?;
+    Ok(pod_names)
 }
 
 /// Adds a running pod that uses the PVC, and that pod's node, to each overdue expansion or
@@ -85,32 +106,52 @@ pub(super) async fn find_pods_using_pvcs<'a>(
 /// minutes for the kubelet of a running pod becomes stuck.
 pub(super) async fn add_pods_to_pvc_changes(
     reader: &ClusterReader,
-    claims: &mut [ObservedWait],
+    pvc_waits: &mut [ObservedWait],
 ) -> Result<(), ReadError> {
     let now = reader.now();
-    let is_old = |since: Option<Timestamp>| {
-        since.is_some_and(|it| now.as_second() - it.as_second() > NODE_EXPANSION_SECONDS)
-    };
-    let needs_pod = |it: &&mut ObservedWait| match it.limit {
-        _ if !matches!(it.waiting.operation, Operation::Expand | Operation::Modify) => false,
-        StuckAfter::WhileInUse => is_old(it.waiting.since),
-        _ => it.is_stuck(now) && it.waiting.pod.is_none(),
-    };
-    let claims = claims.iter_mut().filter(needs_pod).map(|it| (it.waiting.name.clone(), it));
-    let mut claims: BTreeMap<_, _> = claims.collect();
-    let scopes = claims.keys().map(|it| scope(it, String::new())).collect();
-    for_each_running_pod(reader, scopes, |pod| {
-        let names = pod.pvc_names().filter(|_| pod.stage == PodStage::Mounted);
-        for ObservedWait { waiting, limit, .. } in names.filter_map(|it| claims.remove(it)) {
-            (waiting.pod, waiting.node) = (Some(pod.name.clone()), pod.node.clone());
-            if *limit == StuckAfter::WhileInUse && is_old(pod.since) {
-                *limit = StuckAfter::Immediately;
-                "the kubelet has not finished the expansion; see the pod's events"
-                    .clone_into(&mut waiting.reason);
+    let mut waits_by_pvc = BTreeMap::new();
+    for wait in pvc_waits {
+        if needs_running_pod(wait, now) {
+            waits_by_pvc.insert(wait.waiting.name.clone(), wait);
+        }
+    }
+    let mut filters = BTreeSet::new();
+    for pvc in waits_by_pvc.keys() {
+        filters.insert(PodListFilter::in_namespace_of(pvc, String::new()));
+    }
+    let add_pod = |pod: ConsumerPod| {
+        if pod.stage != PodStage::Mounted {
+            return;
+        }
+        for pvc in pod.pvc_names() {
+            let Some(wait) = waits_by_pvc.remove(pvc) else { continue };
+            wait.waiting.pod = Some(pod.name.clone());
+            wait.waiting.node = pod.node.clone();
+            if wait.stuck_after == StuckAfter::WhileInUse && is_kubelet_overdue(pod.since, now) {
+                wait.stuck_after = StuckAfter::Immediately;
+                wait.waiting.reason =
+                    "the kubelet has not finished the expansion; see the pod's events".to_owned();
             }
         }
-    })
-    .await
+    };
+    for_each_running_pod(reader, filters, add_pod).await
+}
+
+/// Returns whether a wait is an overdue expansion or modification, for which the report should name
+/// a running pod.
+fn needs_running_pod(wait: &ObservedWait, now: Timestamp) -> bool {
+    if !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify) {
+        return false;
+    }
+    if wait.stuck_after == StuckAfter::WhileInUse {
+        return is_kubelet_overdue(wait.waiting.since, now);
+    }
+    wait.is_stuck(now) && wait.waiting.pod.is_none()
+}
+
+/// Returns whether more time has passed after `since` than the kubelet needs to expand a volume.
+fn is_kubelet_overdue(since: Option<Timestamp>, now: Timestamp) -> bool {
+    since.is_some_and(|since| seconds_between(since, now) > NODE_EXPANSION_SECONDS)
 }
 
 /// Calls `handle` for each running pod with volumes that matches one of the filters.
@@ -118,33 +159,37 @@ pub(super) async fn add_pods_to_pvc_changes(
 /// `handle` may get a pod twice. With too many filters, it gets all running pods with volumes.
 async fn for_each_running_pod(
     reader: &ClusterReader,
-    scopes: BTreeSet<PodListFilter>,
+    filters: BTreeSet<PodListFilter>,
     mut handle: impl FnMut(ConsumerPod),
 ) -> Result<(), ReadError> {
-    let mut handle =
-        |pod: PartialConsumerPod| pod.into_consumer_pod().into_iter().for_each(&mut handle);
-    let list = ListRequest::new(CORE_API, "pods");
-    if scopes.len() > MAX_FILTERED_REQUESTS {
-        return reader
-            .for_each_object(list.or_default_namespace().field_selector(RUNNING_SELECTOR), handle)
-            .await
-            .map(drop);
+    let mut handle_pod = |pod: PartialConsumerPod| {
+        if let Some(pod) = pod.into_consumer_pod() {
+            handle(pod);
+        }
+    };
+    let all_pods = ListRequest::new(CORE_API, "pods");
+    if filters.len() > MAX_FILTERED_REQUESTS {
+        let list = all_pods.or_default_namespace().field_selector(RUNNING_SELECTOR);
+        reader.for_each_object(list, handle_pod).await?;
+        return Ok(());
     }
-    for (namespace, more) in scopes {
-        let fields = format!("{RUNNING_SELECTOR}{more}");
-        reader
-            .for_each_object(list.namespace(&namespace).field_selector(&fields), &mut handle)
-            .await?;
+    for PodListFilter { namespace, extra_selector } in filters {
+        let selector = format!("{RUNNING_SELECTOR}{extra_selector}");
+        let list = all_pods.namespace(&namespace).field_selector(&selector);
+        reader.for_each_object(list, &mut handle_pod).await?;
     }
     Ok(())
 }
 
-/// The namespace of an object that is given as `namespace/name`.
-fn scope(object: &str, selector: String) -> PodListFilter {
-    (split_full_name(object).0.to_owned(), selector)
+impl PodListFilter {
+    /// Creates a filter for the pods in the namespace of an object, given as `namespace/name`.
+    fn in_namespace_of(object: &str, extra_selector: String) -> Self {
+        let (namespace, _) = split_full_name(object);
+        Self { namespace: namespace.to_owned(), extra_selector }
+    }
 }
 
 /// Splits `namespace/name` into its two parts. Both parts are empty if the text has no slash.
-fn split_full_name(object: &str) -> (&str, &str) {
-    object.split_once('/').unwrap_or_default()
+fn split_full_name(full_name: &str) -> (&str, &str) {
+    full_name.split_once('/').unwrap_or_default()
 }

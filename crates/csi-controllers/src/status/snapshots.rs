@@ -16,49 +16,50 @@ use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The API versions and resource names of either VolumeSnapshots or VolumeGroupSnapshots.
 pub(super) struct SnapshotApi {
-    versions: &'static [&'static str],
-    snapshots: &'static str,
-    contents: &'static str,
-    classes: &'static str,
+    /// The URL path of each API version, with the preferred version first.
+    api_paths: &'static [&'static str],
+    snapshots_plural: &'static str,
+    contents_plural: &'static str,
+    classes_plural: &'static str,
     /// The advice for the user if the snapshot-controller has not processed a snapshot.
     advice: &'static str,
 }
 
 pub(super) const VOLUME_SNAPSHOT_API: SnapshotApi = SnapshotApi {
-    versions: &["/apis/snapshot.storage.k8s.io/v1"],
-    snapshots: "volumesnapshots",
-    contents: "volumesnapshotcontents",
-    classes: "volumesnapshotclasses",
+    api_paths: &["/apis/snapshot.storage.k8s.io/v1"],
+    snapshots_plural: "volumesnapshots",
+    contents_plural: "volumesnapshotcontents",
+    classes_plural: "volumesnapshotclasses",
     advice: "check that it is installed and running",
 };
 
 pub(super) const GROUP_SNAPSHOT_API: SnapshotApi = SnapshotApi {
-    versions: &[
+    api_paths: &[
         "/apis/groupsnapshot.storage.k8s.io/v1",
         "/apis/groupsnapshot.storage.k8s.io/v1beta2",
         "/apis/groupsnapshot.storage.k8s.io/v1beta1",
         "/apis/groupsnapshot.storage.k8s.io/v1alpha1",
     ],
-    snapshots: "volumegroupsnapshots",
-    contents: "volumegroupsnapshotcontents",
-    classes: "volumegroupsnapshotclasses",
+    snapshots_plural: "volumegroupsnapshots",
+    contents_plural: "volumegroupsnapshotcontents",
+    classes_plural: "volumegroupsnapshotclasses",
     advice: "check that it is installed and running with the feature gate CSIVolumeGroupSnapshot",
 };
 
 /// The VolumeSnapshots or VolumeGroupSnapshots that are not ready to use, and what they wait for.
 pub(super) struct UnreadySnapshots {
-    /// Whether the snapshots themselves could be listed.
-    pub(super) listed: CrdListResult,
-    /// Whether their contents could be listed.
-    pub(super) contents: CrdListResult,
-    /// All that are not ready, as `namespace/name`.
-    pub(super) unready: BTreeSet<String>,
+    /// Whether the VolumeSnapshots or VolumeGroupSnapshots could be listed.
+    pub(super) snapshots_result: CrdListResult,
+    /// Whether the VolumeSnapshotContents or VolumeGroupSnapshotContents could be listed.
+    pub(super) contents_result: CrdListResult,
+    /// The names of all snapshots that are not ready to use, as `namespace/name`.
+    pub(super) names: BTreeSet<String>,
     /// The waits of VolumeSnapshotContents for the driver, and of snapshots for the
     /// snapshot-controller. A wait's driver is empty if the snapshot has neither a
     /// VolumeSnapshotContent nor a VolumeSnapshotClass that names the driver.
     pub(super) waits: Vec<ObservedWait>,
-    /// The source PVC of each snapshot without a driver, both as `namespace/name`.
-    pub(super) sources: BTreeMap<String, String>,
+    /// Maps each snapshot whose driver is unknown to its source PVC, both as `namespace/name`.
+    pub(super) source_pvcs: BTreeMap<String, String>,
 }
 
 /// The fields of a VolumeSnapshot or VolumeGroupSnapshot that show its source and its progress.
@@ -68,7 +69,7 @@ type PartialSnapshot = PartialObject<SnapshotSpec, Option<SnapshotStatus>>;
 #[serde(default)]
 struct SnapshotSpec {
     #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
-    class: Option<String>,
+    class_name: Option<String>,
     source: SnapshotSource,
 }
 
@@ -76,7 +77,7 @@ struct SnapshotSpec {
 #[serde(default)]
 struct SnapshotSource {
     #[serde(rename = "persistentVolumeClaimName")]
-    claim: Option<String>,
+    pvc_name: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -95,81 +96,116 @@ struct PartialSnapshotClass {
 impl UnreadySnapshots {
     /// Lists the snapshots of one API and their VolumeSnapshotContents, and collects their waits.
     /// The VolumeSnapshotClasses are listed only if a snapshot has no VolumeSnapshotContent.
-    pub(super) async fn read(
-        reader: &ClusterReader,
-        kind: &SnapshotApi,
-    ) -> Result<Self, ReadError> {
+    pub(super) async fn read(reader: &ClusterReader, api: &SnapshotApi) -> Result<Self, ReadError> {
+        // This map has the unready snapshots for which no VolumeSnapshotContent was found so far.
         let mut pending = BTreeMap::new();
-        let add = |snapshot: PartialSnapshot| {
+        let add_snapshot = |snapshot: PartialSnapshot| {
             if snapshot.status.as_ref().is_none_or(|status| status.ready_to_use != Some(true)) {
                 pending.insert(snapshot.metadata.full_name(), snapshot);
             }
         };
-        let listed = reader.for_each_custom_object(kind.versions, kind.snapshots, add).await?;
-        let unready = pending.keys().cloned().collect();
+        let snapshots_result = reader
+            .for_each_custom_object(api.api_paths, api.snapshots_plural, add_snapshot)
+            .await?;
+        let names = pending.keys().cloned().collect();
         pending.retain(|_, snapshot| snapshot.metadata.deletion_timestamp.0.is_none());
 
         let mut waits = Vec::new();
-        let add = |content: PartialSnapshotContent| {
-            let user = content.snapshot_ref();
-            let is_own = |snapshot: &PartialSnapshot| {
-                user.uid.is_empty() || user.uid == snapshot.metadata.uid
-            };
-            let has_user = pending.get(&user.full_name()).is_some_and(is_own);
-            let snapshot = if has_user { pending.remove(&user.full_name()) } else { None };
-            let (driver, changed) =
-                (content.driver().to_owned(), content.metadata.last_write_time());
-            // If the content is ready, the snapshot-controller has to copy that to the snapshot.
-            waits.extend(content.wait().or_else(|| {
-                let wait = snapshot?.wait(&driver, kind, None);
-                let since = wait.waiting.since.max(changed);
-                Some(wait.since(since))
-            }));
+        let add_content = |content: PartialSnapshotContent| {
+            let snapshot = take_snapshot_of(&content, &mut pending);
+            waits.extend(wait_of_content_or_snapshot(&content, snapshot, api));
         };
-        let contents = reader.for_each_custom_object(kind.versions, kind.contents, add).await?;
-        // A snapshot that has a status may have a content that we could not read.
-        if contents != CrdListResult::Missing && !reader.has_read_all(kind.contents) {
+        let contents_result =
+            reader.for_each_custom_object(api.api_paths, api.contents_plural, add_content).await?;
+        let mut missing_crd = None;
+        if contents_result == CrdListResult::Missing {
+            missing_crd = Some(api.contents_plural);
+        } else if !reader.has_read_all(api.contents_plural) {
+            // A snapshot with a status may have a VolumeSnapshotContent that could not be read.
             pending.retain(|_, snapshot| snapshot.status.is_none());
         }
 
-        let mut drivers = BTreeMap::new();
-        let mut missing_crd = (contents == CrdListResult::Missing).then_some(kind.contents);
+        let mut drivers_by_class = BTreeMap::new();
         if !pending.is_empty() {
-            let add =
-                |class: PartialSnapshotClass| _ = drivers.insert(class.metadata.name, class.driver);
-            if reader.for_each_custom_object(kind.versions, kind.classes, add).await?
-                == CrdListResult::Missing
-            {
-                missing_crd = Some(kind.classes);
+            let add_class = |class: PartialSnapshotClass| {
+                drivers_by_class.insert(class.metadata.name, class.driver);
+            };
+            let classes_result =
+                reader.for_each_custom_object(api.api_paths, api.classes_plural, add_class).await?;
+            if classes_result == CrdListResult::Missing {
+                missing_crd = Some(api.classes_plural);
             }
         }
-        let mut sources = BTreeMap::new();
+
+        let mut source_pvcs = BTreeMap::new();
         for (name, snapshot) in pending {
-            let driver = snapshot.spec.class.as_ref().and_then(|class| drivers.get(class));
-            if let (None, Some(claim)) = (driver, &snapshot.spec.source.claim) {
-                sources.insert(name, format!("{}/{claim}", snapshot.metadata.namespace));
+            let class_name = snapshot.spec.class_name.as_ref();
+            let driver = class_name.and_then(|class_name| drivers_by_class.get(class_name));
+            if driver.is_none()
+                && let Some(pvc_name) = &snapshot.spec.source.pvc_name
+            {
+                source_pvcs.insert(name, format!("{}/{pvc_name}", snapshot.metadata.namespace));
             }
-            waits.push(snapshot.wait(driver.map_or("", String::as_str), kind, missing_crd));
+            let driver = driver.map_or("", String::as_str);
+            waits.push(snapshot.wait_for_controller(driver, api, missing_crd));
         }
-        Ok(Self { listed, contents, unready, waits, sources })
+        Ok(Self { snapshots_result, contents_result, names, waits, source_pvcs })
     }
 }
 
 impl PartialSnapshot {
-    fn wait(&self, driver: &str, kind: &SnapshotApi, missing_crd: Option<&str>) -> ObservedWait {
+    /// Returns the wait of this snapshot for the snapshot-controller. `missing_crd` names a CRD
+    /// that the snapshot-controller needs and that is not installed.
+    fn wait_for_controller(
+        &self,
+        driver: &str,
+        api: &SnapshotApi,
+        missing_crd: Option<&str>,
+    ) -> ObservedWait {
         let error = self.status.as_ref().and_then(|status| status.error.as_ref());
-        let reason = match (missing_crd, error) {
-            (Some(plural), _) => {
-                format!("the snapshot-controller needs the CRD {plural}, which is not installed")
-            }
-            // Its errors are often transient, such as a source PVC that is not bound yet.
-            (None, Some(error)) => format!("the snapshot-controller reports: {}", error.message),
-            (None, None) => {
-                format!("the snapshot-controller has not processed it; {}", kind.advice)
-            }
+        let reason = if let Some(plural) = missing_crd {
+            format!("the snapshot-controller needs the CRD {plural}, which is not installed")
+        } else if let Some(error) = error {
+            format!("the snapshot-controller reports: {}", error.message)
+        } else {
+            format!("the snapshot-controller has not processed it; {}", api.advice)
         };
+        // Even an error counts only after a minute. The snapshot-controller's errors are often
+        // transient, such as a source PVC that is not bound yet.
         ObservedWait::new(driver, Operation::Snapshot, self.metadata.full_name(), "")
             .since(self.metadata.creation_timestamp.0)
             .with_reason(StuckAfter::OneMinute, &reason)
     }
+}
+
+/// Removes and returns the snapshot that a VolumeSnapshotContent refers to. A snapshot with the
+/// right name but another UID stays in the map.
+fn take_snapshot_of(
+    content: &PartialSnapshotContent,
+    snapshots: &mut BTreeMap<String, PartialSnapshot>,
+) -> Option<PartialSnapshot> {
+    let reference = content.snapshot_ref();
+    let name = reference.full_name();
+    let snapshot = snapshots.get(&name)?;
+    if !reference.uid.is_empty() && reference.uid != snapshot.metadata.uid {
+        return None;
+    }
+    snapshots.remove(&name)
+}
+
+/// Returns the wait of a VolumeSnapshotContent for the driver. If the driver has nothing left to
+/// do, returns the wait of the unready snapshot for the snapshot-controller instead.
+fn wait_of_content_or_snapshot(
+    content: &PartialSnapshotContent,
+    unready_snapshot: Option<PartialSnapshot>,
+    api: &SnapshotApi,
+) -> Option<ObservedWait> {
+    if let Some(wait) = content.pending_wait() {
+        return Some(wait);
+    }
+    // When the VolumeSnapshotContent is ready, the snapshot-controller still has to copy that
+    // status to the snapshot.
+    let wait = unready_snapshot?.wait_for_controller(content.driver(), api, None);
+    let since = wait.waiting.since.max(content.metadata.last_write_time());
+    Some(wait.since(since))
 }

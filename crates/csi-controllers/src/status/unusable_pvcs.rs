@@ -19,61 +19,77 @@ const READ_WRITE_ONCE_POD: &str = "ReadWriteOncePod";
 /// `pod` is a pod that uses the PVC and is not running. The wait's driver is empty if the PVC does
 /// not show its driver.
 pub(super) fn unusable_pvc_wait(
-    claim: &PartialPvc,
+    pvc: &PartialPvc,
     classes: &StorageClassesByName,
     pod: Option<&ConsumerPod>,
 ) -> Option<ObservedWait> {
-    let PartialPvc { metadata, spec, status } = claim;
-    let driver = claim.driver(classes).unwrap_or_default();
-    let wait = ObservedWait::new(driver, Operation::Use, claim.name(), "");
-    let lost = || {
-        format!("the PVC is Lost: its PV {} is deleted or bound to another PVC", spec.volume_name)
-    };
+    let PartialPvc { metadata, spec, status } = pvc;
+    let driver = pvc.driver(classes).unwrap_or_default();
+    let wait = ObservedWait::new(driver, Operation::Use, pvc.full_name(), "");
+    let is_lost = status.phase == "Lost";
     let Some(pod) = pod.filter(|pod| pod.is_starting()) else {
-        return (status.phase == "Lost").then(|| wait.with_reason(StuckAfter::Never, &lost()));
+        if is_lost {
+            return Some(wait.with_reason(StuckAfter::Never, &lost_pvc_reason(pvc)));
+        }
+        return None;
     };
-    let refusal = if let PodStage::Unscheduled(reason) = &pod.stage { Some(reason) } else { None };
-    let deleted = metadata.deletion_timestamp.0;
+
+    let deleted_at = metadata.deletion_timestamp.0;
+    let since = pod.since.max(metadata.creation_timestamp.0).max(deleted_at);
+    let wait = wait.for_pod(&pod.name, pod.node.as_deref()).since(since);
+    if is_lost {
+        return Some(wait.with_reason(StuckAfter::Immediately, &lost_pvc_reason(pvc)));
+    }
+
+    let scheduler_message = match &pod.stage {
+        PodStage::Unscheduled(message) => Some(message),
+        _ => None,
+    };
+    let is_unbound = spec.volume_name.is_empty();
     let is_protected =
         metadata.finalizers.iter().any(|finalizer| finalizer == PVC_PROTECTION_FINALIZER);
-    let is_foreign = pod.pvc_template(&claim.name()).is_some()
-        && !metadata.owner_references.iter().any(|owner| owner.controller && owner.uid == pod.uid);
-    let is_unbound = spec.volume_name.is_empty();
-    let since = pod.since.max(metadata.creation_timestamp.0).max(deleted);
-    let wait = wait.for_pod(&pod.name, pod.node.as_deref()).since(since);
-    let reason = if status.phase == "Lost" {
-        return Some(wait.with_reason(StuckAfter::Immediately, &lost()));
-    } else if deleted.is_some() && (refusal.is_some() || !is_protected || is_unbound) {
-        format!("the PVC is being deleted; its finalizers are: {}", metadata.finalizers.join(", "))
-    } else if is_foreign {
-        "the PVC has the name of an ephemeral volume of the pod, but the pod does not own it"
-            .to_owned()
-    } else if status.phase == "Pending" && !is_unbound {
-        // Kubernetes writes the PV's name a moment before the phase.
+    if deleted_at.is_some() && (scheduler_message.is_some() || !is_protected || is_unbound) {
+        let finalizers = metadata.finalizers.join(", ");
+        let reason = format!("the PVC is being deleted; its finalizers are: {finalizers}");
+        return Some(wait.with_reason(StuckAfter::OneMinute, &reason));
+    }
+
+    let is_ephemeral = pod.pvc_template(&pvc.full_name()).is_some();
+    let is_owned_by_pod =
+        metadata.owner_references.iter().any(|owner| owner.controller && owner.uid == pod.uid);
+    if is_ephemeral && !is_owned_by_pod {
+        let reason =
+            "the PVC has the name of an ephemeral volume of the pod, but the pod does not own it";
+        return Some(wait.with_reason(StuckAfter::OneMinute, reason));
+    }
+
+    if status.phase == "Pending" && !is_unbound {
         let reason = format!(
             "the PVC is not bound: its PV {} is missing, taken or does not fit",
             spec.volume_name
         );
-        return Some(
-            wait.since(since.max(metadata.last_write_time()))
-                .with_reason(StuckAfter::OneMinute, &reason),
-        );
-    } else if is_unbound && driver.is_empty() {
-        match claim.storage_class_name().filter(|name| !name.is_empty()) {
+        // Kubernetes writes the PV's name a moment before the phase, so the wait starts again at
+        // the PVC's last change.
+        let wait = wait.since(since.max(metadata.last_write_time()));
+        return Some(wait.with_reason(StuckAfter::OneMinute, &reason));
+    }
+
+    if is_unbound && driver.is_empty() {
+        let reason = match pvc.storage_class_name() {
+            None | Some("") => "the PVC has no StorageClass, and no PV fits".to_owned(),
             Some(name) => format!("StorageClass {name} does not exist or cannot be read"),
-            None => "the PVC has no StorageClass, and no PV fits".to_owned(),
-        }
-    } else if spec.access_modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD)
-        && refusal.is_some_and(|reason| reason.contains(READ_WRITE_ONCE_POD))
+        };
+        return Some(wait.with_reason(StuckAfter::OneMinute, &reason));
+    }
+
+    if spec.access_modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD)
+        && scheduler_message.is_some_and(|message| message.contains(READ_WRITE_ONCE_POD))
     {
-        // The volume works as intended, and the other pod may run for any time.
-        return Some(
-            wait.with_reason(StuckAfter::Never, "another pod uses this ReadWriteOncePod PVC"),
-        );
-    } else {
-        return None;
-    };
-    Some(wait.with_reason(StuckAfter::OneMinute, &reason))
+        // The volume works as intended, and the other pod may run for any length of time.
+        let reason = "another pod uses this ReadWriteOncePod PVC";
+        return Some(wait.with_reason(StuckAfter::Never, reason));
+    }
+    None
 }
 
 /// Returns the wait of a pod for a PVC that does not exist.
@@ -81,26 +97,28 @@ pub(super) fn unusable_pvc_wait(
 /// The wait has a driver only if the PVC belongs to an ephemeral volume, whose template leads to a
 /// StorageClass.
 pub(super) fn missing_pvc_wait(
-    name: &str,
+    pvc_name: &str,
     classes: &StorageClassesByName,
     pod: &ConsumerPod,
 ) -> ObservedWait {
-    let (class, reason) = match pod.pvc_template(name) {
-        Some(template) => {
-            let class = match &template.spec.storage_class_name {
-                Some(name) => classes.get(name),
-                None => default_storage_class(classes),
-            };
-            (
-                class,
-                "Kubernetes has not created the PVC of this ephemeral volume; see the pod's events",
-            )
-        }
-        None => (None, "the PVC does not exist"),
-    };
+    let template = pod.pvc_template(pvc_name);
+    let class = template.and_then(|template| match &template.spec.storage_class_name {
+        Some(class_name) => classes.get(class_name),
+        None => default_storage_class(classes),
+    });
     let driver = class.map_or("", |class| &class.provisioner);
-    ObservedWait::new(driver, Operation::Use, name.to_owned(), "")
+    let reason = if template.is_some() {
+        "Kubernetes has not created the PVC of this ephemeral volume; see the pod's events"
+    } else {
+        "the PVC does not exist"
+    };
+    ObservedWait::new(driver, Operation::Use, pvc_name.to_owned(), "")
         .for_pod(&pod.name, pod.node.as_deref())
         .since(pod.since)
         .with_reason(StuckAfter::OneMinute, reason)
+}
+
+/// Returns the message that the report shows for a PVC in the phase `Lost`.
+fn lost_pvc_reason(pvc: &PartialPvc) -> String {
+    format!("the PVC is Lost: its PV {} is deleted or bound to another PVC", pvc.spec.volume_name)
 }

@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 
 use super::common_fields::{LenientTime, PartialMetadata, PartialObject};
 use super::consumer_pods::{ConsumerPod, DriverVolume, PodStage};
-use super::node_topology::{NodeHealth, NodeTopology, PvNodeAffinity, UnmetNodeAffinity};
+use super::node_topology::{NodeHealth, NodeTopology, PvNodeAffinity};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 use crate::api::well_known_names::{
     MIGRATED_TO_ANNOTATION, PROVISIONED_BY_ANNOTATION, PROVISIONER_FINALIZER,
@@ -75,7 +75,7 @@ pub(super) struct AttachmentStatus {
 pub(super) struct PartialContentSpec {
     driver: String,
     #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
-    user: PartialMetadata,
+    snapshot_ref: PartialMetadata,
     source: PartialContentSource,
 }
 
@@ -101,11 +101,21 @@ pub(super) struct StatusError {
     time: LenientTime,
 }
 
+/// A PV, and a node to which the PV is attached.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PvOnNode {
+    pub(super) pv: String,
+    pub(super) node: String,
+}
+
 impl PartialPv {
-    /// None if it is not a CSI volume.
-    pub(super) fn volume(&self) -> Option<DriverVolume> {
-        let migrated = || self.metadata.annotations.get(MIGRATED_TO_ANNOTATION);
-        let driver = self.spec.csi.as_ref().map(|it| &it.driver).or_else(migrated)?;
+    /// Returns the PV's name and CSI driver, or `None` if the PV is neither a CSI volume nor an
+    /// in-tree volume that was migrated to CSI.
+    pub(super) fn csi_volume(&self) -> Option<DriverVolume> {
+        let driver = match &self.spec.csi {
+            Some(csi) => &csi.driver,
+            None => self.metadata.annotations.get(MIGRATED_TO_ANNOTATION)?,
+        };
         Some(DriverVolume { driver: driver.clone(), name: self.metadata.name.clone() })
     }
 
@@ -123,81 +133,121 @@ impl PartialPv {
         self.status.phase == "Bound"
     }
 
-    /// `pod` is one that uses its claim and does not run.
-    pub(super) fn wait(
+    /// Returns a wait if a CSI PV waits for its node or for its deletion.
+    ///
+    /// `pod` is a pod that uses the PV's PVC and is not running.
+    pub(super) fn pending_wait(
         &self,
         topology: &NodeTopology,
         pod: Option<&ConsumerPod>,
     ) -> Option<ObservedWait> {
-        let Self { metadata, spec, status } = self;
-        let DriverVolume { driver, name } = self.volume()?;
-        let obstacle = topology.unmet_affinity(&spec.node_affinity);
+        let volume = self.csi_volume()?;
         if self.is_bound() {
-            let UnmetNodeAffinity { health, needs_specific_node, reason } = obstacle?;
-            let mut wait = ObservedWait::new(&driver, Operation::Node, name, &metadata.uid);
-            let Some(pod) = pod.filter(|it| it.stage != PodStage::Unmounting) else {
-                let is_gone = needs_specific_node && health == NodeHealth::Missing;
-                return is_gone.then(|| wait.with_reason(StuckAfter::Never, &reason));
-            };
-            wait.waiting.pod = Some(pod.name.clone());
-            let limit =
-                if needs_specific_node { StuckAfter::Immediately } else { StuckAfter::Never };
-            return Some(wait.since(pod.since).with_reason(limit, &reason));
+            self.node_wait(volume, topology, pod)
+        } else {
+            self.deletion_wait(volume, topology)
+        }
+    }
+
+    /// Returns a wait if no ready node can access a bound PV. If no pod needs the PV, the PV is
+    /// reported only if its one particular node was deleted.
+    fn node_wait(
+        &self,
+        volume: DriverVolume,
+        topology: &NodeTopology,
+        pod: Option<&ConsumerPod>,
+    ) -> Option<ObservedWait> {
+        let unmet = topology.unmet_affinity(&self.spec.node_affinity)?;
+        let mut wait =
+            ObservedWait::new(&volume.driver, Operation::Node, volume.name, &self.metadata.uid);
+        let Some(pod) = pod.filter(|pod| pod.stage != PodStage::Unmounting) else {
+            if unmet.needs_specific_node && unmet.health == NodeHealth::Missing {
+                return Some(wait.with_reason(StuckAfter::Never, &unmet.reason));
+            }
+            return None;
+        };
+        wait.waiting.pod = Some(pod.name.clone());
+        let stuck_after =
+            if unmet.needs_specific_node { StuckAfter::Immediately } else { StuckAfter::Never };
+        Some(wait.since(pod.since).with_reason(stuck_after, &unmet.reason))
+    }
+
+    /// Returns a wait if an unbound PV waits for DeleteVolume, or for the provisioner or attacher
+    /// to remove a finalizer.
+    fn deletion_wait(&self, volume: DriverVolume, topology: &NodeTopology) -> Option<ObservedWait> {
+        let Self { metadata, spec, status } = self;
+        let released_at = status.last_phase_transition_time.0;
+        let deleted_at = metadata.deletion_timestamp.0;
+        let has_csi_finalizer = metadata.finalizers.iter().any(|finalizer| {
+            finalizer == PROVISIONER_FINALIZER || finalizer.starts_with("external-attacher/")
+        });
+        if deleted_at.is_some() && !has_csi_finalizer {
+            // The driver's controllers are done, and an unrelated finalizer keeps the PV.
+            return None;
         }
         let is_released = matches!(status.phase.as_str(), "Released" | "Failed");
-        let is_ours =
-            |it: &String| it == PROVISIONER_FINALIZER || it.starts_with("external-attacher/");
-        let (released, deleted) =
-            (status.last_phase_transition_time.0, metadata.deletion_timestamp.0);
-        let since = match deleted {
-            // The driver is done, and another program keeps the object.
-            Some(_) if !metadata.finalizers.iter().any(is_ours) => return None,
-            _ if is_released && spec.persistent_volume_reclaim_policy == "Delete" => {
-                released.or(deleted)
-            }
-            Some(_) => released.max(deleted),
-            None => return None,
+        let since = if is_released && spec.persistent_volume_reclaim_policy == "Delete" {
+            released_at.or(deleted_at)
+        } else if deleted_at.is_some() {
+            released_at.max(deleted_at)
+        } else {
+            return None;
         };
-        // A central controller needs no node to delete a volume.
-        let reason =
-            obstacle.filter(|it| it.needs_specific_node).map(|it| it.reason).unwrap_or_default();
-        let wait = ObservedWait::new(&driver, Operation::Delete, name, &metadata.uid).since(since);
-        let error = status.message.as_deref().filter(|_| status.phase == "Failed");
-        Some(wait.with_reason(StuckAfter::OneMinute, &reason).with_error(error))
+
+        // A central controller needs no node to delete a volume. So a missing node explains the
+        // wait only if the volume is local to that node.
+        let reason = match topology.unmet_affinity(&spec.node_affinity) {
+            Some(unmet) if unmet.needs_specific_node => unmet.reason,
+            _ => String::new(),
+        };
+        let error = if status.phase == "Failed" { status.message.as_deref() } else { None };
+        let wait = ObservedWait::new(&volume.driver, Operation::Delete, volume.name, &metadata.uid);
+        Some(wait.since(since).with_reason(StuckAfter::OneMinute, &reason).with_error(error))
     }
 }
 
 impl PartialAttachment {
     /// Returns the PV and the node, if the VolumeAttachment is attached, has no error, and is not
     /// being deleted.
-    pub(super) fn attached_pv(&self) -> Option<(String, String)> {
-        let is_settled = self.status.attached
+    pub(super) fn attached_pv(&self) -> Option<PvOnNode> {
+        let is_stable = self.status.attached
             && self.status.attach_error.is_none()
             && self.metadata.deletion_timestamp.0.is_none();
-        let volume = self.spec.source.persistent_volume_name.as_ref().filter(|_| is_settled)?;
-        Some((volume.clone(), self.spec.node_name.clone()))
+        if !is_stable {
+            return None;
+        }
+        let pv = self.spec.source.persistent_volume_name.clone()?;
+        Some(PvOnNode { pv, node: self.spec.node_name.clone() })
     }
 
-    pub(super) fn wait(self) -> Option<ObservedWait> {
-        let Self { metadata, spec, status } = self;
-        let is_attached = status.attached && metadata.deletion_timestamp.0.is_none();
-        let (operation, since, error) = match metadata.deletion_timestamp.0 {
-            since @ Some(_) => (Operation::Detach, since, status.detach_error),
-            None if is_attached => {
-                (Operation::Attach, status.attach_error.as_ref()?.time.0, status.attach_error)
-            }
-            None => (Operation::Attach, metadata.creation_timestamp.0, status.attach_error),
-        };
-        let name = spec.source.persistent_volume_name.unwrap_or(metadata.name);
-        let mut wait =
-            ObservedWait::new(&spec.attacher, operation, name, &metadata.uid).since(since);
-        wait.waiting.node = Some(spec.node_name);
-        if is_attached {
+    /// Returns a wait if the VolumeAttachment waits to be attached or detached, or if the storage
+    /// has lost the attachment.
+    pub(super) fn pending_wait(&self) -> Option<ObservedWait> {
+        let Self { metadata, status, .. } = self;
+        let deleted_at = metadata.deletion_timestamp.0;
+        if deleted_at.is_some() {
+            let error = status.detach_error.as_ref().map(|error| error.message.as_str());
+            return Some(self.new_wait(Operation::Detach).since(deleted_at).with_error(error));
+        }
+        if status.attached {
+            let error = status.attach_error.as_ref()?;
+            let reason = format!("the storage has lost the attachment: {}", error.message);
+            let wait = self.new_wait(Operation::Attach).since(error.time.0);
             // Even a transient error counts at once, because a pod may be using the volume.
-            let reason = format!("the storage has lost the attachment: {}", error?.message);
             return Some(wait.with_reason(StuckAfter::Immediately, &reason));
         }
-        Some(wait.with_error(error.as_ref().map(|it| it.message.as_str())))
+        let error = status.attach_error.as_ref().map(|error| error.message.as_str());
+        let created_at = metadata.creation_timestamp.0;
+        Some(self.new_wait(Operation::Attach).since(created_at).with_error(error))
+    }
+
+    /// Creates a wait with the name of the PV, or of the VolumeAttachment if it has no PV.
+    fn new_wait(&self, operation: Operation) -> ObservedWait {
+        let Self { metadata, spec, .. } = self;
+        let name = spec.source.persistent_volume_name.as_ref().unwrap_or(&metadata.name);
+        let mut wait = ObservedWait::new(&spec.attacher, operation, name.clone(), &metadata.uid);
+        wait.waiting.node = Some(spec.node_name.clone());
+        wait
     }
 }
 
@@ -208,35 +258,50 @@ impl PartialSnapshotContent {
 
     /// Returns the reference to the VolumeSnapshot or VolumeGroupSnapshot that this object is for.
     pub(super) fn snapshot_ref(&self) -> &PartialMetadata {
-        &self.spec.user
+        &self.spec.snapshot_ref
     }
 
-    pub(super) fn wait(self) -> Option<ObservedWait> {
-        let Self { metadata, spec, status } = self;
-        let name = format!("{}/{}", spec.user.namespace, spec.user.name);
-        let new = |operation| ObservedWait::new(&spec.driver, operation, name, &metadata.uid);
-        if let since @ Some(_) = metadata.deletion_timestamp.0 {
-            let is_unbound = spec.source.snapshot_handle.is_some() && spec.user.uid.is_empty();
-            let is_allowed = is_unbound
-                || BEING_DELETED_ANNOTATIONS
-                    .iter()
-                    .any(|it| metadata.annotations.contains_key(*it));
-            let is_ours = |it: &String| it.ends_with("snapshotcontent-bound-protection");
-            let waits = is_allowed && metadata.finalizers.iter().any(is_ours);
-            return waits.then(|| new(Operation::DeleteSnapshot).since(since));
+    /// Returns a wait if the driver still has to take, finish or delete the snapshot.
+    pub(super) fn pending_wait(&self) -> Option<ObservedWait> {
+        let Self { metadata, status, .. } = self;
+        if metadata.deletion_timestamp.0.is_some() {
+            return self.deletion_wait();
         }
         if status.ready_to_use == Some(true) {
             return None;
         }
-        let mut wait = new(Operation::Snapshot).since(metadata.creation_timestamp.0);
+        let mut wait = self.new_wait(Operation::Snapshot).since(metadata.creation_timestamp.0);
         if status.creation_time.is_some() {
-            // An upload can take hours, and the errors before the cut are over.
-            wait = wait.with_reason(
-                StuckAfter::Never,
-                "the snapshot was taken, but is not ready to use yet",
-            );
-            wait.uid.clear();
+            // The upload of a snapshot can take hours.
+            let reason = "the snapshot was taken, but is not ready to use yet";
+            wait = wait.with_reason(StuckAfter::Never, reason);
+            // The events are ignored, because the errors before the snapshot was taken are over.
+            wait.object_uid.clear();
         }
-        Some(wait.with_error(status.error.as_ref().map(|it| it.message.as_str())))
+        Some(wait.with_error(status.error.as_ref().map(|error| error.message.as_str())))
+    }
+
+    /// Returns a wait if the snapshotter is allowed to delete the snapshot of a deleted
+    /// VolumeSnapshotContent, and has not removed its finalizer yet.
+    fn deletion_wait(&self) -> Option<ObservedWait> {
+        let Self { metadata, spec, .. } = self;
+        let is_unbound = spec.source.snapshot_handle.is_some() && spec.snapshot_ref.uid.is_empty();
+        let is_deletion_allowed = is_unbound
+            || BEING_DELETED_ANNOTATIONS.iter().any(|key| metadata.annotations.contains_key(*key));
+        let has_snapshotter_finalizer = metadata
+            .finalizers
+            .iter()
+            .any(|finalizer| finalizer.ends_with("snapshotcontent-bound-protection"));
+        if !is_deletion_allowed || !has_snapshotter_finalizer {
+            return None;
+        }
+        Some(self.new_wait(Operation::DeleteSnapshot).since(metadata.deletion_timestamp.0))
+    }
+
+    /// Creates a wait with the name of the VolumeSnapshot, because the user knows that name.
+    fn new_wait(&self, operation: Operation) -> ObservedWait {
+        let snapshot = &self.spec.snapshot_ref;
+        let name = format!("{}/{}", snapshot.namespace, snapshot.name);
+        ObservedWait::new(&self.spec.driver, operation, name, &self.metadata.uid)
     }
 }

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
+use super::common_fields::seconds_between;
 use super::consumer_pods::{
     ConsumerPod, DriverVolume, PartialConsumerPod, PodStage, PodVolumeSource,
 };
@@ -22,10 +23,11 @@ use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS, EventsByUid};
 use super::node_topology::{NodeHealth, NodeTopology};
 use super::pvcs::{PartialPvc, StorageClassesByName};
 use super::reader::{CORE_API, ClusterReader, CrdListResult, ListRequest, ReadError, STORAGE_API};
+use super::running_pods::{self, PvcOnNode};
 use super::snapshots::{GROUP_SNAPSHOT_API, UnreadySnapshots, VOLUME_SNAPSHOT_API};
-use super::volume_objects::{PartialAttachment, PartialPv};
-use super::waiting::{ObservedWait, Operation, StuckAfter, Waiting, reasons};
-use super::{running_pods, unusable_pvcs};
+use super::unusable_pvcs::{missing_pvc_wait, unusable_pvc_wait};
+use super::volume_objects::{PartialAttachment, PartialPv, PvOnNode};
+use super::waiting::{ObservedWait, Operation, StuckAfter, Waiting, event_reasons};
 
 const PVCS_PLURAL: &str = "persistentvolumeclaims";
 
@@ -35,10 +37,10 @@ pub(super) type WaitingByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
 
 /// All objects of the cluster that wait for an operation, by kind and driver.
 pub(super) struct WaitingObjects {
-    pub(super) claims: WaitingByDriver,
+    pub(super) pvcs: WaitingByDriver,
     pub(super) attachments: WaitingByDriver,
     pub(super) mounts: WaitingByDriver,
-    pub(super) volumes: WaitingByDriver,
+    pub(super) pvs: WaitingByDriver,
     pub(super) snapshots: WaitingByDriver,
     /// The names of the provisioners that have created a PV which is not a CSI volume.
     pub(super) non_csi_provisioners: BTreeSet<String>,
@@ -50,8 +52,53 @@ type ListedWaits = Option<Vec<ObservedWait>>;
 /// A map whose keys are the names of PVCs, as `namespace/name`.
 type ByPvc<'a, T> = BTreeMap<&'a str, T>;
 
-/// The PersistentVolumes that are attached and meant to stay, each with a node.
-type AttachedPvNodes = BTreeSet<(String, String)>;
+/// The data that is kept from the list of all PVCs.
+#[derive(Default)]
+struct PvcScan<'a> {
+    waits: ListedWaits,
+    /// The volume of each existing PVC that a non-running pod uses, according to the PVC. The value
+    /// is `None` if the PVC is unbound or does not show its driver.
+    volumes: ByPvc<'a, Option<DriverVolume>>,
+    /// The driver of each PVC that is the source of a snapshot whose driver is unknown.
+    source_pvc_drivers: BTreeMap<String, Option<String>>,
+    /// Maps the name of a VolumeSnapshot to the driver of an unbound PVC that restores it.
+    restoring_drivers: BTreeMap<String, String>,
+    /// Maps the name of an unbound PVC to the name of the VolumeSnapshot that the PVC restores.
+    snapshots_to_restore: BTreeMap<String, String>,
+}
+
+/// The data that is kept from the list of all PVs.
+#[derive(Default)]
+struct PvScan<'a> {
+    waits: ListedWaits,
+    /// The volume of each bound PVC that a non-running pod uses, according to the PV. The value is
+    /// `None` if the PV is not a CSI volume.
+    volumes: ByPvc<'a, Option<DriverVolume>>,
+    /// The driver of each PVC that a non-running pod uses, according to a PV that references the
+    /// PVC. The PV does not have to be bound.
+    pvc_drivers: ByPvc<'a, String>,
+    /// The names of the provisioners that have created a PV which is not a CSI volume.
+    non_csi_provisioners: BTreeSet<String>,
+}
+
+/// The data that is kept from the list of all VolumeAttachments.
+#[derive(Default)]
+struct AttachmentScan {
+    waits: ListedWaits,
+    /// The PVs that are attached and are not being detached, each with its node. The set is filled
+    /// only if a non-running pod uses a PVC.
+    attached_pvs: BTreeSet<PvOnNode>,
+}
+
+/// A pod, and one CSI volume that the pod uses.
+#[derive(Clone, Copy)]
+struct VolumeUse<'a> {
+    pod: &'a ConsumerPod,
+    volume: &'a DriverVolume,
+    /// The name by which the user knows the volume: the PVC's `namespace/name`, or the name of an
+    /// inline volume.
+    display_name: &'a str,
+}
 
 impl WaitingObjects {
     /// Reads all objects that wait for one of the drivers that `is_wanted` accepts.
@@ -61,164 +108,210 @@ impl WaitingObjects {
         topology: &NodeTopology,
         is_wanted: &impl Fn(&str) -> bool,
     ) -> Result<Self, ReadError> {
-        let wanted = |wait: Option<ObservedWait>| wait.filter(|it| is_wanted(&it.driver));
+        // Step 1: Read the pods and the snapshots.
         let mut pods = Vec::new();
-        let add = |pod: PartialConsumerPod| pods.extend(pod.into_consumer_pod());
+        let add_pod = |pod: PartialConsumerPod| pods.extend(pod.into_consumer_pod());
         let list = ListRequest::new(CORE_API, "pods")
             .or_default_namespace()
             .field_selector("status.phase!=Running");
-        let has_pods = reader.for_each_object(list, add).await?;
-        if has_pods {
-            pods.extend(running_pods::find_remounting_pods(reader, &pods).await?);
+        let were_pods_listed = reader.for_each_object(list, add_pod).await?;
+        if were_pods_listed {
+            let remounting_pods = running_pods::find_remounting_pods(reader, &pods).await?;
+            pods.extend(remounting_pods);
         }
-        let users = choose_pod_for_each_pvc(&pods);
-
-        let (mut single, groups) = tokio::try_join!(
+        let pod_by_pvc = choose_pod_for_each_pvc(&pods);
+        let (mut snapshots, group_snapshots) = tokio::try_join!(
             UnreadySnapshots::read(reader, &VOLUME_SNAPSHOT_API),
             UnreadySnapshots::read(reader, &GROUP_SNAPSHOT_API)
         )?;
 
-        // The volumes that those pods use, according to the claim and to the PersistentVolume
-        let (mut presumed, mut known) = (ByPvc::new(), ByPvc::new());
-        let mut non_csi_provisioners = BTreeSet::new();
-        // The drivers of PVCs, according to the PVs that name them
-        let mut reserved = ByPvc::new();
-        // The drivers of the PVCs that are a snapshot's source, and of the snapshots that a PVC restores
-        let mut sources: BTreeMap<_, _> =
-            single.sources.values().map(|it| (it.clone(), None)).collect();
-        let mut restored = BTreeMap::new();
-        // The snapshot of each restore, by the name of the PVC
-        let mut restores = BTreeMap::new();
-        let claims = list_waits(
-            reader,
-            ListRequest::new(CORE_API, PVCS_PLURAL).or_default_namespace(),
-            |it: PartialPvc| {
-                let user = users.get_key_value(&*it.name());
-                presumed.extend(user.map(|(claim, _)| (*claim, it.volume(classes))));
-                let driver = || it.driver(classes).map(str::to_owned);
-                if let Some(source) = sources.get_mut(&it.name()) {
-                    *source = driver();
-                }
-                if let Some(snapshot) = it.snapshot_to_restore() {
-                    restored.extend(driver().map(|driver| (snapshot.clone(), driver)));
-                    restores.insert(it.name(), snapshot);
-                }
-                let pod = user.map(|(_, pod)| *pod);
-                let waits = unusable_pvcs::unusable_pvc_wait(&it, classes, pod)
-                    .into_iter()
-                    .chain(it.wait(classes, pod));
-                // The wait that becomes stuck first is shown, and the unusable PVC wins a tie.
-                let wait = waits.rev().max_by_key(|wait| wait.limit);
-                wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
-            },
-        );
-        let volumes =
-            list_waits(reader, ListRequest::new(CORE_API, "persistentvolumes"), |it: PartialPv| {
-                let user = it.pvc_name().and_then(|claim| users.get_key_value(&*claim));
-                reserved.extend(user.zip(it.volume()).map(|((claim, _), it)| (*claim, it.driver)));
-                let user = user.filter(|_| it.is_bound());
-                known.extend(user.map(|(claim, _)| (*claim, it.volume())));
-                if it.volume().is_none() {
-                    non_csi_provisioners.extend(it.provisioner().map(str::to_owned));
-                }
-                wanted(it.wait(topology, user.map(|(_, pod)| *pod)))
-            });
-        let list = ListRequest::new(STORAGE_API, "volumeattachments");
-        let mut attached = AttachedPvNodes::new();
-        let attachments = list_waits(reader, list, |it: PartialAttachment| {
-            attached.extend(it.attached_pv().filter(|_| !users.is_empty()));
-            wanted(it.wait())
-        });
-        let (mut claims, volumes, mut attachments) =
-            tokio::try_join!(claims, volumes, attachments)?;
+        // Step 2: Scan the PVCs, PVs and VolumeAttachments.
+        let (mut pvcs, mut pvs, mut attachments) = tokio::try_join!(
+            PvcScan::read(reader, classes, &pod_by_pvc, &snapshots, is_wanted),
+            PvScan::read(reader, topology, &pod_by_pvc, is_wanted),
+            AttachmentScan::read(reader, &pod_by_pvc, is_wanted),
+        )?;
 
-        if let Some(claims) = &mut claims {
-            let missing = users.iter().filter(|(name, pod)| {
-                pod.is_starting()
-                    && !presumed.contains_key(*name)
+        // Step 3: Find the missing drivers.
+        if let Some(waits) = &mut pvcs.waits {
+            for (name, pod) in &pod_by_pvc {
+                if pod.is_starting()
+                    && !pvcs.volumes.contains_key(name)
                     && !reader.may_have_missed(PVCS_PLURAL, name)
-            });
-            claims.extend(
-                missing.map(|(name, pod)| unusable_pvcs::missing_pvc_wait(name, classes, pod)),
-            );
-            assign_drivers(reader, claims, "PVC", |name| reserved.get(name).cloned());
-            claims.retain(|wait| is_wanted(&wait.driver));
+                {
+                    waits.push(missing_pvc_wait(name, classes, pod));
+                }
+            }
+            assign_drivers(reader, waits, "PVC", |name| pvs.pvc_drivers.get(name).cloned());
+            waits.retain(|wait| is_wanted(&wait.driver));
         }
-        let mut snapshots = std::mem::take(&mut single.waits);
-        assign_drivers(reader, &mut snapshots, "VolumeSnapshot", |name| {
-            let source = single.sources.get(name).and_then(|claim| sources.get(claim)?.clone());
-            // A PVC does not say whether its provisioner is a CSI driver.
-            let is_csi = |name: &String| name.contains('.') && !non_csi_provisioners.contains(name);
-            source.or_else(|| restored.get(name).cloned()).filter(is_csi)
-        });
-        let mut groups = groups.waits;
-        assign_drivers(reader, &mut groups, "VolumeGroupSnapshot", |_| None);
-        snapshots.append(&mut groups);
-        snapshots.retain(|wait| is_wanted(&wait.driver));
-        let snapshots = (single.contents != CrdListResult::Forbidden || !snapshots.is_empty())
-            .then_some(snapshots);
-        presumed.append(&mut known);
-        let used = find_volume_uses(&pods, &presumed, is_wanted);
+        let snapshot_waits =
+            take_snapshot_waits(reader, &mut snapshots, group_snapshots, &pvcs, &pvs, is_wanted);
 
-        let mut needed = BTreeMap::new();
-        for wait in [&claims, &volumes, &snapshots].into_iter().flatten().flatten() {
-            needed.insert(&*wait.uid, reasons(wait.waiting.operation).to_vec());
-        }
-        for (pod, ..) in used.iter().filter(|(pod, ..)| pod.stage == PodStage::Mounting) {
-            needed.insert(&pod.uid, ConsumerPod::reasons());
-        }
-        needed.retain(|uid, reasons| !uid.is_empty() && !reasons.is_empty());
-        let events = EventsByUid::read(reader, &needed).await?;
-
+        // Step 4: Read the events, and find the pods that wait for a mount. A PV is more reliable
+        // than its PVC, so the data from the PVs replaces the data from the PVCs.
+        let mut volume_by_pvc = std::mem::take(&mut pvcs.volumes);
+        volume_by_pvc.append(&mut pvs.volumes);
+        let volume_uses = find_volume_uses(&pods, &volume_by_pvc, is_wanted);
+        let reasons_by_uid =
+            needed_event_reasons([&pvcs.waits, &pvs.waits, &snapshot_waits], &volume_uses);
+        let events = EventsByUid::read(reader, &reasons_by_uid).await?;
         let now = reader.now();
-        let unsettled = attachments.as_deref_mut().unwrap_or_default();
-        let mut mounts =
-            find_mount_waits(reader, &pods, &used, &attached, unsettled, &events).await?;
-        // Each pod is seen like this for a moment, and nothing says which of its volumes is left.
-        mounts.retain(|it| it.waiting.operation != Operation::Unmount || it.is_stuck(now));
+        let mut mount_waits =
+            find_mount_waits(reader, &pods, &volume_uses, &mut attachments, &events).await?;
+        // An unmount is shown only if it is stuck. Every deleted pod unmounts for a moment, and
+        // nothing says which of its volumes is still mounted.
+        mount_waits
+            .retain(|wait| wait.waiting.operation != Operation::Unmount || wait.is_stuck(now));
+
+        // Step 5: Add the reasons, and decide which waits are stuck.
+        if let Some(waits) = &mut pvcs.waits {
+            remove_waits_of_unused_pvcs(waits, &events);
+            add_scheduling_waits(waits, &volume_uses);
+        }
         let explain = |wait: ObservedWait| {
-            let own = events.for_object(&wait.uid);
-            let wait = with_node_problem(wait, topology).with_events(own);
-            match restores.get(&wait.waiting.name) {
+            let object_events = events.for_object(&wait.object_uid);
+            let wait = with_node_problem(wait, topology).with_events(object_events);
+            match pvcs.snapshots_to_restore.get(&wait.waiting.name) {
                 Some(snapshot) if wait.waiting.operation == Operation::Provision => {
-                    judge_restore(wait, snapshot, &single, own, now)
+                    judge_restore(wait, snapshot, &snapshots, object_events, now)
                 }
                 _ => wait,
             }
         };
-        if let Some(claims) = &mut claims {
-            claims.retain_mut(|it| is_in_demand(it, &events));
-            add_scheduling_waits(claims, &used);
-        }
-        let [mut claims, attachments, mounts, volumes, snapshots] =
-            [claims, attachments, has_pods.then_some(mounts), volumes, snapshots]
-                .map(|all| Some(all?.into_iter().map(&explain).collect::<Vec<_>>()));
-        running_pods::add_pods_to_pvc_changes(reader, claims.as_deref_mut().unwrap_or_default())
-            .await?;
-        let judge = |waits: ListedWaits| {
-            let mut drivers = BTreeMap::<_, Vec<_>>::new();
-            for mut wait in waits? {
-                wait.waiting.stuck = wait.is_stuck(now);
-                drivers.entry(wait.driver).or_default().push(wait.waiting);
-            }
-            drivers.values_mut().for_each(|all| all.sort_by_key(|it| it.since));
-            Some(drivers)
+        let explain_all = |waits: ListedWaits| -> ListedWaits {
+            waits.map(|waits| waits.into_iter().map(&explain).collect())
         };
+        let mut pvc_waits = explain_all(pvcs.waits);
+        let attachment_waits = explain_all(attachments.waits);
+        let mount_waits = explain_all(were_pods_listed.then_some(mount_waits));
+        let pv_waits = explain_all(pvs.waits);
+        let snapshot_waits = explain_all(snapshot_waits);
+        if let Some(waits) = &mut pvc_waits {
+            running_pods::add_pods_to_pvc_changes(reader, waits).await?;
+        }
         Ok(Self {
-            claims: judge(claims),
-            attachments: judge(attachments),
-            mounts: judge(mounts),
-            volumes: judge(volumes),
-            snapshots: judge(snapshots),
-            non_csi_provisioners,
+            pvcs: group_by_driver(pvc_waits, now),
+            attachments: group_by_driver(attachment_waits, now),
+            mounts: group_by_driver(mount_waits, now),
+            pvs: group_by_driver(pv_waits, now),
+            snapshots: group_by_driver(snapshot_waits, now),
+            non_csi_provisioners: pvs.non_csi_provisioners,
         })
     }
 
     /// Returns the names of the drivers for which a VolumeAttachment, a mount, a PV or a snapshot
     /// waits. A name can occur more than once.
     pub(super) fn drivers_with_non_pvc_waits(&self) -> impl Iterator<Item = &String> {
-        let all = [&self.attachments, &self.mounts, &self.volumes, &self.snapshots];
-        all.into_iter().flatten().flat_map(BTreeMap::keys)
+        let kinds = [&self.attachments, &self.mounts, &self.pvs, &self.snapshots];
+        kinds.into_iter().flatten().flat_map(BTreeMap::keys)
+    }
+}
+
+impl<'a> PvcScan<'a> {
+    /// Lists the PVCs, and keeps their waits and the data that pods and snapshots need.
+    ///
+    /// A wait whose driver is unknown is kept too, because a PV may still reveal the driver.
+    async fn read(
+        reader: &ClusterReader,
+        classes: &StorageClassesByName,
+        pod_by_pvc: &ByPvc<'a, &ConsumerPod>,
+        snapshots: &UnreadySnapshots,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Self, ReadError> {
+        let mut scan = Self::default();
+        for source_pvc in snapshots.source_pvcs.values() {
+            scan.source_pvc_drivers.insert(source_pvc.clone(), None);
+        }
+        let scan_pvc = |pvc: PartialPvc| {
+            let name = pvc.full_name();
+            let driver = pvc.driver(classes);
+            let mut pod = None;
+            if let Some((&pvc_key, &pvc_pod)) = pod_by_pvc.get_key_value(name.as_str()) {
+                pod = Some(pvc_pod);
+                scan.volumes.insert(pvc_key, pvc.presumed_volume(classes));
+            }
+            if let Some(source_driver) = scan.source_pvc_drivers.get_mut(&name) {
+                *source_driver = driver.map(str::to_owned);
+            }
+            if let Some(snapshot) = pvc.snapshot_to_restore() {
+                if let Some(driver) = driver {
+                    scan.restoring_drivers.insert(snapshot.clone(), driver.to_owned());
+                }
+                scan.snapshots_to_restore.insert(name, snapshot);
+            }
+            // The report shows the wait that becomes stuck first. In a tie, `max_by_key` returns
+            // the last wait, which is the wait of the unusable PVC.
+            let waits = [pvc.pending_wait(classes, pod), unusable_pvc_wait(&pvc, classes, pod)];
+            let wait = waits.into_iter().flatten().max_by_key(|wait| wait.stuck_after);
+            wait.filter(|wait| wait.driver.is_empty() || is_wanted(&wait.driver))
+        };
+        let list = ListRequest::new(CORE_API, PVCS_PLURAL).or_default_namespace();
+        scan.waits = list_waits(reader, list, scan_pvc).await?;
+        Ok(scan)
+    }
+
+    /// Returns the driver of a snapshot's source PVC, or else of a PVC that restores the snapshot.
+    fn driver_of_snapshot(&self, name: &str, snapshots: &UnreadySnapshots) -> Option<&String> {
+        if let Some(source_pvc) = snapshots.source_pvcs.get(name)
+            && let Some(Some(driver)) = self.source_pvc_drivers.get(source_pvc)
+        {
+            return Some(driver);
+        }
+        self.restoring_drivers.get(name)
+    }
+}
+
+impl<'a> PvScan<'a> {
+    /// Lists the PVs, and keeps their waits and the data that the non-running pods need.
+    async fn read(
+        reader: &ClusterReader,
+        topology: &NodeTopology,
+        pod_by_pvc: &ByPvc<'a, &ConsumerPod>,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Self, ReadError> {
+        let mut scan = Self::default();
+        let scan_pv = |pv: PartialPv| {
+            let mut pod = None;
+            if let Some(pvc_name) = pv.pvc_name()
+                && let Some((&pvc_key, &pvc_pod)) = pod_by_pvc.get_key_value(pvc_name.as_str())
+            {
+                if let Some(volume) = pv.csi_volume() {
+                    scan.pvc_drivers.insert(pvc_key, volume.driver);
+                }
+                if pv.is_bound() {
+                    pod = Some(pvc_pod);
+                    scan.volumes.insert(pvc_key, pv.csi_volume());
+                }
+            }
+            if pv.csi_volume().is_none() {
+                scan.non_csi_provisioners.extend(pv.provisioner().map(str::to_owned));
+            }
+            pv.pending_wait(topology, pod).filter(|wait| is_wanted(&wait.driver))
+        };
+        let list = ListRequest::new(CORE_API, "persistentvolumes");
+        scan.waits = list_waits(reader, list, scan_pv).await?;
+        Ok(scan)
+    }
+}
+
+impl AttachmentScan {
+    /// Lists the VolumeAttachments, and keeps their waits and the nodes of the attached PVs.
+    async fn read(
+        reader: &ClusterReader,
+        pod_by_pvc: &ByPvc<'_, &ConsumerPod>,
+        is_wanted: &impl Fn(&str) -> bool,
+    ) -> Result<Self, ReadError> {
+        let mut scan = Self::default();
+        let scan_attachment = |attachment: PartialAttachment| {
+            if !pod_by_pvc.is_empty() {
+                scan.attached_pvs.extend(attachment.attached_pv());
+            }
+            attachment.pending_wait().filter(|wait| is_wanted(&wait.driver))
+        };
+        let list = ListRequest::new(STORAGE_API, "volumeattachments");
+        scan.waits = list_waits(reader, list, scan_attachment).await?;
+        Ok(scan)
     }
 }
 
@@ -226,11 +319,59 @@ impl WaitingObjects {
 async fn list_waits<T: DeserializeOwned>(
     reader: &ClusterReader,
     list: ListRequest<'_>,
-    mut judge: impl FnMut(T) -> Option<ObservedWait>,
+    mut wait_of: impl FnMut(T) -> Option<ObservedWait>,
 ) -> Result<ListedWaits, ReadError> {
-    let mut all = Vec::new();
-    let is_allowed = reader.for_each_object(list, |it| all.extend(judge(it))).await?;
-    Ok(is_allowed.then_some(all))
+    let mut waits = Vec::new();
+    let was_listed = reader.for_each_object(list, |object| waits.extend(wait_of(object))).await?;
+    Ok(was_listed.then_some(waits))
+}
+
+/// Chooses for each PVC the pod that the report names: the pod that is furthest from running. A
+/// deleted pod is chosen only if the PVC has no other pod, and only once its containers terminated.
+fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
+    let progress = |pod: &ConsumerPod| match pod.stage {
+        PodStage::Unscheduled(_) => 0,
+        PodStage::Mounting => 1,
+        PodStage::Mounted => 2,
+        PodStage::Stopping | PodStage::Unmounting => 3,
+    };
+    let mut pod_by_pvc = ByPvc::new();
+    for pod in pods.iter().filter(|pod| pod.stage != PodStage::Stopping) {
+        for pvc in pod.pvc_names() {
+            let chosen = pod_by_pvc.entry(pvc).or_insert(pod);
+            if progress(pod) < progress(chosen) {
+                *chosen = pod;
+            }
+        }
+    }
+    pod_by_pvc
+}
+
+/// Takes the waits of the snapshots and group snapshots, and returns the waits that belong to a
+/// wanted driver. A snapshot without a known driver gets the driver of a related PVC.
+fn take_snapshot_waits(
+    reader: &ClusterReader,
+    snapshots: &mut UnreadySnapshots,
+    group_snapshots: UnreadySnapshots,
+    pvcs: &PvcScan<'_>,
+    pvs: &PvScan<'_>,
+    is_wanted: &impl Fn(&str) -> bool,
+) -> ListedWaits {
+    let mut waits = std::mem::take(&mut snapshots.waits);
+    assign_drivers(reader, &mut waits, "VolumeSnapshot", |name| {
+        let driver = pvcs.driver_of_snapshot(name, snapshots)?;
+        // A PVC does not say whether its provisioner is a CSI driver.
+        let is_csi_driver = driver.contains('.') && !pvs.non_csi_provisioners.contains(driver);
+        is_csi_driver.then(|| driver.clone())
+    });
+    let mut group_waits = group_snapshots.waits;
+    assign_drivers(reader, &mut group_waits, "VolumeGroupSnapshot", |_| None);
+    waits.append(&mut group_waits);
+    waits.retain(|wait| is_wanted(&wait.driver));
+    if waits.is_empty() && snapshots.contents_result == CrdListResult::Forbidden {
+        return None;
+    }
+    Some(waits)
 }
 
 /// Sets the driver of each wait that has no driver, by calling `driver_of` with the object's name.
@@ -246,17 +387,207 @@ fn assign_drivers(
     for wait in waits.iter_mut().filter(|wait| wait.driver.is_empty()) {
         wait.driver = driver_of(&wait.waiting.name).unwrap_or_default();
     }
-    let mut stuck =
+    let mut stuck_without_driver =
         waits.iter().filter(|wait| wait.driver.is_empty() && wait.is_stuck(reader.now()));
-    if let Some(ObservedWait { waiting: Waiting { name, reason, .. }, .. }) = stuck.next() {
-        let more = match stuck.count() {
+    if let Some(first) = stuck_without_driver.next() {
+        let Waiting { name, reason, .. } = &first.waiting;
+        let more = match stuck_without_driver.count() {
             0 => String::new(),
-            more => format!(" (and {more} more without a known driver)"),
+            count => format!(" (and {count} more without a known driver)"),
         };
-        reader
-            .add_unchecked(format!("the driver of {kind} {name}, which is stuck: {reason}{more}"));
+        let message = format!("the driver of {kind} {name}, which is stuck: {reason}{more}");
+        reader.add_unchecked(message);
     }
     waits.retain(|wait| !wait.driver.is_empty());
+}
+
+/// Returns each pair of a pod and one of its volumes, if the volume belongs to a wanted driver.
+fn find_volume_uses<'a>(
+    pods: &'a [ConsumerPod],
+    volume_by_pvc: &'a ByPvc<Option<DriverVolume>>,
+    is_wanted: &impl Fn(&str) -> bool,
+) -> Vec<VolumeUse<'a>> {
+    let mut volume_uses = Vec::new();
+    for pod in pods {
+        for source in &pod.volumes {
+            let volume_use = match source {
+                PodVolumeSource::Pvc(pvc) | PodVolumeSource::Ephemeral(pvc, _) => {
+                    let Some(Some(volume)) = volume_by_pvc.get(pvc.as_str()) else { continue };
+                    VolumeUse { pod, volume, display_name: pvc }
+                }
+                PodVolumeSource::Inline(volume) => {
+                    VolumeUse { pod, volume, display_name: &volume.name }
+                }
+            };
+            if is_wanted(&volume_use.volume.driver) {
+                volume_uses.push(volume_use);
+            }
+        }
+    }
+    volume_uses
+}
+
+/// Returns the reasons of the events that must be read, by the UID of the object that waits or of
+/// the pod that is mounting its volumes.
+fn needed_event_reasons<'a>(
+    wait_lists: [&'a ListedWaits; 3],
+    volume_uses: &[VolumeUse<'a>],
+) -> BTreeMap<&'a str, Vec<&'static str>> {
+    let mut reasons_by_uid = BTreeMap::new();
+    for waits in wait_lists.into_iter().flatten() {
+        for wait in waits {
+            let reasons = event_reasons(wait.waiting.operation).to_vec();
+            reasons_by_uid.insert(wait.object_uid.as_str(), reasons);
+        }
+    }
+    for &VolumeUse { pod, .. } in volume_uses {
+        if pod.stage == PodStage::Mounting {
+            reasons_by_uid.insert(pod.uid.as_str(), ConsumerPod::event_reasons());
+        }
+    }
+    reasons_by_uid.retain(|uid, reasons| !uid.is_empty() && !reasons.is_empty());
+    reasons_by_uid
+}
+
+/// Returns the waits of pods for their volumes on their nodes.
+///
+/// If a waiting VolumeAttachment already explains why a pod does not start, the pod gets no wait of
+/// its own. The pod's name is added to the VolumeAttachment's wait instead.
+async fn find_mount_waits(
+    reader: &ClusterReader,
+    pods: &[ConsumerPod],
+    volume_uses: &[VolumeUse<'_>],
+    attachments: &mut AttachmentScan,
+    events: &EventsByUid,
+) -> Result<Vec<ObservedWait>, ReadError> {
+    /// A pod that cannot start, because the volume of its PVC is attached to another node.
+    struct BlockedPod<'a> {
+        pod: &'a ConsumerPod,
+        driver: &'a str,
+        attachment: PvcOnNode<'a>,
+    }
+
+    let mut attachment_waits_by_pv = BTreeMap::<String, Vec<&mut Waiting>>::new();
+    for ObservedWait { waiting, .. } in attachments.waits.iter_mut().flatten() {
+        attachment_waits_by_pv.entry(waiting.name.clone()).or_default().push(waiting);
+    }
+
+    let mut waits = Vec::new();
+    let mut blocked_pods = Vec::new();
+    for &VolumeUse { pod, volume, display_name } in volume_uses {
+        let pod_events = events.for_object(&pod.uid);
+        let attached_nodes = nodes_of_pv(&attachments.attached_pvs, &volume.name);
+        let is_attached_to_pod_node =
+            pod.node.as_deref().is_some_and(|node| attached_nodes.contains(&node));
+        if pod.stage == PodStage::Mounting && !is_attached_to_pod_node {
+            if let Some(attachment_waits) = attachment_waits_by_pv.get_mut(&volume.name)
+                && add_pod_to_blocking_attachments(attachment_waits, pod)
+            {
+                continue;
+            }
+            // Kubernetes reports a volume that is attached to another node in a single event, which
+            // is soon out of date and expires. So the VolumeAttachments are used instead.
+            if let Some(&node) = attached_nodes.first()
+                && pod.is_waiting_for_attachment(volume, pod_events)
+            {
+                let attachment = PvcOnNode { pvc: display_name, node };
+                blocked_pods.push(BlockedPod { pod, driver: &volume.driver, attachment });
+                continue;
+            }
+        }
+        waits.extend(pod.volume_wait(display_name, volume, pod_events));
+    }
+
+    let pvcs_on_nodes = blocked_pods.iter().map(|blocked| blocked.attachment).collect();
+    let other_pods = running_pods::find_pods_using_pvcs(reader, pvcs_on_nodes, pods).await?;
+    for BlockedPod { pod, driver, attachment } in blocked_pods {
+        let other_pod = other_pods.get(&attachment).map(String::as_str);
+        waits.push(pod.wait_for_other_node(attachment.pvc, driver, attachment.node, other_pod));
+    }
+    Ok(waits)
+}
+
+/// Returns the names of the nodes to which a PV is attached, in sorted order.
+fn nodes_of_pv<'a>(attached_pvs: &'a BTreeSet<PvOnNode>, pv: &str) -> Vec<&'a str> {
+    let first_possible = PvOnNode { pv: pv.to_owned(), node: String::new() };
+    attached_pvs
+        .range(first_possible..)
+        .take_while(|attached| attached.pv == pv)
+        .map(|attached| attached.node.as_str())
+        .collect()
+}
+
+/// Names `pod` in each wait of a VolumeAttachment that keeps the pod from starting, unless the wait
+/// already names a pod. Returns whether any of the VolumeAttachments keeps the pod from starting.
+fn add_pod_to_blocking_attachments(attachments: &mut [&mut Waiting], pod: &ConsumerPod) -> bool {
+    let mut is_blocked = false;
+    for attachment in attachments {
+        // A pending detachment from another node blocks the pod too.
+        if attachment.node == pod.node || attachment.operation == Operation::Detach {
+            attachment.pod.get_or_insert_with(|| pod.name.clone());
+            is_blocked = true;
+        }
+    }
+    is_blocked
+}
+
+/// Removes the `Schedule` waits of the PVCs that no pod uses, because these PVCs wait for nothing.
+///
+/// The pods may be unreadable. So a wait also stays if the event `WaitForPodScheduled` shows that
+/// the PVC has a pod, and that event becomes the wait's reason.
+fn remove_waits_of_unused_pvcs(pvc_waits: &mut Vec<ObservedWait>, events: &EventsByUid) {
+    pvc_waits.retain_mut(|wait| {
+        if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
+            return true;
+        }
+        // Without the UID, later steps ignore the PVC's warnings, which may be about a deleted pod.
+        let uid = std::mem::take(&mut wait.object_uid);
+        let mut pvc_events = events.for_object(&uid).iter();
+        let Some(event) = pvc_events.find(|event| event.reason == "WaitForPodScheduled") else {
+            return false;
+        };
+        wait.waiting.reason.clone_from(&event.message);
+        true
+    });
+}
+
+/// Adds a wait for each bound PVC whose pod the scheduler refuses because of the PVC's driver.
+///
+/// A PVC gets at most one such wait, and none if the PVC is already reported as unusable.
+fn add_scheduling_waits(pvc_waits: &mut Vec<ObservedWait>, volume_uses: &[VolumeUse]) {
+    let mut reported_pvcs: BTreeSet<_> = pvc_waits
+        .iter()
+        .filter(|wait| wait.waiting.operation == Operation::Use)
+        .map(|wait| wait.waiting.name.clone())
+        .collect();
+    for VolumeUse { pod, volume, display_name } in volume_uses {
+        // The name of an inline volume has no namespace.
+        let is_pvc = display_name.contains('/');
+        if is_pvc
+            && let Some(wait) = pod.scheduling_wait(display_name, &volume.driver)
+            && reported_pvcs.insert(wait.waiting.name.clone())
+        {
+            pvc_waits.push(wait);
+        }
+    }
+}
+
+/// Sets the reason of an unexplained wait if the wait's node was deleted or is not ready.
+fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
+    let is_unexplained =
+        wait.stuck_after == StuckAfter::OneMinute && wait.waiting.reason.is_empty();
+    // A bound PVC keeps the node that was selected for its first pod, and may no longer use it.
+    let may_have_outdated_node =
+        matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
+    if !is_unexplained || may_have_outdated_node {
+        return wait;
+    }
+    let Some(node) = &wait.waiting.node else { return wait };
+    match topology.health(node) {
+        NodeHealth::Missing => wait.with_reason(StuckAfter::OneMinute, "the Node was deleted"),
+        NodeHealth::NotReady => wait.with_reason(StuckAfter::OneMinute, "the Node is not ready"),
+        NodeHealth::Ready | NodeHealth::Unknown => wait,
+    }
 }
 
 /// Adjusts the wait of a PVC that restores a VolumeSnapshot.
@@ -267,166 +598,38 @@ fn assign_drivers(
 fn judge_restore(
     wait: ObservedWait,
     snapshot: &str,
-    all: &UnreadySnapshots,
-    events: &[AggregatedEvent],
+    unready_snapshots: &UnreadySnapshots,
+    pvc_events: &[AggregatedEvent],
     now: Timestamp,
 ) -> ObservedWait {
-    let warned =
-        events.iter().filter(|event| event.is_warning).filter_map(|event| event.last).max();
-    let is_old =
-        warned.is_some_and(|time| now.as_second() - time.as_second() > EVENT_REPEAT_SECONDS);
-    match all.listed {
-        CrdListResult::Missing => {
-            let reason =
-                "it restores a VolumeSnapshot, but the CRD volumesnapshots is not installed";
-            wait.with_reason(StuckAfter::Immediately, reason)
-        }
-        CrdListResult::Listed
-            if wait.limit == StuckAfter::Never && is_old && !all.unready.contains(snapshot) =>
-        {
-            let reason = format!(
-                "VolumeSnapshot {snapshot} is no longer pending, but the provisioner has not retried"
-            );
-            wait.with_reason(StuckAfter::OneMinute, &reason)
-        }
-        _ => wait,
+    if unready_snapshots.snapshots_result == CrdListResult::Missing {
+        let reason = "it restores a VolumeSnapshot, but the CRD volumesnapshots is not installed";
+        return wait.with_reason(StuckAfter::Immediately, reason);
     }
+    let warnings = pvc_events.iter().filter(|event| event.is_warning);
+    let last_warning_at = warnings.filter_map(|event| event.last_time).max();
+    let has_stopped_retrying =
+        last_warning_at.is_some_and(|time| seconds_between(time, now) > EVENT_REPEAT_SECONDS);
+    let is_no_longer_pending = unready_snapshots.snapshots_result == CrdListResult::Listed
+        && !unready_snapshots.names.contains(snapshot);
+    if wait.stuck_after == StuckAfter::Never && has_stopped_retrying && is_no_longer_pending {
+        let reason = format!(
+            "VolumeSnapshot {snapshot} is no longer pending, but the provisioner has not retried"
+        );
+        return wait.with_reason(StuckAfter::OneMinute, &reason);
+    }
+    wait
 }
 
-/// Chooses for each PVC the pod that the report names: the pod that is furthest from running. A
-/// deleted pod is chosen only if the PVC has no other pod, and only once its containers terminated.
-fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
-    let progress = |pod: &ConsumerPod| match pod.stage {
-        PodStage::Unscheduled(_) => 0,
-        PodStage::Mounting => 1,
-        PodStage::Mounted => 2,
-        PodStage::Stopping | PodStage::Unmounting => 3,
-    };
-    let mut users = ByPvc::new();
-    let pods = pods.iter().filter(|it| it.stage != PodStage::Stopping);
-    for (claim, pod) in pods.flat_map(|pod| pod.pvc_names().map(move |it| (it, pod))) {
-        let user = users.entry(claim).or_insert(pod);
-        if progress(pod) < progress(user) {
-            *user = pod;
-        }
+/// Decides for each wait whether it is stuck, and groups the waits by driver, oldest first.
+fn group_by_driver(waits: ListedWaits, now: Timestamp) -> WaitingByDriver {
+    let mut by_driver = BTreeMap::<String, Vec<Waiting>>::new();
+    for mut wait in waits? {
+        wait.waiting.stuck = wait.is_stuck(now);
+        by_driver.entry(wait.driver).or_default().push(wait.waiting);
     }
-    users
-}
-
-/// A pod, one of its volumes, and the name by which its user knows that volume.
-type VolumeUse<'a> = (&'a ConsumerPod, &'a DriverVolume, &'a str);
-
-/// Returns each pair of a pod and one of its volumes, if the volume belongs to a wanted driver.
-fn find_volume_uses<'a>(
-    pods: &'a [ConsumerPod],
-    volumes: &'a ByPvc<Option<DriverVolume>>,
-    is_wanted: &impl Fn(&str) -> bool,
-) -> Vec<VolumeUse<'a>> {
-    let sources = pods.iter().flat_map(|pod| pod.volumes.iter().map(move |it| (pod, it)));
-    let all = sources.filter_map(|(pod, source)| match source {
-        PodVolumeSource::Pvc(name) | PodVolumeSource::Ephemeral(name, _) => {
-            Some((pod, volumes.get(&**name)?.as_ref()?, &**name))
-        }
-        PodVolumeSource::Inline(volume) => Some((pod, volume, &*volume.name)),
-    });
-    all.filter(|(_, volume, _)| is_wanted(&volume.driver)).collect()
-}
-
-/// Returns the waits of pods for their volumes on their nodes.
-///
-/// If a waiting VolumeAttachment already explains why a pod does not start, the pod gets no wait of
-/// its own. The pod's name is added to the VolumeAttachment's wait instead.
-async fn find_mount_waits(
-    reader: &ClusterReader,
-    pods: &[ConsumerPod],
-    used: &[VolumeUse<'_>],
-    attached: &AttachedPvNodes,
-    attachments: &mut [ObservedWait],
-    events: &EventsByUid,
-) -> Result<Vec<ObservedWait>, ReadError> {
-    let mut by_volume = BTreeMap::<_, Vec<_>>::new();
-    for ObservedWait { waiting, .. } in attachments {
-        by_volume.entry(waiting.name.clone()).or_default().push(waiting);
+    for driver_waits in by_driver.values_mut() {
+        driver_waits.sort_by_key(|waiting| waiting.since);
     }
-    let (mut waits, mut blocked) = (Vec::new(), Vec::new());
-    for &(pod, volume, name) in used {
-        let events = events.for_object(&pod.uid);
-        let nodes = || {
-            let from = attached.range((volume.name.clone(), String::new())..);
-            from.take_while(|(it, _)| *it == volume.name).map(|(_, node)| node.as_str())
-        };
-        if pod.stage == PodStage::Mounting && !nodes().any(|it| Some(it) == pod.node.as_deref()) {
-            let mut is_explained = false;
-            for attachment in by_volume.get_mut(&volume.name).into_iter().flatten() {
-                // A detachment from another node holds the pod back too.
-                if attachment.node == pod.node || attachment.operation == Operation::Detach {
-                    attachment.pod.get_or_insert_with(|| pod.name.clone());
-                    is_explained = true;
-                }
-            }
-            if is_explained {
-                continue;
-            }
-            // Kubernetes reports this in one event, which is soon out of date and expires.
-            if let Some(node) =
-                nodes().next().filter(|_| pod.is_waiting_for_attachment(volume, events))
-            {
-                blocked.push((pod, &volume.driver, (name, node)));
-                continue;
-            }
-        }
-        waits.extend(pod.wait(name, volume, events));
-    }
-    let holders =
-        running_pods::find_pods_using_pvcs(reader, blocked.iter().map(|it| it.2).collect(), pods)
-            .await?;
-    for (pod, driver, place @ (claim, node)) in blocked {
-        waits.push(pod.wait_for_other_node(
-            claim,
-            driver,
-            node,
-            holders.get(&place).and_then(Option::as_deref),
-        ));
-    }
-    Ok(waits)
-}
-
-/// Adds a wait for each bound PVC whose pod the scheduler refuses because of the PVC's driver.
-///
-/// A PVC gets at most one such wait, and none if the PVC is already reported as unusable.
-fn add_scheduling_waits(claims: &mut Vec<ObservedWait>, used: &[VolumeUse]) {
-    let unusable = claims.iter().filter(|it| it.waiting.operation == Operation::Use);
-    let mut seen: BTreeSet<_> = unusable.map(|it| it.waiting.name.clone()).collect();
-    // The name of an inline volume has no namespace.
-    let all = used.iter().filter(|(.., name)| name.contains('/'));
-    let all = all.filter_map(|(pod, volume, claim)| pod.scheduling_wait(claim, &volume.driver));
-    claims.extend(all.filter(|it| seen.insert(it.waiting.name.clone())));
-}
-
-/// A claim that no pod wants waits for nothing. If pods cannot be read, an event tells of one.
-fn is_in_demand(wait: &mut ObservedWait, events: &EventsByUid) -> bool {
-    if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
-        return true;
-    }
-    // Its errors may be those of a pod that is gone.
-    let own = events.for_object(&std::mem::take(&mut wait.uid));
-    let event = own.iter().find(|it| it.reason == "WaitForPodScheduled");
-    event.inspect(|it| wait.waiting.reason.clone_from(&it.message)).is_some()
-}
-
-/// Sets the reason of an unexplained wait if the wait's node was deleted or is not ready.
-fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
-    let is_silent = wait.limit == StuckAfter::OneMinute && wait.waiting.reason.is_empty();
-    // A bound claim keeps the node that was chosen for its first pod.
-    let is_current = !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify);
-    let node = wait.waiting.node.as_deref().filter(|_| is_silent && is_current);
-    match node.map(|it| topology.health(it)) {
-        Some(NodeHealth::Missing) => {
-            wait.with_reason(StuckAfter::OneMinute, "the Node was deleted")
-        }
-        Some(NodeHealth::NotReady) => {
-            wait.with_reason(StuckAfter::OneMinute, "the Node is not ready")
-        }
-        _ => wait,
-    }
+    Some(by_driver)
 }

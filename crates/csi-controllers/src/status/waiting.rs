@@ -9,7 +9,7 @@
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-use super::common_fields::NORMAL_WAIT_SECONDS;
+use super::common_fields::{NORMAL_WAIT_SECONDS, seconds_between};
 use super::events::AggregatedEvent;
 use crate::api::event_cause::FailureCause;
 
@@ -25,7 +25,7 @@ const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILE
 const TRANSIENT_TEXTS: [&str; 6] = [
     "the object has been modified",
     "is still attached to node",
-    // The StorageClass or the source was created together with the PVC.
+    // The next errors occur if the StorageClass or data source is created together with the PVC.
     "storageclass.storage.k8s.io \"",
     " not bound",
     "must have a status of Bound",
@@ -159,9 +159,9 @@ pub enum Operation {
 pub(super) struct ObservedWait {
     /// The name of the driver that the object waits for. It is empty while the driver is unknown.
     pub(super) driver: String,
-    /// Of the object whose events explain it.
-    pub(super) uid: String,
-    pub(super) limit: StuckAfter,
+    /// The UID of the object whose events explain the wait. It is empty if no events apply.
+    pub(super) object_uid: String,
+    pub(super) stuck_after: StuckAfter,
     /// The entry for the report. Its field `stuck` is set only after all data has been read.
     pub(super) waiting: Waiting,
 }
@@ -183,10 +183,22 @@ pub(super) enum StuckAfter {
 
 impl ObservedWait {
     /// Creates a wait that becomes stuck after a minute, and has no start time, pod or reason yet.
-    pub(super) fn new(driver: &str, operation: Operation, name: String, uid: &str) -> Self {
-        let (pod, node, since, reason) = (None, None, None, String::new());
-        let waiting = Waiting { name, operation, pod, node, since, reason, stuck: false };
-        Self { driver: driver.into(), uid: uid.into(), limit: StuckAfter::OneMinute, waiting }
+    pub(super) fn new(driver: &str, operation: Operation, name: String, object_uid: &str) -> Self {
+        let waiting = Waiting {
+            name,
+            operation,
+            pod: None,
+            node: None,
+            since: None,
+            reason: String::new(),
+            stuck: false,
+        };
+        Self {
+            driver: driver.into(),
+            object_uid: object_uid.into(),
+            stuck_after: StuckAfter::OneMinute,
+            waiting,
+        }
     }
 
     /// Sets the time at which the wait began.
@@ -203,8 +215,8 @@ impl ObservedWait {
     }
 
     /// Sets the reason that the report shows for the wait, and the rule for when it becomes stuck.
-    pub(super) fn with_reason(mut self, limit: StuckAfter, reason: &str) -> Self {
-        self.limit = limit;
+    pub(super) fn with_reason(mut self, stuck_after: StuckAfter, reason: &str) -> Self {
+        self.stuck_after = stuck_after;
         reason.clone_into(&mut self.waiting.reason);
         self
     }
@@ -219,17 +231,18 @@ impl ObservedWait {
     /// Makes an error message the reason of the wait, and decides from the error's cause and gRPC
     /// code whether the wait is stuck immediately.
     fn with_cause(self, cause: FailureCause, error: &str) -> Self {
+        let has_any_code = |codes: &[&str]| codes.iter().any(|code| error.contains(code));
         let is_deletion = self.waiting.operation == Operation::Delete;
-        let more = TRANSIENT_DELETION_CODES.iter().filter(|_| is_deletion);
-        let is_transient = TRANSIENT_CODES.iter().chain(more).any(|code| error.contains(code));
-        let limit = match cause {
-            // The snapshot is judged by itself, and its upload can take hours.
+        let is_transient = has_any_code(&TRANSIENT_CODES)
+            || (is_deletion && has_any_code(&TRANSIENT_DELETION_CODES));
+        let stuck_after = match cause {
+            // The snapshot has a wait of its own, and its upload can take hours.
             FailureCause::SnapshotNotReady => StuckAfter::Never,
-            FailureCause::DependencyMissing => self.limit,
-            FailureCause::Other if is_transient => self.limit,
+            FailureCause::DependencyMissing => self.stuck_after,
+            FailureCause::Other if is_transient => self.stuck_after,
             FailureCause::Other => StuckAfter::Immediately,
         };
-        self.with_reason(limit, error)
+        self.with_reason(stuck_after, error)
     }
 
     /// Completes the wait's reason and start time from the events of the waiting object.
@@ -238,39 +251,49 @@ impl ObservedWait {
     pub(super) fn with_events(mut self, events: &[AggregatedEvent]) -> Self {
         use Operation::*;
         let Waiting { operation, since, .. } = self.waiting;
-        // These happen more than once in the life of a claim.
-        let start = since.filter(|_| matches!(operation, Expand | Modify | Schedule));
-        let own = || {
-            let is_current = |it: &&AggregatedEvent| start.is_none() || it.last >= start;
-            events.iter().filter(|it| reasons(operation).contains(&&*it.reason)).filter(is_current)
-        };
-        self.waiting.since = since.or_else(|| own().filter_map(|it| it.first).min());
-        match own().max_by_key(|event| event.relevance()) {
-            _ if self.limit == StuckAfter::Immediately => self,
-            Some(event) if event.is_warning => {
-                let cause = event.cause.unwrap_or_else(|| guess_cause(&event.message));
-                self.with_cause(cause, &event.message)
-            }
-            Some(event) if self.waiting.reason.is_empty() => {
-                let limit = self.limit;
-                self.with_reason(limit, &event.message)
-            }
-            _ => self,
+        // These operations can happen several times in the life of a PVC, so an event from before
+        // the start of the wait belongs to an earlier operation.
+        let is_repeatable = matches!(operation, Expand | Modify | Schedule);
+        let is_from_earlier_operation =
+            |event: &AggregatedEvent| is_repeatable && event.last_time < since;
+        let operation_events: Vec<_> = events
+            .iter()
+            .filter(|event| event_reasons(operation).contains(&event.reason.as_str()))
+            .filter(|event| !is_from_earlier_operation(event))
+            .collect();
+
+        if since.is_none() {
+            self.waiting.since = operation_events.iter().filter_map(|event| event.first_time).min();
         }
+        if self.stuck_after == StuckAfter::Immediately {
+            return self;
+        }
+        let Some(event) = operation_events.iter().max_by_key(|event| event.relevance()) else {
+            return self;
+        };
+        if event.is_warning {
+            let cause = event.cause.unwrap_or_else(|| guess_cause(&event.message));
+            return self.with_cause(cause, &event.message);
+        }
+        if self.waiting.reason.is_empty() {
+            self.waiting.reason.clone_from(&event.message);
+        }
+        self
     }
 
     pub(super) fn is_stuck(&self, now: Timestamp) -> bool {
-        let seconds = self.waiting.since.map_or(0, |since| now.as_second() - since.as_second());
-        match self.limit {
+        let waited_seconds = self.waiting.since.map_or(0, |since| seconds_between(since, now));
+        match self.stuck_after {
             StuckAfter::Never | StuckAfter::WhileInUse => false,
-            StuckAfter::OneMinute => seconds > NORMAL_WAIT_SECONDS,
+            StuckAfter::OneMinute => waited_seconds > NORMAL_WAIT_SECONDS,
             StuckAfter::Immediately => true,
         }
     }
 }
 
-/// The reasons of the events about an operation.
-pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
+/// Returns the reasons of the Kubernetes events that report the progress or failure of an
+/// operation.
+pub(super) fn event_reasons(operation: Operation) -> &'static [&'static str] {
     use Operation::*;
     match operation {
         Schedule => &["WaitForPodScheduled", "ProvisioningFailed"],
@@ -291,14 +314,15 @@ pub(super) fn reasons(operation: Operation) -> &'static [&'static str] {
 /// Some of the texts here come from older releases of our controllers, and must not be changed.
 /// Current controllers set a [`FailureCause`], so their messages can be reworded freely.
 fn guess_cause(error: &str) -> FailureCause {
-    let words: Vec<_> = error.rsplitn(6, ' ').collect();
-    match words[..] {
+    // The patterns have the last words of the message, in reverse order.
+    let last_words: Vec<_> = error.rsplitn(6, ' ').collect();
+    match last_words[..] {
         ["Ready", "not", "is", _, "snapshot", ..]
         | ["ready", "not", "is", _, "VolumeSnapshot", ..] => FailureCause::SnapshotNotReady,
         ["exist", "not", "does", _, "StorageClass" | "VolumeSnapshot" | "claim"] => {
             FailureCause::DependencyMissing
         }
-        // external-provisioner passes on the API server's error for a missing source.
+        // external-provisioner passes on the API server's error for a missing data source.
         [
             "found",
             "not",
@@ -306,10 +330,10 @@ fn guess_cause(error: &str) -> FailureCause {
             "volumesnapshots.snapshot.storage.k8s.io" | "persistentvolumeclaims",
             ..,
         ] => FailureCause::DependencyMissing,
-        _ if TRANSIENT_TEXTS.iter().any(|text| error.contains(text)) => {
-            FailureCause::DependencyMissing
+        _ => {
+            let is_transient = TRANSIENT_TEXTS.iter().any(|text| error.contains(text));
+            if is_transient { FailureCause::DependencyMissing } else { FailureCause::Other }
         }
-        _ => FailureCause::Other,
     }
 }
 
@@ -324,16 +348,13 @@ mod tests {
 
     /// Builds an event that occurred at `second`. It is a warning if its reason contains `Failed`.
     fn event(reason: &str, message: &str, second: i64) -> AggregatedEvent {
-        let (first, last, is_warning) =
-            (timestamp(second), timestamp(second), reason.contains("Failed"));
-        let (reason, message) = (reason.to_owned(), message.to_owned());
         AggregatedEvent {
-            reason,
-            message,
-            is_warning,
-            first,
-            last,
-            sent: last,
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+            is_warning: reason.contains("Failed"),
+            first_time: timestamp(second),
+            last_time: timestamp(second),
+            message_time: timestamp(second),
             ..AggregatedEvent::default()
         }
     }
@@ -346,20 +367,18 @@ mod tests {
         events: &[AggregatedEvent],
     ) -> (i64, String) {
         let wait = ObservedWait::new("disk", operation, String::new(), "")
-            .since(since.and_then(timestamp));
-        let wait = wait.with_events(events);
-        let second = (100..1000).find(|it| wait.is_stuck(timestamp(*it).unwrap()));
+            .since(since.and_then(timestamp))
+            .with_events(events);
+        let second = (100..1000).find(|second| wait.is_stuck(timestamp(*second).unwrap()));
         (second.unwrap(), wait.waiting.reason)
     }
 
     #[test]
     fn a_wait_is_stuck_at_once_with_an_error_and_after_a_minute_without() {
-        let routine = || event("ExternalProvisioning", "waiting", 102);
-        assert_eq!(
-            stuck_second_and_reason(Provision, Some(100), &[routine()]),
-            (161, "waiting".into())
-        );
-        let events = [event("ProvisioningFailed", "full", 101), routine()];
+        let routine_event = || event("ExternalProvisioning", "waiting", 102);
+        let events = [routine_event()];
+        assert_eq!(stuck_second_and_reason(Provision, Some(100), &events), (161, "waiting".into()));
+        let events = [event("ProvisioningFailed", "full", 101), routine_event()];
         assert_eq!(stuck_second_and_reason(Provision, Some(100), &events), (100, "full".into()));
     }
 
@@ -380,7 +399,8 @@ mod tests {
             "snapshot monday not bound",
             "claim data has no volume yet",
             "StorageClass disk does not exist",
-            "error getting snapshot monday from api server: volumesnapshots.snapshot.storage.k8s.io \"monday\" not found",
+            "error getting snapshot monday from api server: \
+                volumesnapshots.snapshot.storage.k8s.io \"monday\" not found",
         ] {
             let events = [event("ProvisioningFailed", text, 101)];
             assert_eq!(stuck_second_and_reason(Provision, Some(100), &events), (161, text.into()));
@@ -389,20 +409,20 @@ mod tests {
 
     #[test]
     fn a_restore_from_a_snapshot_that_is_not_ready_is_never_stuck() {
-        for (text, limit) in [
+        for (text, stuck_after) in [
             ("by Name monday: snapshot monday is not Ready", StuckAfter::Never),
             ("VolumeSnapshot monday is not ready", StuckAfter::Never),
             ("node a is not ready", StuckAfter::Immediately),
         ] {
             let wait =
                 ObservedWait::new("disk", Provision, String::new(), "").with_error(Some(text));
-            assert_eq!(wait.limit, limit, "{text}");
+            assert_eq!(wait.stuck_after, stuck_after, "{text}");
         }
     }
 
     #[test]
     fn an_event_with_a_cause_annotation_is_judged_by_the_cause_and_not_by_its_text() {
-        for (cause, text, limit) in [
+        for (cause, text, stuck_after) in [
             (FailureCause::SnapshotNotReady, "any words", StuckAfter::Never),
             (FailureCause::DependencyMissing, "any words", StuckAfter::OneMinute),
             (FailureCause::Other, "VolumeSnapshot monday is not ready", StuckAfter::Immediately),
@@ -412,7 +432,7 @@ mod tests {
             let cause = Some(FailureCause::from_annotation_value(cause.annotation_value()));
             let events = [AggregatedEvent { cause, ..event("ProvisioningFailed", text, 101) }];
             let wait = ObservedWait::new("disk", Provision, String::new(), "").with_events(&events);
-            assert_eq!(wait.limit, limit, "{cause:?}: {text}");
+            assert_eq!(wait.stuck_after, stuck_after, "{cause:?}: {text}");
         }
     }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::common_fields::{PartialObject, StatusCondition, is_within_a_minute};
 use super::driver_workloads::DriverWorkload;
 use super::events::latest_warning;
-use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
+use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata};
 
 /// The largest number of different pod statuses that are explained for one workload.
 const MAX_EXPLAINED_STATUSES: usize = 8;
@@ -81,6 +81,27 @@ struct ContainerStateDetails {
     exit_code: i32,
 }
 
+/// The unready pods of a workload that have the same status, such as `CrashLoopBackOff`.
+struct UnreadyPodGroup {
+    /// The name of the first pod with this status, which is inspected for the whole group.
+    first_pod: String,
+    count: usize,
+}
+
+/// The reason why one pod does not run.
+struct PodFailure {
+    /// The name of the container that crashes, if a crash is the reason.
+    crashing_container: Option<String>,
+    reason: String,
+}
+
+/// The reason why one container does not run.
+struct ContainerFailure {
+    kind: ContainerFailureKind,
+    /// The description for the report, which continues the sentence "container NAME ...".
+    description: String,
+}
+
 /// The kind of failure that keeps a container from running.
 ///
 /// If several containers of a pod fail, the report shows the kind that comes first here. The later
@@ -100,127 +121,167 @@ enum ContainerFailureKind {
 /// The list is empty for a healthy workload, and during a rolling update that makes progress.
 pub(super) async fn find_failures(
     reader: &ClusterReader,
-    app: &DriverWorkload,
+    workload: &DriverWorkload,
 ) -> Result<Vec<WorkloadFailure>, ReadError> {
     let mut failures = Vec::new();
-    if app.counts.is_rollout_complete() {
+    if workload.counts.is_rollout_complete() {
         return Ok(failures);
     }
-    let workload = format!("{} {}", app.kind, app.metadata.full_name());
-    let mut refusal = app.replica_failure.clone();
-    if app.kind != "Deployment" && app.counts.existing < app.counts.desired {
-        refusal = latest_warning(reader, &app.metadata, &["FailedCreate"]).await?;
+    let workload_name = format!("{} {}", workload.kind, workload.metadata.full_name());
+    if let Some(message) = pod_creation_error(reader, workload).await? {
+        failures.push(WorkloadFailure {
+            workload: workload_name.clone(),
+            pod: None,
+            pods: 0,
+            crashing_container: None,
+            reason: format!("cannot create its pods: {message}"),
+        });
     }
-    failures.extend(refusal.map(|message| WorkloadFailure {
-        workload: workload.clone(),
-        pod: None,
-        pods: 0,
-        crashing_container: None,
-        reason: format!("cannot create its pods: {message}"),
-    }));
-    for (name, count) in group_unready_pods(reader, app).await? {
-        let fields = format!("metadata.name={name}");
-        let list = ListRequest::new(CORE_API, "pods")
-            .namespace(&app.metadata.namespace)
-            .field_selector(&fields);
-        let mut pods = Vec::new();
-        reader.for_each_object(list, |pod: PartialWorkloadPod| pods.push(pod)).await?;
-        let Some(pod) = pods.iter().find(|pod| pod.metadata.name == name) else { continue };
-        let cause = match pod.failure_from_status(app, reader.now()) {
-            None => pod.failure_from_events(reader).await?.map(|reason| (None, reason)),
-            cause => cause,
-        };
-        failures.extend(cause.map(|(crashing_container, reason)| WorkloadFailure {
-            workload: workload.clone(),
-            pod: Some(pod.metadata.full_name()),
-            pods: count,
-            crashing_container,
-            reason,
-        }));
+    for group in group_unready_pods(reader, workload).await? {
+        let namespace = &workload.metadata.namespace;
+        let Some(pod) = read_pod(reader, namespace, &group.first_pod).await? else { continue };
+        let mut failure = pod.failure_from_status(workload, reader.now());
+        if failure.is_none() {
+            failure = pod.failure_from_events(reader).await?;
+        }
+        if let Some(PodFailure { crashing_container, reason }) = failure {
+            failures.push(WorkloadFailure {
+                workload: workload_name.clone(),
+                pod: Some(pod.metadata.full_name()),
+                pods: group.count,
+                crashing_container,
+                reason,
+            });
+        }
     }
     Ok(failures)
+}
+
+/// Returns the error with which a workload fails to create its pods. A Deployment has that error in
+/// a condition, while a DaemonSet or StatefulSet has it only in an event.
+async fn pod_creation_error(
+    reader: &ClusterReader,
+    workload: &DriverWorkload,
+) -> Result<Option<String>, ReadError> {
+    if workload.kind != "Deployment" && workload.counts.existing < workload.counts.desired {
+        return latest_warning(reader, &workload.metadata, &["FailedCreate"]).await;
+    }
+    Ok(workload.replica_failure.clone())
 }
 
 /// Reads a workload's pods as a table, and groups the unready pods by their status.
 async fn group_unready_pods(
     reader: &ClusterReader,
-    app: &DriverWorkload,
-) -> Result<Vec<(String, usize)>, ReadError> {
-    let mut by_status = BTreeMap::new();
-    let add = |[name, ready, status]: [&str; 3], _: &_| {
-        let is_ready = ready.split_once('/').is_some_and(|(ready, all)| ready == all);
-        // The kubelet alternates between the reasons for a failed pull.
+    workload: &DriverWorkload,
+) -> Result<Vec<UnreadyPodGroup>, ReadError> {
+    // An empty selector would list the pods of other workloads too.
+    if workload.selector.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut groups_by_status = BTreeMap::new();
+    let add_row = |[name, ready, status]: [&str; 3], _: &RowMetadata| {
+        let is_ready = ready.split_once('/').is_some_and(|(ready, total)| ready == total);
+        // The kubelet alternates between several reasons for one failed pull, so they form one
+        // group.
         let status =
             if IMAGE_FAILURE_REASONS.contains(&status) { IMAGE_FAILURE_REASONS[0] } else { status };
         if !is_ready && !["Terminating", "Completed", "Evicted"].contains(&status) {
-            let (_, count) = by_status.entry(status.to_owned()).or_insert((name.to_owned(), 0));
-            *count += 1;
+            let new_group = UnreadyPodGroup { first_pod: name.to_owned(), count: 0 };
+            groups_by_status.entry(status.to_owned()).or_insert(new_group).count += 1;
         }
     };
-    // An empty selector would list the pods of other workloads.
-    if !app.selector.is_empty() {
-        let list = ListRequest::new(CORE_API, "pods")
-            .namespace(&app.metadata.namespace)
-            .label_selector(&app.selector);
-        reader.for_each_row(list, ["Name", "Ready", "Status"], add).await?;
-    }
-    Ok(by_status.into_values().take(MAX_EXPLAINED_STATUSES).collect())
+    let list = ListRequest::new(CORE_API, "pods")
+        .namespace(&workload.metadata.namespace)
+        .label_selector(&workload.selector);
+    reader.for_each_row(list, ["Name", "Ready", "Status"], add_row).await?;
+    Ok(groups_by_status.into_values().take(MAX_EXPLAINED_STATUSES).collect())
+}
+
+/// Reads one pod with a `list` request, so that `status` needs no RBAC permission to `get` pods.
+async fn read_pod(
+    reader: &ClusterReader,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<PartialWorkloadPod>, ReadError> {
+    let selector = format!("metadata.name={name}");
+    let list = ListRequest::new(CORE_API, "pods").namespace(namespace).field_selector(&selector);
+    let mut pods = Vec::new();
+    reader.for_each_object(list, |pod: PartialWorkloadPod| pods.push(pod)).await?;
+    Ok(pods.into_iter().find(|pod| pod.metadata.name == name))
 }
 
 impl PartialWorkloadPod {
+    /// Returns the failure that the pod's status shows: a container that cannot start or crashes,
+    /// or a pod that cannot be scheduled. A pod that is being deleted has no failure.
+    fn failure_from_status(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
+        if self.metadata.deletion_timestamp.0.is_some() {
+            return None;
+        }
+        self.container_failure(workload).or_else(|| self.scheduling_failure(workload, now))
+    }
+
+    /// Returns the failure of the container that most likely causes the pod's other failures.
+    fn container_failure(&self, workload: &DriverWorkload) -> Option<PodFailure> {
+        let status = &self.status;
+        let mut failures = Vec::new();
+        for container in status.init_container_statuses.iter().chain(&status.container_statuses) {
+            if let Some(failure) = container.failure(workload) {
+                failures.push((&container.name, failure));
+            }
+        }
+        let (name, failure) = failures.into_iter().min_by_key(|(_, failure)| failure.kind)?;
+        let is_crash = matches!(
+            failure.kind,
+            ContainerFailureKind::DriverCrash | ContainerFailureKind::SidecarCrash
+        );
+        Some(PodFailure {
+            crashing_container: is_crash.then(|| name.clone()),
+            reason: format!("container {name} {}", failure.description),
+        })
+    }
+
+    /// Returns a failure if the pod is unschedulable, is older than a minute, and is not only a
+    /// spare replica.
+    fn scheduling_failure(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
+        let mut conditions = self.status.conditions.iter();
+        let unschedulable = conditions.find(|condition| condition.reason == "Unschedulable")?;
+        let is_new = is_within_a_minute(self.metadata.creation_timestamp.0, now);
+        // A spare replica without a node does no harm.
+        let is_spare_replica = workload.counts.ready > 0
+            && workload.kind != "DaemonSet"
+            && workload.counts.updated >= workload.counts.desired;
+        if is_new || is_spare_replica {
+            return None;
+        }
+        let reason = format!("it cannot be scheduled: {}", unschedulable.message);
+        Some(PodFailure { crashing_container: None, reason })
+    }
+
     /// Reads the pod's events to find out why the kubelet has started none of its containers.
     /// Returns `None` if the pod is less than a minute old or is being deleted.
     async fn failure_from_events(
         &self,
         reader: &ClusterReader,
-    ) -> Result<Option<String>, ReadError> {
-        let mut containers = self.status.container_statuses.iter();
+    ) -> Result<Option<PodFailure>, ReadError> {
+        let containers = &self.status.container_statuses;
+        let are_all_waiting = containers.iter().all(|container| container.state.waiting.is_some());
         if self.metadata.deletion_timestamp.0.is_some()
             || is_within_a_minute(self.metadata.creation_timestamp.0, reader.now())
-            || !containers.all(|container| container.state.waiting.is_some())
+            || !are_all_waiting
         {
             return Ok(None);
         }
         let warning = latest_warning(reader, &self.metadata, &SETUP_FAILURE_EVENT_REASONS).await?;
-        Ok(warning.map(|message| format!("it cannot start: {message}")))
-    }
-
-    /// Returns the failure that the pod's status shows: a container that cannot start or crashes,
-    /// or a pod that cannot be scheduled. A pod that is being deleted has no failure.
-    fn failure_from_status(
-        &self,
-        app: &DriverWorkload,
-        now: Timestamp,
-    ) -> Option<(Option<String>, String)> {
-        if self.metadata.deletion_timestamp.0.is_some() {
-            return None;
-        }
-        let containers =
-            || self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
-        let obstacles =
-            containers().filter_map(|container| Some((container, container.failure(app)?)));
-        if let Some((container, (obstacle, reason))) =
-            obstacles.min_by_key(|(_, (obstacle, _))| *obstacle)
-        {
-            let crashing =
-                (obstacle >= ContainerFailureKind::DriverCrash).then(|| container.name.clone());
-            return Some((crashing, format!("container {} {reason}", container.name)));
-        }
-        let mut conditions = self.status.conditions.iter();
-        let refusal = conditions.find(|condition| condition.reason == "Unschedulable")?;
-        let is_new = is_within_a_minute(self.metadata.creation_timestamp.0, now);
-        // A spare replica without a node does no harm.
-        let has_other = app.counts.ready > 0
-            && app.kind != "DaemonSet"
-            && app.counts.updated >= app.counts.desired;
-        (!is_new && !has_other)
-            .then(|| (None, format!("it cannot be scheduled: {}", refusal.message)))
+        Ok(warning.map(|message| PodFailure {
+            crashing_container: None,
+            reason: format!("it cannot start: {message}"),
+        }))
     }
 }
 
 impl ContainerStatus {
     /// Returns a failure if the container cannot start or crashes repeatedly.
-    fn failure(&self, app: &DriverWorkload) -> Option<(ContainerFailureKind, String)> {
+    fn failure(&self, workload: &DriverWorkload) -> Option<ContainerFailure> {
         let exit = match (&self.state.waiting, &self.state.terminated) {
             (Some(waiting), _) if waiting.reason == "CrashLoopBackOff" => {
                 self.last_state.terminated.as_ref()?
@@ -229,32 +290,30 @@ impl ContainerStatus {
             (None, Some(exit)) if exit.exit_code != 0 && self.restart_count > 0 => exit,
             (None, _) => return None,
         };
-        let obstacle = if app.is_sidecar(&self.name) {
+        let kind = if workload.has_sidecar_named(&self.name) {
             ContainerFailureKind::SidecarCrash
         } else {
             ContainerFailureKind::DriverCrash
         };
-        let mut reason = format!("crashes with exit code {} ({})", exit.exit_code, exit.reason);
-        if let Some(line) = exit.message.lines().next_back() {
-            reason += &format!(": {line}");
+        let mut description =
+            format!("crashes with exit code {} ({})", exit.exit_code, exit.reason);
+        if let Some(last_line) = exit.message.lines().next_back() {
+            description += &format!(": {last_line}");
         }
-        Some((obstacle, reason))
+        Some(ContainerFailure { kind, description })
     }
 
     /// Returns why a waiting container cannot start, or `None` if the container starts normally.
-    fn start_failure(
-        &self,
-        ContainerStateDetails { reason, message, .. }: &ContainerStateDetails,
-    ) -> Option<(ContainerFailureKind, String)> {
+    fn start_failure(&self, waiting: &ContainerStateDetails) -> Option<ContainerFailure> {
+        let ContainerStateDetails { reason, message, .. } = waiting;
         if IMAGE_FAILURE_REASONS.contains(&reason.as_str()) {
-            return Some((
-                ContainerFailureKind::Image,
-                format!("cannot get its image {}: {reason}: {message}", self.image),
-            ));
+            let description = format!("cannot get its image {}: {reason}: {message}", self.image);
+            return Some(ContainerFailure { kind: ContainerFailureKind::Image, description });
         }
-        let is_starting = reason.is_empty() || STARTING_REASONS.contains(&reason.as_str());
-        (!is_starting).then(|| {
-            (ContainerFailureKind::Configuration, format!("cannot start: {reason}: {message}"))
-        })
+        if reason.is_empty() || STARTING_REASONS.contains(&reason.as_str()) {
+            return None;
+        }
+        let description = format!("cannot start: {reason}: {message}");
+        Some(ContainerFailure { kind: ContainerFailureKind::Configuration, description })
     }
 }
