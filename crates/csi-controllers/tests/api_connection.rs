@@ -24,7 +24,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::{self, Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -57,14 +57,14 @@ struct TlsServer {
     url: String,
     /// The temporary directory for the kubeconfig and the credential files of the test.
     directory: TempDir,
-    seen: Arc<Mutex<Vec<RecordedRequest>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
     /// The signal that makes all open connections stop responding, without closing them.
     freeze: Arc<Notify>,
 }
 
 impl TlsServer {
     /// Starts a server that presents the named test certificate, and offers these ALPN protocols.
-    async fn start(name: &str, protocols: &[&str]) -> Self {
+    async fn start(certificate_name: &str, protocols: &[&str]) -> Self {
         let key = PrivateKeyDer::from_pem_file(fixture_path("leaf.key")).unwrap();
         #[allow(deprecated, reason = "the client has no other provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -73,42 +73,27 @@ impl TlsServer {
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_client_cert_verifier(Arc::new(AcceptAnyClientCertificate));
-        let mut config = config.with_single_cert(vec![certificate(name)], key).unwrap();
-        config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
+        let mut config = config.with_single_cert(vec![certificate(certificate_name)], key).unwrap();
+        config.alpn_protocols =
+            protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let tls = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let directory = tempfile::tempdir().unwrap();
-        let server = Self { url, directory, seen: Arc::default(), freeze: Arc::default() };
-        let (seen, freeze) = (server.seen.clone(), server.freeze.clone());
+        let server = Self { url, directory, requests: Arc::default(), freeze: Arc::default() };
+        let requests = server.requests.clone();
+        let freeze = server.freeze.clone();
         tokio::spawn(async move {
             for connection in 0.. {
                 let tcp = listener.accept().await.unwrap().0;
                 tcp.set_nodelay(true).unwrap();
-                let (tls, seen, freeze) = (tls.clone(), seen.clone(), freeze.clone());
-                tokio::spawn(async move {
-                    let Ok(stream) = tls.accept(tcp).await else { return };
-                    let certificate =
-                        stream.get_ref().1.peer_certificates().map(|it| it[0].clone());
-                    let service = service_fn(|request: Request<_>| {
-                        let token = request.headers().get("authorization");
-                        let token = token.map_or("", |it| it.to_str().unwrap()).to_owned();
-                        let (version, uri) = (request.version(), request.uri().to_string());
-                        let certificate = certificate.clone();
-                        let request =
-                            RecordedRequest { connection, version, uri, token, certificate };
-                        let response = response_for(&request);
-                        seen.lock().push(request);
-                        async { Ok::<_, Infallible>(response) }
-                    });
-                    let builder = auto::Builder::new(TokioExecutor::new());
-                    let mut served =
-                        Box::pin(builder.serve_connection(TokioIo::new(stream), service));
-                    tokio::select! {
-                        _ = &mut served => {}
-                        () = freeze.notified() => pending().await,
-                    }
-                });
+                tokio::spawn(serve_connection(
+                    tcp,
+                    connection,
+                    tls.clone(),
+                    requests.clone(),
+                    freeze.clone(),
+                ));
             }
         });
         server
@@ -126,7 +111,9 @@ impl TlsServer {
         });
         let path = self.write("kubeconfig", kubeconfig.to_string());
         let config = csi_controllers::find_cluster(Some(&path), None).unwrap();
-        csi_controllers::log_in(config, crate::TEST_TIMEOUT).await.map_err(|it| it.to_string())
+        csi_controllers::log_in(config, crate::TEST_TIMEOUT)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Returns a client that trusts the test CA and logs in with the given kubeconfig `user` entry.
@@ -155,30 +142,65 @@ impl TlsServer {
     }
 
     fn last_request(&self) -> RecordedRequest {
-        self.seen.lock().last().unwrap().clone()
+        self.requests.lock().last().unwrap().clone()
+    }
+}
+
+/// Serves one connection of a [`TlsServer`], and records its requests in `requests`. After `freeze`
+/// is notified, the connection stays open but gets no more responses.
+async fn serve_connection(
+    tcp: TcpStream,
+    connection: usize,
+    tls: TlsAcceptor,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
+    freeze: Arc<Notify>,
+) {
+    let Ok(stream) = tls.accept(tcp).await else { return };
+    let (_, session) = stream.get_ref();
+    let certificate = session.peer_certificates().map(|chain| chain[0].clone());
+    let service = service_fn(|request: Request<_>| {
+        let authorization = request.headers().get("authorization");
+        let request = RecordedRequest {
+            connection,
+            version: request.version(),
+            uri: request.uri().to_string(),
+            token: authorization.map_or("", |header| header.to_str().unwrap()).to_owned(),
+            certificate: certificate.clone(),
+        };
+        let response = response_for(&request);
+        requests.lock().push(request);
+        async { Ok::<_, Infallible>(response) }
+    });
+    let builder = auto::Builder::new(TokioExecutor::new());
+    let mut served = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        _ = &mut served => {}
+        () = freeze.notified() => pending().await,
     }
 }
 
 /// Returns the response of the [`TlsServer`], which depends on the request's token and URI.
 fn response_for(request: &RecordedRequest) -> Response<Body> {
-    let endless = |first| stream::iter([Ok::<_, Infallible>(first)]).chain(stream::pending());
-    let (status, body) = match request {
-        RecordedRequest { token, .. } if token == "Bearer old" => (401, Body::empty()),
-        RecordedRequest { uri, .. } if uri.contains("watch=true") => {
-            (200, Body::from_stream(endless("")))
-        }
-        RecordedRequest { uri, .. } if uri.contains("nodes") => {
-            (200, Body::from_stream(endless("{")))
-        }
-        RecordedRequest { uri, .. } if uri.contains("csi-identity-check") => (500, Body::empty()),
-        RecordedRequest { uri, .. } if uri.contains("secrets") => {
-            let megabyte = Ok::<_, Infallible>(Bytes::from(vec![b' '; 1 << 20]));
-            (200, Body::from_stream(stream::repeat(megabyte)))
-        }
-        RecordedRequest { uri, .. } if uri.contains("persistentvolumeclaims") => {
-            (200, Body::from(r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#))
-        }
-        _ => (200, Body::empty()),
+    let stalling_after = |first_chunk| {
+        let chunks = stream::iter([Ok::<_, Infallible>(first_chunk)]).chain(stream::pending());
+        Body::from_stream(chunks)
+    };
+    let uri = &request.uri;
+    let (status, body) = if request.token == "Bearer old" {
+        (401, Body::empty())
+    } else if uri.contains("watch=true") {
+        (200, stalling_after(""))
+    } else if uri.contains("nodes") {
+        (200, stalling_after("{"))
+    } else if uri.contains("csi-identity-check") {
+        (500, Body::empty())
+    } else if uri.contains("secrets") {
+        let megabyte = Ok::<_, Infallible>(Bytes::from(vec![b' '; 1 << 20]));
+        (200, Body::from_stream(stream::repeat(megabyte)))
+    } else if uri.contains("persistentvolumeclaims") {
+        (200, Body::from(r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#))
+    } else {
+        (200, Body::empty())
     };
     Response::builder().status(status).body(body).unwrap()
 }
@@ -249,7 +271,7 @@ fn cluster_trusting(name: &str) -> Value {
 /// Sends `GET /version` to the server, and returns the error message if the request fails.
 async fn request_version(client: &Client) -> Result<(), String> {
     let request = Request::get("/version").body(Vec::new()).unwrap();
-    client.request_text(request).await.map(drop).map_err(|it| it.to_string())
+    client.request_text(request).await.map(drop).map_err(|error| error.to_string())
 }
 
 /// Starts a watch of Nodes. The returned future completes when the watch ends, and yields the
@@ -257,7 +279,7 @@ async fn request_version(client: &Client) -> Result<(), String> {
 async fn start_watch(client: &Client) -> impl Future<Output = Option<String>> + use<> {
     let request = Request::get("/nodes?watch=true&timeoutSeconds=290").body(Vec::new()).unwrap();
     let mut events = Box::pin(client.request_events::<Node>(request).await.unwrap());
-    async move { events.try_next().await.err().map(|it| it.to_string()) }
+    async move { events.try_next().await.err().map(|error| error.to_string()) }
 }
 
 /// Moves tokio's clock forward without waiting.
@@ -273,14 +295,14 @@ async fn advance_clock(seconds: u64) {
 async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) {
     time::pause();
     let start = Instant::now();
-    let steps = async {
+    let clock_steps = async {
         while start.elapsed() < Duration::from_secs(600) {
             sleep(Duration::from_millis(50)).await;
         }
     };
     let result = tokio::select! {
         result = work => (result, start.elapsed()),
-        () = steps => panic!("it never ends"),
+        () = clock_steps => panic!("it never ends"),
     };
     time::resume();
     result
@@ -290,9 +312,11 @@ async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) 
 async fn idle_watches_share_one_connection_and_fail_when_it_stops_responding() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
-    let (mut first, connection) =
-        (Box::pin(start_watch(&client).await), server.last_request().connection);
-    assert!(run_with_fast_clock(timeout(Duration::from_secs(100), &mut first)).await.0.is_err());
+    let mut first = Box::pin(start_watch(&client).await);
+    let connection = server.last_request().connection;
+    // An idle watch stays open.
+    let (result, _) = run_with_fast_clock(timeout(Duration::from_secs(100), &mut first)).await;
+    assert!(result.is_err());
     let second = start_watch(&client).await;
     assert_eq!(
         (server.last_request().connection, server.last_request().version),
@@ -301,8 +325,12 @@ async fn idle_watches_share_one_connection_and_fail_when_it_stops_responding() {
     assert!(server.last_request().uri.contains("timeoutSeconds=290"));
 
     server.freeze.notify_waiters();
-    let ((first, second), took) = run_with_fast_clock(async { tokio::join!(first, second) }).await;
-    assert!(first.is_some() && second.is_some() && took < MAX_DETECTION_TIME, "{first:?} {took:?}");
+    let ((first, second), elapsed) =
+        run_with_fast_clock(async { tokio::join!(first, second) }).await;
+    assert!(
+        first.is_some() && second.is_some() && elapsed < MAX_DETECTION_TIME,
+        "{first:?} {elapsed:?}"
+    );
     assert!(first.unwrap().contains("connection lost"));
     drop(start_watch(&client).await);
     assert_ne!(server.last_request().connection, connection);
@@ -310,22 +338,23 @@ async fn idle_watches_share_one_connection_and_fail_when_it_stops_responding() {
 
 #[tokio::test]
 async fn watches_move_to_a_new_connection_if_the_api_server_fails_the_check_request() {
-    let (server, mut cluster) =
-        (TlsServer::start("server", HTTP2).await, crate::TestCluster::start().await);
+    let server = TlsServer::start("server", HTTP2).await;
+    let mut cluster = crate::TestCluster::start().await;
     let mut config = kube::Config::new(server.url.parse().unwrap());
     config.root_cert = Some(vec![certificate("ca").to_vec()]);
     cluster.options.api_server = Some(config);
     cluster.options.controllers = vec![Controller::Resizer];
     cluster.options.cluster = Some(Default::default());
     cluster.run_controllers();
-    let connections = |part: &str| -> Vec<usize> {
-        let seen = server.seen.lock();
-        seen.iter().filter(|it| it.uri.contains(part)).map(|it| it.connection).collect()
+    let connections_for = |uri_part: &str| -> Vec<usize> {
+        let requests = server.requests.lock();
+        let matching = requests.iter().filter(|request| request.uri.contains(uri_part));
+        matching.map(|request| request.connection).collect()
     };
-    crate::eventually("a second watch", || connections("watch=true").len() > 1).await;
-    let watches = connections("watch=true");
-    assert_eq!(connections("csi-identity-check")[0], watches[0]);
-    assert_ne!(watches[0], watches[1]);
+    crate::eventually("a second watch starts", || connections_for("watch=true").len() > 1).await;
+    let watch_connections = connections_for("watch=true");
+    assert_eq!(connections_for("csi-identity-check")[0], watch_connections[0]);
+    assert_ne!(watch_connections[0], watch_connections[1]);
 }
 
 #[tokio::test]
@@ -340,12 +369,15 @@ async fn a_response_larger_than_64_mib_is_an_error() {
 async fn without_http2_a_watch_gets_a_short_timeout_and_fails_if_it_stalls() {
     let server = TlsServer::start("server", HTTP1).await;
     let client = server.client(json!({})).await;
-    // The first was asked for in the hope of pings, so its silence is not a failure.
-    let (error, took) = run_with_fast_clock(start_watch(&client).await).await;
-    assert!(error.is_none() && took < MAX_DETECTION_TIME, "{error:?} {took:?}");
-    let (error, took) = run_with_fast_clock(start_watch(&client).await).await;
+    // The client requests the first watch before it knows that the server lacks HTTP/2 pings. So
+    // that watch ends without an error when it stays idle.
+    let (error, elapsed) = run_with_fast_clock(start_watch(&client).await).await;
+    assert!(error.is_none() && elapsed < MAX_DETECTION_TIME, "{error:?} {elapsed:?}");
+    let (error, elapsed) = run_with_fast_clock(start_watch(&client).await).await;
     assert!(server.last_request().uri.ends_with("watch=true&timeoutSeconds=35"));
-    assert!(error.unwrap().ends_with("the response stalled for 40s") && took < MAX_DETECTION_TIME);
+    assert!(
+        error.unwrap().ends_with("the response stalled for 40s") && elapsed < MAX_DETECTION_TIME
+    );
 }
 
 #[tokio::test]
@@ -353,22 +385,22 @@ async fn a_stalled_request_times_out_and_the_next_request_succeeds() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     request_version(&client).await.unwrap();
-    let (list, took) =
+    let (list, elapsed) =
         run_with_fast_clock(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap()))
             .await;
     assert!(
-        list.unwrap_err().to_string().ends_with("stalled for 30s") && took < MAX_DETECTION_TIME
+        list.unwrap_err().to_string().ends_with("stalled for 30s") && elapsed < MAX_DETECTION_TIME
     );
     request_version(&client).await.unwrap();
     server.freeze.notify_waiters();
-    let (result, took) = run_with_fast_clock(request_version(&client)).await;
-    assert!(result.is_err() && took < MAX_DETECTION_TIME);
+    let (result, elapsed) = run_with_fast_clock(request_version(&client)).await;
+    assert!(result.is_err() && elapsed < MAX_DETECTION_TIME);
     request_version(&client).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_server_certificate_is_accepted_only_if_it_is_trusted_valid_and_for_the_right_name() {
-    for (shown, trusted, name, error) in [
+    for (presented, trusted, server_name, expected_error) in [
         ("server", "ca", "", None),
         ("server", "server", "", None),
         ("server", "other", "", Some("signed by an unknown authority")),
@@ -379,22 +411,23 @@ async fn a_server_certificate_is_accepted_only_if_it_is_trusted_valid_and_for_th
         ("expired", "expired", "", Some("expired")),
         ("client", "client", "", Some("is unusable")),
     ] {
-        let (server, mut cluster) =
-            (TlsServer::start(shown, HTTP2).await, cluster_trusting(trusted));
-        cluster["tls-server-name"] = json!(name);
+        let server = TlsServer::start(presented, HTTP2).await;
+        let mut cluster = cluster_trusting(trusted);
+        cluster["tls-server-name"] = json!(server_name);
         let result = request_version(&server.log_in(cluster, json!({})).await.unwrap()).await;
-        let is_right = match error {
-            Some(text) => result.as_ref().is_err_and(|it| it.contains(text)),
+        let is_expected = match expected_error {
+            Some(text) => result.as_ref().is_err_and(|error| error.contains(text)),
             None => result.is_ok(),
         };
-        assert!(is_right, "{shown} {trusted} {name}: {result:?}");
+        assert!(is_expected, "{presented} {trusted} {server_name}: {result:?}");
     }
 }
 
 #[tokio::test]
 async fn logging_in_with_unusable_certificates_or_credentials_fails_with_the_reason() {
     let server = TlsServer::start("server", HTTP2).await;
-    let (chain, key) = (fixture_path("client.crt"), fixture_path("other.key"));
+    let chain = fixture_path("client.crt");
+    let key = fixture_path("other.key");
     server.write("empty", "\n");
     for (authority, user, error) in [
         ("p521", json!({}), "has a key on the curve P-521, which is not supported"),
@@ -455,17 +488,18 @@ async fn a_token_file_is_trimmed_and_read_again_after_a_401_or_after_a_minute() 
 #[tokio::test]
 async fn a_replaced_client_certificate_is_used_after_a_minute_even_if_it_is_x509_version_1() {
     let server = TlsServer::start("server", HTTP2).await;
-    let install =
+    let install_certificate =
         |name| server.write("user.crt", fs::read(fixture_path(&format!("{name}.crt"))).unwrap());
-    install("client");
-    let user = json!({"token": "", "client-certificate": "user.crt", "client-key": fixture_path("leaf.key")});
+    install_certificate("client");
+    let key = fixture_path("leaf.key");
+    let user = json!({"token": "", "client-certificate": "user.crt", "client-key": key});
     let client = server.client(user).await;
-    let _running = start_watch(&client).await;
+    let _open_watch = start_watch(&client).await;
     assert_eq!(server.last_request().certificate, Some(certificate("client")));
     assert_eq!(server.last_request().token, "");
-    install("version-1");
+    install_certificate("version-1");
     advance_clock(61).await;
-    let _running = start_watch(&client).await;
+    let _open_watch = start_watch(&client).await;
     assert_eq!(server.last_request().certificate, Some(certificate("version-1")));
 }
 
@@ -483,8 +517,8 @@ async fn an_exec_plugin_runs_again_only_after_a_401_or_when_its_token_has_expire
         .unwrap();
     assert_eq!((server.login_count(), &*server.last_request().token), (2, "Bearer short"));
 
-    let [chain, key] =
-        ["client.crt", "leaf.key"].map(|it| fs::read_to_string(fixture_path(it)).unwrap());
+    let chain = fs::read_to_string(fixture_path("client.crt")).unwrap();
+    let key = fs::read_to_string(fixture_path("leaf.key")).unwrap();
     server.exec_plugin_user(json!({"clientCertificateData": chain, "clientKeyData": key}));
     advance_clock(3).await;
     request_version(&client).await.unwrap();
@@ -502,8 +536,10 @@ async fn the_exec_plugin_runs_only_once_for_all_api_clients_of_the_controllers()
     let user = serde_json::from_value(server.exec_plugin_user(json!({"token": "fresh"}))).unwrap();
     cluster.options.api_server.as_mut().unwrap().auth_info = user;
     cluster.run_controllers();
-    crate::eventually("a list", || cluster.api.request_count("GET persistentvolumeclaims") > 0)
-        .await;
+    crate::eventually("the PVCs are listed", || {
+        cluster.api.request_count("GET persistentvolumeclaims") > 0
+    })
+    .await;
     assert_eq!(cluster.api.last_headers()["authorization"], "Bearer fresh");
     assert_eq!(server.login_count(), 1);
 }

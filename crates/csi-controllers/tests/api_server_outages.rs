@@ -21,7 +21,7 @@ async fn a_volume_is_still_deleted_after_a_gateway_returns_404_for_its_pv() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     cluster
         .api
         .inject_fault(InjectedFault { times: 2, ..permanent_fault("GET persistentvolumes", 404) });
@@ -34,7 +34,7 @@ async fn local_volumes_are_created_and_deleted_if_an_old_etcd_refuses_watches_fr
     cluster.api.use_old_etcd();
     cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     cluster.delete_pvc_and_wait("data").await;
 }
 
@@ -44,9 +44,12 @@ async fn a_resync_provisions_a_pvc_that_a_stalled_watch_has_missed() {
     cluster.set_flags("--resync=1s");
     cluster.api.stall_watches(Some("persistentvolumeclaims"));
     cluster.run_controllers();
-    eventually("a watch", || cluster.api.request_count("WATCH persistentvolumeclaims") > 0).await;
+    eventually("the watch starts", || {
+        cluster.api.request_count("WATCH persistentvolumeclaims") > 0
+    })
+    .await;
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }
 
 #[tokio::test]
@@ -57,14 +60,14 @@ async fn provisioning_continues_after_an_etcd_restore_rewinds_the_resource_versi
         cluster.api.put("configmaps", json!({"metadata": {"name": number.to_string()}}));
     }
     cluster.create_pvc("before", &[]);
-    eventually("the claim is bound", || cluster.is_bound("before")).await;
+    eventually("the PVC is bound", || cluster.is_bound("before")).await;
     cluster.api.inject_fault(InjectedFault {
         times: 1,
         ..permanent_fault("WATCH persistentvolumeclaims", 502)
     });
     cluster.api.rewind_resource_version(10);
     cluster.create_pvc("after", &[]);
-    eventually("the claim is bound", || cluster.is_bound("after")).await;
+    eventually("the PVC is bound", || cluster.is_bound("after")).await;
 }
 
 #[tokio::test]
@@ -74,42 +77,43 @@ async fn a_leader_whose_watch_keeps_failing_releases_its_lease_and_reports_that_
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     cluster.set_flags("--leader-election-lease-duration=6s --leader-election-renew-deadline=5s");
     cluster.api.inject_fault(permanent_fault("WATCH persistentvolumeclaims", 502));
-    let endpoints = cluster.run_with_agent().await;
+    let agent = cluster.run_with_agent().await;
     let holder =
         || cluster.api.get("leases", "disk-acme-io").unwrap()["spec"]["holderIdentity"].take();
-    let failing =
+    let failing_metric =
         r#"failing_seconds{controller="provisioner",resource="persistentvolumeclaims"} 2"#;
     sleep(Duration::from_secs(15)).await;
-    assert!(endpoints.get(HEALTH_PATH).await.contains(" 200 ") && holder() != "");
-    // From 20 to 29 s. A busy machine can miss a single second.
-    endpoints.wait_for("/metrics", failing).await;
+    assert!(agent.get(HEALTH_PATH).await.contains(" 200 ") && holder() != "");
+    // The pattern matches all values from 20 to 29 s, because a busy machine can miss one second.
+    agent.wait_for("/metrics", failing_metric).await;
 
     eventually("the Lease is free", || holder() == "").await;
-    endpoints
+    agent
         .wait_for(HEALTH_PATH, "the provisioner is stuck: persistentvolumeclaims: API server")
         .await;
-    endpoints.wait_for("/metrics", r#"csi_controller_stuck{controller="provisioner"} 1"#).await;
-    assert!(endpoints.get("/livez").await.contains(" 200 "));
+    agent.wait_for("/metrics", r#"csi_controller_stuck{controller="provisioner"} 1"#).await;
+    assert!(agent.get("/livez").await.contains(" 200 "));
 
     cluster.api.clear_faults();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
-    endpoints.wait_for(HEALTH_PATH, " 200 ").await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    agent.wait_for(HEALTH_PATH, " 200 ").await;
 }
 
 #[tokio::test]
 async fn an_attached_volume_is_not_deleted_even_if_the_watch_has_missed_its_volume_attachment() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
-    let endpoints = cluster.run_with_agent().await;
+    let agent = cluster.run_with_agent().await;
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("a watch", || cluster.api.request_count("WATCH volumeattachments") > 0).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    eventually("the watch starts", || cluster.api.request_count("WATCH volumeattachments") > 0)
+        .await;
     cluster.api.stall_watches(Some("volumeattachments"));
     let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});
     let spec = json!({"source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     cluster.delete_pvc("data");
-    endpoints.wait_for("/metrics", r#"waiting{controller="deletion""#).await;
+    agent.wait_for("/metrics", r#"waiting{controller="deletion""#).await;
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
     cluster.api.delete("volumeattachments", "a");
     cluster.api.stall_watches(None);
@@ -122,13 +126,14 @@ async fn editing_a_volume_attachment_ends_its_backoff_but_a_status_update_does_n
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::internal("wrong password")]);
     cluster.run_controllers();
-    eventually("an error", || !attachment(&cluster)["status"]["attachError"].is_null()).await;
+    eventually("the attach fails", || !attachment(&cluster)["status"]["attachError"].is_null())
+        .await;
     cluster.api.patch("volumeattachments", "a", &json!({"status": {"attached": false}}));
     sleep(Duration::from_millis(300)).await;
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
     let edit = json!({"metadata": {"annotations": {"example.com/retry": "now"}}});
     cluster.api.patch("volumeattachments", "a", &edit);
-    eventually("it is attached", || cluster.driver.is_attached("data")).await;
+    eventually("the volume is attached", || cluster.driver.is_attached("data")).await;
 }
 
 #[tokio::test]
@@ -141,5 +146,5 @@ async fn editing_a_pvc_ends_its_backoff() {
     cluster.wait_for_event("ProvisioningFailed", "wrong password").await;
     let edit = json!({"metadata": {"labels": {"retry": "now"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &edit);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }

@@ -26,13 +26,13 @@ fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
 
 #[tokio::test]
 async fn operations_wait_with_an_event_while_the_driver_is_not_ready_and_resume_without_backoff() {
-    let claim = TestCluster::start().await;
-    claim.create_pvc("data", &[]);
+    let provisioning = TestCluster::start().await;
+    provisioning.create_pvc("data", &[]);
     let expansion =
         expansion::start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi")
             .await;
     for (mut cluster, event, call) in [
-        (claim, "ProvisioningFailed", "CreateVolume"),
+        (provisioning, "ProvisioningFailed", "CreateVolume"),
         (expansion, "VolumeResizeFailed", "ControllerExpandVolume"),
         (snapshots::start_snapshotter(|_| {}).await, "SnapshotCreationFailed", "CreateSnapshot"),
     ] {
@@ -48,24 +48,32 @@ async fn operations_wait_with_an_event_while_the_driver_is_not_ready_and_resume_
 async fn while_the_driver_is_not_ready_volumes_are_detached_but_not_attached() {
     let mut cluster = start_with_attachment().await;
     run_controllers_with_unready_driver(&mut cluster);
-    eventually("the reason", || attachment(&cluster).to_string().contains("no route to it")).await;
+    eventually("the VolumeAttachment shows the reason", || {
+        attachment(&cluster).to_string().contains("no route to it")
+    })
+    .await;
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 0);
-    let earlier = json!({"metadata": {"finalizers": ["external-attacher/disk-acme-io"]}});
-    cluster.api.patch("volumeattachments", "a", &earlier);
+    // The finalizer shows that an earlier attacher may have attached the volume.
+    let finalizer = json!({"metadata": {"finalizers": ["external-attacher/disk-acme-io"]}});
+    cluster.api.patch("volumeattachments", "a", &finalizer);
     cluster.api.delete("volumeattachments", "a");
-    eventually("it is detached", || cluster.driver.call_count("ControllerUnpublishVolume") == 1)
-        .await;
+    eventually("the volume is detached", || {
+        cluster.driver.call_count("ControllerUnpublishVolume") == 1
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_node_publishes_zero_capacity_while_its_driver_is_not_ready() {
     let mut cluster = TestCluster::start().await;
     run_controllers_with_unready_driver(&mut cluster);
-    let has =
-        |size| cluster.api.list("csistoragecapacities").iter().any(|it| it["capacity"] == size);
-    eventually("no space", || has("0")).await;
+    let has_capacity = |size| {
+        let objects = cluster.api.list("csistoragecapacities");
+        objects.iter().any(|object| object["capacity"] == size)
+    };
+    eventually("the capacity is zero", || has_capacity("0")).await;
     cluster.driver.readiness.set("array", Readiness::Ready);
-    eventually("all space", || has("100Gi")).await;
+    eventually("the full capacity is published", || has_capacity("100Gi")).await;
 }
 
 /// Returns the report that `csi-identity status` shows for the fake driver.
@@ -90,12 +98,12 @@ async fn start_with_failing_driver(controller: Controller, error: Status) -> Tes
 /// Creates a PVC in a namespace, and names the PVC after that namespace.
 fn create_pvc_in_namespace(cluster: &TestCluster, namespace: &str) {
     cluster.create_pvc("template", &[]);
-    let mut claim = cluster.pvc("template");
+    let mut pvc = cluster.pvc("template");
     cluster.delete_pvc("template");
-    let annotations = claim["metadata"]["annotations"].take();
-    claim["metadata"] =
+    let annotations = pvc["metadata"]["annotations"].take();
+    pvc["metadata"] =
         json!({"namespace": namespace, "name": namespace, "annotations": annotations});
-    cluster.api.put("persistentvolumeclaims", claim);
+    cluster.api.put("persistentvolumeclaims", pvc);
 }
 
 /// Runs a provisioner and an agent, with one PVC in each namespace. Every CreateVolume call fails
@@ -105,7 +113,9 @@ async fn start_with_failing_pvcs(
     namespaces: &[&str],
 ) -> (TestCluster, AgentHttpEndpoint) {
     let cluster = start_with_failing_driver(Controller::Provisioner, error).await;
-    namespaces.iter().for_each(|namespace| create_pvc_in_namespace(&cluster, namespace));
+    for namespace in namespaces {
+        create_pvc_in_namespace(&cluster, namespace);
+    }
     let agent = cluster.run_with_agent().await;
     (cluster, agent)
 }
@@ -125,33 +135,38 @@ async fn failing_pvcs_in_three_namespaces_are_reported_as_an_outage_until_the_fa
         // These PVCs go back to the scheduler.
         (Status::resource_exhausted("quota"), |cluster| cluster.delete_pvc("shop")),
     ];
-    let (one_team, _) = start_with_failing_pvcs(Status::internal("too large"), &["shop"]).await;
+    // The failures of a single namespace are not an outage.
+    let (one_namespace, _) =
+        start_with_failing_pvcs(Status::internal("too large"), &["shop"]).await;
     let without_secret = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "deleted",
         "csi.storage.k8s.io/provisioner-secret-namespace": "default",
     });
     without_secret.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
-    NAMESPACES.iter().for_each(|namespace| create_pvc_in_namespace(&without_secret, namespace));
+    for namespace in NAMESPACES {
+        create_pvc_in_namespace(&without_secret, namespace);
+    }
     without_secret.run_controllers();
     let mut running = Vec::new();
-    for (error, end) in cases {
-        running.push((start_with_failing_pvcs(error.clone(), &NAMESPACES).await, error, end));
+    for (error, end_outage) in cases {
+        let (cluster, agent) = start_with_failing_pvcs(error.clone(), &NAMESPACES).await;
+        running.push((cluster, agent, error, end_outage));
     }
-    for ((cluster, agent), error, end) in running {
+    for (cluster, agent, error, end_outage) in running {
         cluster.wait_for_event("ControllerHealth", error.message()).await;
         assert_eq!(read_driver_status(&cluster).await.outages.unwrap()[0].method, "CreateVolume");
         agent
             .wait_for("/metrics", r#"csi_controller_outage_objects{method="CreateVolume"} 3"#)
             .await;
-        end(&cluster);
+        end_outage(&cluster);
         cluster.wait_for_event("ControllerHealth", "no longer").await;
         assert_eq!(read_driver_status(&cluster).await.outages, Some(Vec::new()));
     }
     without_secret.wait_for_event("ControllerHealth", "CreateVolume has been failing").await;
-    assert_eq!(one_team.event_messages("ControllerHealth"), [""; 0]);
-    let claims = read_driver_status(&one_team).await.claims.unwrap();
-    assert!(claims[0].stuck && claims[0].reason.contains("too large"), "{claims:?}");
+    assert_eq!(one_namespace.event_messages("ControllerHealth"), [""; 0]);
+    let pvcs = read_driver_status(&one_namespace).await.claims.unwrap();
+    assert!(pvcs[0].stuck && pvcs[0].reason.contains("too large"), "{pvcs:?}");
 }
 
 #[tokio::test]
@@ -166,10 +181,12 @@ async fn failing_attaches_or_detaches_for_pvcs_in_three_namespaces_are_reported_
         for name in NAMESPACES {
             cluster.add_node(name, "a");
             let csi = json!({"driver": fake_driver::DRIVER_NAME, "volumeHandle": name});
-            let claim = json!({"namespace": name, "name": name});
-            let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": csi, "claimRef": claim});
+            let claim_ref = json!({"namespace": name, "name": name});
+            let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": csi, "claimRef": claim_ref});
             cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
-            let spec = json!({"attacher": fake_driver::DRIVER_NAME, "nodeName": name, "source": {"persistentVolumeName": name}});
+            let source = json!({"persistentVolumeName": name});
+            let spec =
+                json!({"attacher": fake_driver::DRIVER_NAME, "nodeName": name, "source": source});
             let metadata = json!({"name": name, "finalizers": ["external-attacher/disk-acme-io"]});
             cluster.api.put("volumeattachments", json!({"metadata": metadata, "spec": spec}));
             if method == "ControllerUnpublishVolume" {
@@ -199,7 +216,7 @@ async fn the_controllers_are_reported_as_paused_if_the_driver_never_responds() {
     let socket = cluster.plugin_options.endpoint.path();
     eventually("the socket exists", || socket.exists()).await;
     std::fs::remove_file(socket).unwrap();
-    let _silent = tokio::net::UnixListener::bind(socket).unwrap();
+    let _unresponsive_listener = tokio::net::UnixListener::bind(socket).unwrap();
     cluster.settings.timeout = Some(Duration::from_secs(300));
     cluster.run_with_agent().await.wait_for("/metrics", "\ncsi_controller_paused 1").await;
 }
@@ -211,10 +228,11 @@ async fn without_leader_election_a_failing_probe_is_reported_as_a_pause_and_retr
     let agent = cluster.run_with_agent().await;
     cluster.wait_for_event("ControllerHealth", "paused").await;
     assert!(read_driver_status(&cluster).await.pauses.unwrap()[0].reason.ends_with("login failed"));
-    let text = agent.get("/metrics").await;
+    let metrics = agent.get("/metrics").await;
     let line =
-        text.lines().find(|line| line.contains("_count") && line.contains("/Probe")).unwrap();
-    assert!(line.rsplit(' ').next().unwrap().parse::<u32>().unwrap() < 12, "{line}");
+        metrics.lines().find(|line| line.contains("_count") && line.contains("/Probe")).unwrap();
+    let probe_count: u32 = line.rsplit(' ').next().unwrap().parse().unwrap();
+    assert!(probe_count < 12, "{line}");
 }
 
 #[tokio::test]
@@ -223,8 +241,9 @@ async fn gate_on_readiness_can_be_turned_on_and_off_while_the_controllers_run() 
     cluster.set_flags("--retry-interval-start=5m");
     let monitor =
         Monitor::new(cluster.plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
-    let (options, settings) = (cluster.options.clone(), cluster.settings.clone());
-    let running =
+    let options = cluster.options.clone();
+    let settings = cluster.settings.clone();
+    let controllers =
         csi_controllers::start_with(monitor.clone(), &cluster.plugin_options, options, settings)
             .await
             .unwrap();
@@ -233,15 +252,15 @@ async fn gate_on_readiness_can_be_turned_on_and_off_while_the_controllers_run() 
 
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.settings.gate_on_readiness = true;
-    assert!(running.update(&cluster.settings));
-    eventually("a Probe", || monitor.readiness().borrow().is_some()).await;
+    assert!(controllers.update(&cluster.settings));
+    eventually("the first Probe returns", || monitor.readiness().borrow().is_some()).await;
     cluster.create_pvc("second", &[]);
     cluster.wait_for_event("ProvisioningFailed", "no route to it").await;
 
     cluster.settings.gate_on_readiness = false;
-    running.update(&cluster.settings);
+    controllers.update(&cluster.settings);
     eventually("the second PVC is bound", || cluster.is_bound("second")).await;
-    running.stop().await;
+    controllers.stop().await;
 }
 
 #[tokio::test]
@@ -249,9 +268,9 @@ async fn restarted_controllers_with_a_ready_driver_withdraw_the_earlier_pause_re
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--gate-on-readiness");
     cluster.driver.readiness.set("array", Readiness::waiting("down"));
-    let killed = cluster.run_controllers();
+    let first_run = cluster.run_controllers();
     cluster.wait_for_event("ControllerHealth", "paused").await;
-    killed.abort();
+    first_run.abort();
     cluster.driver.readiness.set("array", Readiness::Ready);
     cluster.run_controllers();
     cluster.wait_for_event("ControllerHealth", "no longer").await;

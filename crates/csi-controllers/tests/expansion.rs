@@ -33,14 +33,14 @@ pub(crate) async fn start_resizer_with_capabilities(
 /// objects get the same name.
 fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
     let metadata = json!({"namespace": "default", "name": name, "uid": name});
-    let claim = json!({
+    let pvc = json!({
         "metadata": metadata,
         "spec": {"volumeName": name, "resources": {"requests": {"storage": size}}},
         "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}},
     });
-    cluster.api.put("persistentvolumeclaims", claim);
-    let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
-    let volume = json!({
+    cluster.api.put("persistentvolumeclaims", pvc);
+    let on_node = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let pv = json!({
         "metadata": {
             "name": name,
             "annotations": {},
@@ -53,24 +53,37 @@ fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
             "capacity": {"storage": "1Gi"},
             "claimRef": metadata,
             "csi": {"driver": fake_driver::DRIVER_NAME, "volumeHandle": name},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
         },
         "status": {"phase": "Bound"},
     });
-    cluster.api.put("persistentvolumes", volume);
+    cluster.api.put("persistentvolumes", pv);
 }
 
 /// Returns the resize status of a PVC, such as `NodeResizePending`, and the capacity of its PV.
 fn resize_status_and_pv_size(cluster: &TestCluster, name: &str) -> (Value, Value) {
-    let claim = cluster.api.get("persistentvolumeclaims", name).unwrap();
-    let volume = cluster.api.get("persistentvolumes", name).unwrap();
-    let state = claim["status"]["allocatedResourceStatuses"]["storage"].clone();
-    (state, volume["spec"]["capacity"]["storage"].clone())
+    let pvc = cluster.api.get("persistentvolumeclaims", name).unwrap();
+    let pv = cluster.api.get("persistentvolumes", name).unwrap();
+    let resize_status = pvc["status"]["allocatedResourceStatuses"]["storage"].clone();
+    (resize_status, pv["spec"]["capacity"]["storage"].clone())
+}
+
+/// Returns the capacity of a PV, such as `1Gi`.
+fn pv_size(cluster: &TestCluster, name: &str) -> Value {
+    let (_, size) = resize_status_and_pv_size(cluster, name);
+    size
+}
+
+/// Creates the pod `job` on `node-1`, which uses the PVC `data`.
+fn put_pod_using_pvc(cluster: &TestCluster) {
+    let volumes = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
+    let spec = json!({"nodeName": "node-1", "volumes": volumes});
+    cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
 }
 
 /// Updates a PVC's status as the kubelet does when it has expanded the volume on the node.
 fn expand_on_node(cluster: &TestCluster, name: &str) {
-    let (_, size) = resize_status_and_pv_size(cluster, name);
+    let size = pv_size(cluster, name);
     let status = json!({
         "capacity": {"storage": size},
         "allocatedResourceStatuses": null,
@@ -82,23 +95,23 @@ fn expand_on_node(cluster: &TestCluster, name: &str) {
 #[tokio::test]
 async fn an_expansion_on_the_node_finishes_after_a_controller_crash_at_any_request() {
     let is_pending = |cluster: &TestCluster| {
-        let volume = cluster.api.get("persistentvolumes", "data").unwrap();
+        let pv = cluster.api.get("persistentvolumes", "data").unwrap();
         resize_status_and_pv_size(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
-            && volume["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION] == "1Gi"
+            && pv["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION] == "1Gi"
     };
     crash_at_each_request(async || start_resizer("2Gi").await, is_pending).await;
 
-    let after_the_kubelet = async || {
+    let prepare_after_node_expansion = async || {
         let cluster = start_resizer("2Gi").await;
         let controllers = cluster.run_controllers();
-        eventually("the volume can grow", || is_pending(&cluster)).await;
+        eventually("the expansion waits for the kubelet", || is_pending(&cluster)).await;
         controllers.abort();
         expand_on_node(&cluster, "data");
         cluster
     };
-    crash_at_each_request(after_the_kubelet, |cluster| {
-        let volume = cluster.api.get("persistentvolumes", "data").unwrap();
-        volume["metadata"]["annotations"] == json!({})
+    crash_at_each_request(prepare_after_node_expansion, |cluster| {
+        let pv = cluster.api.get("persistentvolumes", "data").unwrap();
+        pv["metadata"]["annotations"] == json!({})
     })
     .await;
 }
@@ -107,16 +120,16 @@ async fn an_expansion_on_the_node_finishes_after_a_controller_crash_at_any_reque
 async fn a_second_expansion_starts_from_the_size_that_the_first_expansion_reached() {
     let cluster = start_resizer("2Gi").await;
     cluster.run_controllers();
-    let pending = |size| {
+    let is_pending = |size| {
         resize_status_and_pv_size(&cluster, "data") == (json!("NodeResizePending"), json!(size))
     };
-    eventually("the volume can grow", || pending("2Gi")).await;
-    let more = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
-    cluster.api.patch("persistentvolumeclaims", "data", &more);
+    eventually("the expansion waits for the kubelet", || is_pending("2Gi")).await;
+    let larger_request = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &larger_request);
     expand_on_node(&cluster, "data");
-    eventually("it can grow again", || pending("3Gi")).await;
-    let volume = cluster.api.get("persistentvolumes", "data").unwrap();
-    assert_eq!(volume["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION], "2Gi");
+    eventually("the second expansion waits for the kubelet", || is_pending("3Gi")).await;
+    let pv = cluster.api.get("persistentvolumes", "data").unwrap();
+    assert_eq!(pv["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION], "2Gi");
 }
 
 /// The fake driver has 100 GiB of free space, which is not enough for both expansions.
@@ -125,25 +138,28 @@ async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_
     let cluster = start_resizer("61Gi").await;
     cluster.run_controllers();
     let pending = (json!("NodeResizePending"), json!("61Gi"));
-    eventually("the first volume can grow", || {
+    eventually("the first expansion is accepted", || {
         resize_status_and_pv_size(&cluster, "data") == pending
     })
     .await;
 
     put_bound_pvc_and_pv(&cluster, "more", "51Gi");
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
-    eventually("the second cannot", || resize_status_and_pv_size(&cluster, "more") == refused)
-        .await;
+    eventually("the second expansion is refused", || {
+        resize_status_and_pv_size(&cluster, "more") == refused
+    })
+    .await;
     let reason = "50Gi more needed, but only 40Gi free on node-1";
-    let claim = cluster.api.get("persistentvolumeclaims", "more").unwrap();
-    assert_eq!(claim["status"]["conditions"][1]["message"], reason);
-    eventually("an event", || cluster.event_messages("VolumeResizeFailed") == [reason]).await;
+    let pvc = cluster.api.get("persistentvolumeclaims", "more").unwrap();
+    assert_eq!(pvc["status"]["conditions"][1]["message"], reason);
+    eventually("the event is emitted", || cluster.event_messages("VolumeResizeFailed") == [reason])
+        .await;
 
-    // The first one is deleted, and so does not need its space.
-    let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
-    cluster.api.patch("persistentvolumes", "data", &now);
+    // Once the first PV is deleted, its pending expansion no longer needs the space.
+    let deletion = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
+    cluster.api.patch("persistentvolumes", "data", &deletion);
     let pending = (json!("NodeResizePending"), json!("51Gi"));
-    eventually("the second can grow too", || {
+    eventually("the second expansion is accepted", || {
         resize_status_and_pv_size(&cluster, "more") == pending
     })
     .await;
@@ -154,52 +170,60 @@ async fn an_infeasible_expansion_proceeds_after_the_user_lowers_the_requested_si
     let cluster = start_resizer("1Ti").await;
     cluster.run_controllers();
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
-    eventually("there is no space", || resize_status_and_pv_size(&cluster, "data") == refused)
-        .await;
-    let less = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
-    cluster.api.patch("persistentvolumeclaims", "data", &less);
+    eventually("the expansion is refused", || {
+        resize_status_and_pv_size(&cluster, "data") == refused
+    })
+    .await;
+    let smaller_request = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &smaller_request);
     let pending = (json!("NodeResizePending"), json!("2Gi"));
-    eventually("the volume can grow", || resize_status_and_pv_size(&cluster, "data") == pending)
-        .await;
+    eventually("the expansion waits for the kubelet", || {
+        resize_status_and_pv_size(&cluster, "data") == pending
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn controller_expand_volume_finishes_after_a_crash_and_is_not_retried_for_an_impossible_size()
 {
-    let expands_itself = [ControllerCapability::ExpandVolume];
-    let start = async || start_resizer_with_capabilities(&expands_itself, "2Gi").await;
-    crash_at_each_request(start, |cluster| {
-        let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
+    let controller_expansion = [ControllerCapability::ExpandVolume];
+    let prepare = async || start_resizer_with_capabilities(&controller_expansion, "2Gi").await;
+    crash_at_each_request(prepare, |cluster| {
+        let pvc = cluster.api.get("persistentvolumeclaims", "data").unwrap();
         let annotation = "volume.kubernetes.io/node-expansion-not-required";
         resize_status_and_pv_size(cluster, "data") == (Value::Null, json!("2Gi"))
-            && claim["status"]["capacity"]["storage"] == "2Gi"
-            && claim["status"]["conditions"] == json!([])
-            && claim["metadata"]["annotations"][annotation] == "true"
+            && pvc["status"]["capacity"]["storage"] == "2Gi"
+            && pvc["status"]["conditions"] == json!([])
+            && pvc["metadata"]["annotations"][annotation] == "true"
     })
     .await;
 
-    let cluster = start_resizer_with_capabilities(&expands_itself, "10Ti").await;
+    let cluster = start_resizer_with_capabilities(&controller_expansion, "10Ti").await;
     cluster.run_controllers();
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
-    eventually("the size is impossible", || resize_status_and_pv_size(&cluster, "data") == refused)
-        .await;
-    eventually("an event", || {
+    eventually("the expansion is refused", || {
+        resize_status_and_pv_size(&cluster, "data") == refused
+    })
+    .await;
+    eventually("the event is emitted", || {
         cluster.event_messages("VolumeResizeFailed") == ["OUT_OF_RANGE: too large"]
     })
     .await;
     assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 1);
-    let less = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
-    cluster.api.patch("persistentvolumeclaims", "data", &less);
+    let smaller_request = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &smaller_request);
     let expanded = (Value::Null, json!("3Gi"));
-    eventually("a smaller one is not", || resize_status_and_pv_size(&cluster, "data") == expanded)
-        .await;
+    eventually("the smaller expansion succeeds", || {
+        resize_status_and_pv_size(&cluster, "data") == expanded
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_size_that_the_user_corrects_during_controller_expand_volume_is_used_for_the_next_call() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "10Ti").await;
-    // The claim was moved to this volume.
+    // The PVC still names its former provisioner, because it was moved to this volume.
     let annotations = json!({"volume.kubernetes.io/storage-provisioner": "former.acme.io"});
     cluster.api.patch(
         "persistentvolumeclaims",
@@ -210,10 +234,10 @@ async fn a_size_that_the_user_corrects_during_controller_expand_volume_is_used_f
     cluster.run_controllers();
     eventually("the call has begun", || cluster.driver.call_count("ControllerExpandVolume") == 1)
         .await;
-    let less = json!({"spec": {"resources": {"requests": {"storage": "5Gi"}}}});
-    cluster.api.patch("persistentvolumeclaims", "data", &less);
+    let smaller_request = json!({"spec": {"resources": {"requests": {"storage": "5Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &smaller_request);
     cluster.driver.unblock_calls();
-    eventually("the new size", || {
+    eventually("the PV has the new size", || {
         resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("5Gi"))
     })
     .await;
@@ -222,21 +246,21 @@ async fn a_size_that_the_user_corrects_during_controller_expand_volume_is_used_f
 
 #[tokio::test]
 async fn with_handle_volume_inuse_error_expanding_a_volume_in_use_waits_for_its_pod_to_finish() {
-    for waits in [true, false] {
+    for waits_for_pod in [true, false] {
         let mut cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
-        cluster
-            .set_flags(&format!("--retry-interval-start=20ms --handle-volume-inuse-error={waits}"));
-        let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
-        cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
+        cluster.set_flags(&format!(
+            "--retry-interval-start=20ms --handle-volume-inuse-error={waits_for_pod}"
+        ));
+        put_pod_using_pvc(&cluster);
         cluster.driver.fail_next_calls([Status::failed_precondition("in use")]);
         cluster.run_controllers();
-        if waits {
+        if waits_for_pod {
             cluster.wait_for_event("VolumeResizeFailed", "while pod job uses it").await;
             assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 1);
             cluster.api.patch("pods", "job", &json!({"status": {"phase": "Succeeded"}}));
         }
-        eventually("the new size", || resize_status_and_pv_size(&cluster, "data").1 == "2Gi").await;
+        eventually("the PV has the new size", || pv_size(&cluster, "data") == "2Gi").await;
     }
 }
 
@@ -245,10 +269,10 @@ async fn expanding_a_volume_in_use_is_retried_after_the_maximum_backoff_or_a_res
     for restarts in [false, true] {
         let mut cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
-        let longest = if restarts { "5m" } else { "500ms" };
-        cluster.set_flags(&format!("--retry-interval-start=20ms --retry-interval-max={longest}"));
-        let spec = json!({"nodeName": "node-1", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
-        cluster.api.put("pods", json!({"metadata": {"name": "job"}, "spec": spec}));
+        let max_backoff = if restarts { "5m" } else { "500ms" };
+        cluster
+            .set_flags(&format!("--retry-interval-start=20ms --retry-interval-max={max_backoff}"));
+        put_pod_using_pvc(&cluster);
         cluster.driver.fail_next_calls([Status::failed_precondition("the volume has a snapshot")]);
         let controllers = cluster.run_controllers();
         if restarts {
@@ -256,7 +280,7 @@ async fn expanding_a_volume_in_use_is_retried_after_the_maximum_backoff_or_a_res
             controllers.abort();
             cluster.run_controllers();
         }
-        eventually("the new size", || resize_status_and_pv_size(&cluster, "data").1 == "2Gi").await;
+        eventually("the PV has the new size", || pv_size(&cluster, "data") == "2Gi").await;
     }
 }
 
@@ -267,11 +291,11 @@ async fn an_expansion_to_less_than_the_requested_size_fails_until_the_user_lower
     cluster.driver.limit_volume_size(2 << 30);
     cluster.run_controllers();
     cluster.wait_for_event("VolumeResizeFailed", "of 5Gi, but the driver reports 2Gi").await;
-    assert_eq!(resize_status_and_pv_size(&cluster, "data").1, "1Gi");
+    assert_eq!(pv_size(&cluster, "data"), "1Gi");
     assert_eq!(cluster.pvc("data")["status"]["capacity"]["storage"], "1Gi");
-    let less = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
-    cluster.api.patch("persistentvolumeclaims", "data", &less);
-    eventually("the new size", || {
+    let smaller_request = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &smaller_request);
+    eventually("the PV has the new size", || {
         resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("2Gi"))
     })
     .await;
@@ -284,7 +308,7 @@ async fn a_pv_gets_a_smaller_size_that_the_driver_returns_but_the_requested_size
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
         cluster.driver.limit_volume_size(reported);
         cluster.run_controllers();
-        eventually(expected, || resize_status_and_pv_size(&cluster, "data").1 == expected).await;
+        eventually(expected, || pv_size(&cluster, "data") == expected).await;
     }
 }
 
@@ -293,13 +317,13 @@ async fn allocated_resources_keeps_the_requested_size_if_the_driver_rounds_the_s
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "1500Mi").await;
     cluster.run_controllers();
-    eventually("the new size", || {
+    eventually("the PV has the new size", || {
         resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("2Gi"))
     })
     .await;
-    let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
-    assert_eq!(claim["status"]["capacity"]["storage"], "2Gi");
-    assert_eq!(claim["status"]["allocatedResources"]["storage"], "1500Mi");
+    let pvc = cluster.api.get("persistentvolumeclaims", "data").unwrap();
+    assert_eq!(pvc["status"]["capacity"]["storage"], "2Gi");
+    assert_eq!(pvc["status"]["allocatedResources"]["storage"], "1500Mi");
 }
 
 #[tokio::test]
@@ -318,12 +342,15 @@ async fn controller_modify_volume_gets_the_modify_secret_or_else_the_expand_secr
         let class = json!({"metadata": {"name": "gold"}, "driverName": fake_driver::DRIVER_NAME});
         cluster.api.put("volumeattributesclasses", class);
         let csi = json!({"controllerExpandSecretRef": {"namespace": "default", "name": "expand"}});
-        let volume = json!({"metadata": {"annotations": annotations}, "spec": {"csi": csi}});
-        cluster.api.patch("persistentvolumes", "data", &volume);
-        let claim = json!({"spec": {"volumeAttributesClassName": "gold"}});
-        cluster.api.patch("persistentvolumeclaims", "data", &claim);
+        let pv = json!({"metadata": {"annotations": annotations}, "spec": {"csi": csi}});
+        cluster.api.patch("persistentvolumes", "data", &pv);
+        let pvc = json!({"spec": {"volumeAttributesClassName": "gold"}});
+        cluster.api.patch("persistentvolumeclaims", "data", &pvc);
         cluster.run_controllers();
-        eventually("the call", || cluster.driver.call_count("ControllerModifyVolume") > 0).await;
+        eventually("the call has begun", || {
+            cluster.driver.call_count("ControllerModifyVolume") > 0
+        })
+        .await;
         assert_eq!(
             cluster.driver.last_secrets(),
             [(expected.to_owned(), "secret".to_owned())].into()

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 /// test's runtime ends.
 #[derive(Clone)]
 pub(crate) struct FakeApiServer {
-    store: Arc<Mutex<ApiServerState>>,
+    state: Arc<Mutex<ApiServerState>>,
     /// The channel that wakes all watches after each change.
     changed: watch::Sender<()>,
 }
@@ -37,28 +37,36 @@ struct ApiServerState {
     /// The stored objects, by their resource's plural name, their namespace and their name.
     objects: BTreeMap<[String; 3], Value>,
     /// All writes so far, oldest first. The number of writes is the current resource version.
-    log: Vec<(String, &'static str, Value)>,
-    /// Changes before this one are forgotten.
-    oldest: usize,
-    /// Counts up to end all watches.
-    epoch: u64,
+    log: Vec<LoggedWrite>,
+    /// The oldest resource version from which a watch can resume. Older watches get 410 Gone.
+    oldest_version: usize,
+    /// A counter that is incremented to end all open watches.
+    watch_epoch: u64,
     faults: Vec<InjectedFault>,
-    /// A resource whose watches send nothing after the version `stalled_at`.
-    stalled: Option<&'static str>,
-    stalled_at: usize,
-    /// A request that never gets a response, as with a webhook that hangs.
-    hanging: Option<&'static str>,
+    /// The resource whose watches send no changes after `stalled_at_version`.
+    stalled_resource: Option<&'static str>,
+    stalled_at_version: usize,
+    /// The request that never gets a response, as with an admission webhook that hangs.
+    hanging_request: Option<&'static str>,
     /// Whether each patch also changes an annotation of the object, as a mutating webhook can.
     annotates_each_patch: bool,
     /// Whether a watch from resource version 0 fails, as it does with an old etcd.
     has_old_etcd: bool,
-    /// Resources and API groups that the server does not have.
-    missing: Vec<&'static str>,
+    /// The resources, API groups and API versions for which the server returns 404.
+    missing_apis: Vec<&'static str>,
     /// The verb and resource of each received request, such as `POST persistentvolumes`.
     requests: Vec<String>,
-    /// Of the last request.
-    headers: HeaderMap,
-    crash: Option<CrashPoint>,
+    /// The HTTP headers of the latest request.
+    last_headers: HeaderMap,
+    crash_point: Option<CrashPoint>,
+}
+
+/// One write to an object, as a watch reports it.
+struct LoggedWrite {
+    plural: String,
+    /// The type of the watch event: `ADDED`, `MODIFIED` or `DELETED`.
+    event_type: &'static str,
+    object: Value,
 }
 
 /// The API request at which a test simulates a crash of the controllers. That request and all later
@@ -84,10 +92,40 @@ pub(crate) struct InjectedFault {
     pub(crate) applies_request: bool,
 }
 
+/// The error with which one request fails, because of an [`InjectedFault`] or a [`CrashPoint`].
+#[derive(Clone, Copy)]
+struct RequestFault {
+    status: u16,
+    /// Whether the server still applies the request, so that only the response is lost.
+    applies_request: bool,
+}
+
+/// The next step of an open watch.
+enum WatchStep {
+    /// The watch sends this event.
+    Send(Value),
+    /// The watch has nothing to send, and waits for the next change.
+    Wait,
+    /// The watch ends, because the test has ended all watches.
+    End,
+}
+
+/// The parts of a request's URL path that identify a resource or an object.
+struct RequestPath<'a> {
+    /// The API group, such as `storage.k8s.io`. It has no meaning for the core API.
+    group: &'a str,
+    /// The API group and version, such as `storage.k8s.io/v1`. It has no meaning for the core API.
+    group_version: String,
+    namespace: Option<&'a str>,
+    plural: &'a str,
+    name: Option<&'a str>,
+    subresource: Option<&'a str>,
+}
+
 impl FakeApiServer {
     /// Starts a server on a free local port, and returns the server and its URL.
     pub(crate) async fn start() -> (Self, String) {
-        let server = Self { store: Arc::default(), changed: watch::Sender::default() };
+        let server = Self { state: Arc::default(), changed: watch::Sender::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let router = Router::new()
@@ -115,25 +153,25 @@ impl FakeApiServer {
     /// Makes the server return 404 for a resource such as `csinodes`, an API group, or one version
     /// of an API group.
     pub(crate) fn remove_api(&self, name: &'static str) {
-        self.lock().missing.push(name);
+        self.lock().missing_apis.push(name);
     }
 
     /// Makes the watches of one resource stop sending changes. `None` lets the watches continue.
     pub(crate) fn stall_watches(&self, plural: Option<&'static str>) {
-        self.lock().stalled = plural;
+        self.lock().stalled_resource = plural;
         self.changed.send_replace(());
     }
 
     /// Lets the stalled watches send their changes up to this resource version.
     pub(crate) fn send_stalled_changes_until(&self, version: usize) {
-        self.lock().stalled_at = version;
+        self.lock().stalled_at_version = version;
         self.changed.send_replace(());
     }
 
     /// Makes all further requests of one kind, such as `POST persistentvolumes`, hang without a
     /// response.
     pub(crate) fn hang_request(&self, request: &'static str) {
-        self.lock().hanging = Some(request);
+        self.lock().hanging_request = Some(request);
     }
 
     /// Simulates a mutating webhook that changes an annotation of each object that a client
@@ -156,14 +194,14 @@ impl FakeApiServer {
 
     /// Removes all injected faults, and brings back the removed APIs.
     pub(crate) fn clear_faults(&self) {
-        let mut store = self.lock();
-        store.faults.clear();
-        store.missing.clear();
+        let mut state = self.lock();
+        state.faults.clear();
+        state.missing_apis.clear();
     }
 
     /// Returns the HTTP headers of the latest request.
     pub(crate) fn last_headers(&self) -> HeaderMap {
-        self.lock().headers.clone()
+        self.lock().last_headers.clone()
     }
 
     /// Sets an object's deletion timestamp. The object is removed as soon as it has no finalizers.
@@ -177,36 +215,36 @@ impl FakeApiServer {
 
     /// Sets or clears the request from which the server fails all requests, to simulate a crash of
     /// the controllers. Watches and requests for events still work.
-    pub(crate) fn set_crash_point(&self, crash: Option<CrashPoint>) {
-        self.lock().crash = crash;
+    pub(crate) fn set_crash_point(&self, crash_point: Option<CrashPoint>) {
+        self.lock().crash_point = crash_point;
     }
 
     /// Returns whether the controllers have reached the crash point.
     pub(crate) fn has_crashed(&self) -> bool {
-        self.lock().crash.is_some_and(|crash| crash.remaining_requests == 0)
+        self.lock().crash_point.is_some_and(|crash_point| crash_point.remaining_requests == 0)
     }
 
     /// Ends all open watches. If `expires_history` is true, a watch cannot resume from an earlier
     /// resource version, and gets 410 Gone.
-    pub(crate) fn end_watches(&self, forget: bool) {
-        let mut store = self.lock();
-        store.epoch += 1;
-        if forget {
-            store.oldest = store.log.len();
+    pub(crate) fn end_watches(&self, expires_history: bool) {
+        let mut state = self.lock();
+        state.watch_epoch += 1;
+        if expires_history {
+            state.oldest_version = state.log.len();
         }
-        drop(store);
+        drop(state);
         self.changed.send_replace(());
     }
 
     /// Returns how often the server has received a request, such as `POST persistentvolumes`.
     pub(crate) fn request_count(&self, request: &str) -> usize {
-        self.lock().requests.iter().filter(|it| *it == request).count()
+        self.lock().requests.iter().filter(|received| *received == request).count()
     }
 
     /// Returns the objects of one resource in all namespaces.
     pub(crate) fn list(&self, plural: &str) -> Vec<Value> {
-        let store = self.lock();
-        let objects = store.objects.iter().filter(|([it, ..], _)| it == plural);
+        let state = self.lock();
+        let objects = state.objects.iter().filter(|([resource, ..], _)| resource == plural);
         objects.map(|(_, object)| object.clone()).collect()
     }
 
@@ -225,102 +263,177 @@ impl FakeApiServer {
     /// Creates or replaces an object, and returns the object with its UID and new resource version.
     /// An object that has a deletion timestamp and no finalizers is removed instead.
     pub(crate) fn put(&self, plural: &str, mut object: Value) -> Value {
-        let mut store = self.lock();
-        let version = store.log.len() + 1;
+        let mut state = self.lock();
+        let version = state.log.len() + 1;
         let metadata = &mut object["metadata"];
         metadata["resourceVersion"] = json!(version.to_string());
         if metadata["uid"].is_null() {
             metadata["uid"] = json!(format!("uid-{version}"));
         }
-        let is_held = metadata["finalizers"].as_array().is_some_and(|it| !it.is_empty());
-        let is_gone = !metadata["deletionTimestamp"].is_null() && !is_held;
+        let finalizers = metadata["finalizers"].as_array();
+        let has_finalizers = finalizers.is_some_and(|finalizers| !finalizers.is_empty());
+        let is_deleted = !metadata["deletionTimestamp"].is_null() && !has_finalizers;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let key = [plural.to_owned(), text(&metadata["namespace"]), text(&metadata["name"])];
-        let change = if is_gone {
-            store.objects.remove(&key);
+        let event_type = if is_deleted {
+            state.objects.remove(&key);
             "DELETED"
-        } else if store.objects.insert(key, object.clone()).is_some() {
+        } else if state.objects.insert(key, object.clone()).is_some() {
             "MODIFIED"
         } else {
             "ADDED"
         };
-        store.log.push((plural.to_owned(), change, object.clone()));
-        drop(store);
+        state.log.push(LoggedWrite {
+            plural: plural.to_owned(),
+            event_type,
+            object: object.clone(),
+        });
+        drop(state);
         self.changed.send_replace(());
         object
     }
 
     fn lock(&self) -> MutexGuard<'_, ApiServerState> {
-        self.store.lock().unwrap()
+        self.state.lock().unwrap()
     }
 
     /// Returns the streaming response of a watch, which sends changes until the test ends all
     /// watches. A watch from version 0 first sends all existing objects and a bookmark.
-    fn watch(&self, plural: &str, labels: &str, from: usize) -> Response {
-        let (plural, labels) = (plural.to_owned(), labels.to_owned());
-        let epoch = self.lock().epoch;
-        let (mut first, mut from) = (Vec::new(), from);
-        if from == 0 {
-            from = self.lock().log.len();
-            let existing =
-                self.list(&plural).into_iter().filter(|it| matches_label_selector(it, &labels));
-            first.extend(existing.map(|it| json!({"type": "ADDED", "object": it})));
-            let metadata = json!({"resourceVersion": from.to_string()});
+    fn watch(&self, plural: &str, selector: &str, from_version: usize) -> Response {
+        let plural = plural.to_owned();
+        let selector = selector.to_owned();
+        let epoch = self.lock().watch_epoch;
+        let mut version = from_version;
+        let mut initial_events = Vec::new();
+        if from_version == 0 {
+            version = self.lock().log.len();
+            for object in self.list(&plural) {
+                if matches_label_selector(&object, &selector) {
+                    initial_events.push(json!({"type": "ADDED", "object": object}));
+                }
+            }
+            let metadata = json!({"resourceVersion": version.to_string()});
             let bookmark = json!({"kind": "", "apiVersion": "", "metadata": metadata});
-            first.push(json!({"type": "BOOKMARK", "object": bookmark}));
+            initial_events.push(json!({"type": "BOOKMARK", "object": bookmark}));
         }
-        let first = stream::iter(first).map(|event| Ok(format!("{event}\n")));
-        let state = (self.clone(), self.changed.subscribe(), from);
-        let events = stream::unfold(state, move |(server, mut changed, mut next)| {
-            let (plural, labels) = (plural.clone(), labels.clone());
+        let initial_lines = stream::iter(initial_events).map(|event| Ok(format!("{event}\n")));
+
+        let start = (self.clone(), self.changed.subscribe(), version);
+        let later_lines = stream::unfold(start, move |(server, mut changed, mut version)| {
+            let plural = plural.clone();
+            let selector = selector.clone();
             async move {
                 loop {
                     changed.mark_unchanged();
-                    if let Some(event) = server.next_event(&plural, &labels, &mut next, epoch)? {
-                        let line = format!("{event}\n");
-                        return Some((Ok::<_, Infallible>(line), (server, changed, next)));
+                    match server.next_watch_step(&plural, &selector, &mut version, epoch) {
+                        WatchStep::Send(event) => {
+                            let line = Ok::<_, Infallible>(format!("{event}\n"));
+                            return Some((line, (server, changed, version)));
+                        }
+                        WatchStep::Wait => changed.changed().await.ok()?,
+                        WatchStep::End => return None,
                     }
-                    changed.changed().await.ok()?;
                 }
             }
         });
-        Body::from_stream(first.chain(events)).into_response()
+        Body::from_stream(initial_lines.chain(later_lines)).into_response()
     }
 
-    /// The next change for a watch, if there is one already. None at the end of the watch.
-    fn next_event(
+    /// Returns what a watch does next, and advances `version` past the writes that the watch has
+    /// handled. `epoch` is the value that `watch_epoch` had when the watch started.
+    fn next_watch_step(
         &self,
         plural: &str,
-        labels: &str,
-        next: &mut usize,
+        selector: &str,
+        version: &mut usize,
         epoch: u64,
-    ) -> Option<Option<Value>> {
-        let store = self.lock();
-        if store.epoch != epoch {
-            return None;
+    ) -> WatchStep {
+        let state = self.lock();
+        if state.watch_epoch != epoch {
+            return WatchStep::End;
         }
-        if store.stalled == Some(plural) && *next >= store.stalled_at {
-            return Some(None);
+        if state.stalled_resource == Some(plural) && *version >= state.stalled_at_version {
+            return WatchStep::Wait;
         }
-        if *next < store.oldest {
-            *next = store.oldest;
+        if *version < state.oldest_version {
+            *version = state.oldest_version;
             let status = status_object(410, "Expired", "too old resource version");
-            return Some(Some(json!({"type": "ERROR", "object": status})));
+            return WatchStep::Send(json!({"type": "ERROR", "object": status}));
         }
-        while let Some((it, change, object)) = store.log.get(*next) {
-            *next += 1;
-            if it == plural && matches_label_selector(object, labels) {
-                return Some(Some(json!({"type": change, "object": object})));
+        while let Some(write) = state.log.get(*version) {
+            *version += 1;
+            if write.plural == plural && matches_label_selector(&write.object, selector) {
+                return WatchStep::Send(json!({"type": write.event_type, "object": write.object}));
             }
         }
-        Some(None)
+        WatchStep::Wait
+    }
+}
+
+impl ApiServerState {
+    /// Returns the first injected fault that applies to a request, and counts the fault as used.
+    fn take_injected_fault(&mut self, request: &str) -> Option<RequestFault> {
+        let fault =
+            self.faults.iter_mut().find(|fault| fault.request == request && fault.times > 0)?;
+        fault.times -= 1;
+        Some(RequestFault { status: fault.status, applies_request: fault.applies_request })
+    }
+
+    /// Counts a request toward the crash point. Returns a fault if the crash point is reached.
+    fn count_toward_crash(&mut self) -> Option<RequestFault> {
+        let crash_point = self.crash_point.as_mut()?;
+        if crash_point.remaining_requests == 0 {
+            return Some(RequestFault { status: 500, applies_request: false });
+        }
+        crash_point.remaining_requests -= 1;
+        if crash_point.remaining_requests > 0 {
+            return None;
+        }
+        Some(RequestFault { status: 500, applies_request: crash_point.applies_last_request })
+    }
+
+    /// Returns a 404 response if the test has removed the requested API group, version or resource.
+    fn missing_api_response(&self, path: &RequestPath<'_>) -> Option<Response> {
+        if self.missing_apis.contains(&path.group)
+            || self.missing_apis.contains(&path.group_version.as_str())
+        {
+            return Some((StatusCode::NOT_FOUND, "404 page not found\n").into_response());
+        }
+        if self.missing_apis.contains(&path.plural) {
+            let message = "the server could not find the requested resource";
+            return Some(error_response(404, "NotFound", message));
+        }
+        None
+    }
+}
+
+impl<'a> RequestPath<'a> {
+    /// Parses the segments of a URL path. The path starts with `/api/VERSION` or
+    /// `/apis/GROUP/VERSION`, and continues with `[/namespaces/NAMESPACE]/PLURAL[/NAME]`.
+    fn parse(segments: &[&'a str]) -> Self {
+        let prefix_length = if segments[0] == "api" { 2 } else { 3 };
+        let mut rest = &segments[prefix_length..];
+        let mut namespace = None;
+        if rest[0] == "namespaces" {
+            namespace = Some(rest[1]);
+            rest = &rest[2..];
+        }
+        Self {
+            group: segments[1],
+            group_version: segments[1..3].join("/"),
+            namespace,
+            plural: rest[0],
+            name: rest.get(1).copied(),
+            subresource: rest.get(2).copied(),
+        }
     }
 }
 
 /// Never lets a request proceed if the test has made that request hang.
 async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request) -> Request {
-    let name = format!("{} {}", request.method(), request.uri().path().rsplit('/').next().unwrap());
-    if server.lock().hanging == Some(&name) {
+    let last_segment = request.uri().path().rsplit('/').next().unwrap();
+    let name = format!("{} {last_segment}", request.method());
+    if server.lock().hanging_request == Some(&name) {
         server.lock().requests.push(name);
         std::future::pending::<()>().await;
     }
@@ -330,29 +443,35 @@ async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request
 /// Returns the discovery response that lists the storage API groups and their versions, except the
 /// APIs that the test has removed.
 fn api_groups_response(server: &FakeApiServer) -> Response {
-    let missing = server.lock().missing.clone();
-    let names = ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
-    let groups = names.iter().filter(|name| !missing.contains(name)).map(|name| {
-        let versions = ["v1", "v1beta2", "v1beta1"].into_iter().filter_map(|version| {
-            let api = format!("{name}/{version}");
-            (!missing.contains(&&*api)).then(|| json!({"groupVersion": api, "version": version}))
-        });
-        json!({"name": name, "versions": Value::from_iter(versions)})
-    });
-    json!({"groups": Value::from_iter(groups)}).to_string().into_response()
+    let missing_apis = server.lock().missing_apis.clone();
+    let mut groups = Vec::new();
+    for group in ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"] {
+        if missing_apis.contains(&group) {
+            continue;
+        }
+        let mut versions = Vec::new();
+        for version in ["v1", "v1beta2", "v1beta1"] {
+            let group_version = format!("{group}/{version}");
+            if !missing_apis.contains(&group_version.as_str()) {
+                versions.push(json!({"groupVersion": group_version, "version": version}));
+            }
+        }
+        groups.push(json!({"name": group, "versions": versions}));
+    }
+    json!({"groups": groups}).to_string().into_response()
 }
 
 /// Returns the discovery response that lists the optional storage resources, except the resources
 /// that the test has removed. The response is the same for every API version.
 fn api_resources_response(server: &FakeApiServer) -> Response {
-    let missing = server.lock().missing.clone();
+    let missing_apis = server.lock().missing_apis.clone();
     let plurals = [
         "csistoragecapacities",
         "volumeattributesclasses",
         "volumegroupsnapshotcontents",
         "volumesnapshotcontents",
     ];
-    let resources = plurals.iter().filter(|plural| !missing.contains(plural)).map(|plural| {
+    let resources = plurals.iter().filter(|plural| !missing_apis.contains(plural)).map(|plural| {
         json!({"name": plural, "singularName": "", "kind": "", "namespaced": false, "verbs": []})
     });
     json!({"groupVersion": "", "resources": Value::from_iter(resources)})
@@ -369,110 +488,68 @@ async fn handle_request(
     Query(query): Query<HashMap<String, String>>,
     body: Bytes,
 ) -> Response {
-    // /api/VERSION or /apis/GROUP/VERSION, then [/namespaces/NAMESPACE]/PLURAL[/NAME]
-    let mut path: Vec<&str> = uri.path().split('/').skip(1).collect();
-    match path[..] {
+    let segments: Vec<&str> = uri.path().split('/').skip(1).collect();
+    match segments[..] {
         ["apis"] => return api_groups_response(&server),
         ["apis", _, _] => return api_resources_response(&server),
         _ => {}
     }
-    let (group, api) = (path[1], path[1..3].join("/"));
-    path.drain(..if path[0] == "api" { 2 } else { 3 });
-    let namespace = if path[0] == "namespaces" { path.drain(..2).nth(1) } else { None };
-    let (plural, name) = (path[0], path.get(1).copied());
-    let labels = query.get("labelSelector").cloned().unwrap_or_default();
+    let path = RequestPath::parse(&segments);
+    let plural = path.plural;
+    let selector = query.get("labelSelector").cloned().unwrap_or_default();
     let is_watch = query.contains_key("watch");
-    // Charts for the sidecars of Kubernetes allow only updates.
-    let is_whole = ["persistentvolumeclaims", "volumesnapshots"].contains(&plural);
-    if method == Method::PATCH && is_whole && path.get(2).is_none() {
+    // The RBAC rules of the upstream sidecars allow `update` for these resources, but not `patch`.
+    let is_update_only = ["persistentvolumeclaims", "volumesnapshots"].contains(&plural);
+    if method == Method::PATCH && is_update_only && path.subresource.is_none() {
         return error_response(403, "Forbidden", &format!("cannot patch {plural}"));
     }
-    let request = format!("{} {plural}", if is_watch { "WATCH" } else { method.as_str() });
+    let verb = if is_watch { "WATCH" } else { method.as_str() };
+    let request = format!("{verb} {plural}");
 
-    let mut store = server.lock();
-    let fault = store.faults.iter_mut().find(|it| it.request == request && it.times > 0);
-    let fault = fault.map(|fault| {
-        fault.times -= 1;
-        (fault.status, fault.applies_request)
-    });
-    store.requests.push(request);
-    store.headers = headers.clone();
-    if store.missing.contains(&group) || store.missing.contains(&api.as_str()) {
-        return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
+    let mut state = server.lock();
+    let mut fault = state.take_injected_fault(&request);
+    state.requests.push(request);
+    state.last_headers = headers.clone();
+    if let Some(response) = state.missing_api_response(&path) {
+        return response;
     }
-    if store.missing.contains(&plural) {
-        return error_response(404, "NotFound", "the server could not find the requested resource");
+    if !is_watch && plural != "events" {
+        fault = state.count_toward_crash().or(fault);
     }
-    let counts = !is_watch && plural != "events";
-    let fault = match &mut store.crash {
-        Some(CrashPoint { remaining_requests: 0, .. }) if counts => Some((500, false)),
-        Some(crash) if counts => {
-            crash.remaining_requests -= 1;
-            if crash.remaining_requests == 0 {
-                Some((500, crash.applies_last_request))
-            } else {
-                fault
-            }
-        }
-        _ => fault,
-    };
-    drop(store);
-    if let Some((code, false)) = fault {
-        return error_response(code, "", "a fault that the test has asked for");
+    drop(state);
+    if let Some(RequestFault { status, applies_request: false }) = fault {
+        return error_response(status, "", "a fault that the test has asked for");
     }
+
     if is_watch {
-        let from = query.get("resourceVersion").and_then(|it| it.parse().ok()).unwrap_or(0);
-        if from == 0 && server.lock().has_old_etcd {
+        let from_version = query.get("resourceVersion").and_then(|text| text.parse().ok());
+        let from_version = from_version.unwrap_or(0);
+        if from_version == 0 && server.lock().has_old_etcd {
             return error_response(500, "InternalError", "RequestWatchProgress is disabled");
         }
-        return server.watch(plural, &labels, from);
+        return server.watch(plural, &selector, from_version);
     }
 
-    let object = name.and_then(|name| server.get(plural, name));
-    let body = || serde_json::from_slice::<Value>(&body).unwrap();
-    let answer = match (method.as_str(), object) {
-        ("GET", None) if name.is_none() => {
-            let version = server.lock().log.len().to_string();
-            let mut items = server.list(plural);
-            items.retain(|object| matches_label_selector(object, &labels));
-            json!({"metadata": {"resourceVersion": version}, "items": items})
-        }
-        ("POST", _) => {
-            let mut object = body();
-            if let Some(prefix) = object["metadata"]["generateName"].as_str() {
-                let name = format!("{prefix}{}", server.lock().log.len());
-                object["metadata"]["name"] = json!(name);
-            }
-            if let Some(namespace) = namespace {
-                object["metadata"]["namespace"] = json!(namespace);
-            }
-            if server.get(plural, object["metadata"]["name"].as_str().unwrap()).is_some() {
-                return error_response(409, "AlreadyExists", "already exists");
-            }
-            server.put(plural, object)
-        }
+    let stored = path.name.and_then(|name| server.get(plural, name));
+    let parse_body = || serde_json::from_slice::<Value>(&body).unwrap();
+    let result = match (method.as_str(), stored) {
+        ("GET", None) if path.name.is_none() => list_objects(&server, plural, &selector),
         ("GET", Some(object)) => object,
-        ("PATCH" | "PUT", Some(mut object)) => {
-            let mut change = body();
+        ("POST", _) => match create_object(&server, &path, parse_body()) {
+            Some(object) => object,
+            None => return error_response(409, "AlreadyExists", "already exists"),
+        },
+        ("PATCH" | "PUT", Some(object)) => {
+            let mut change = parse_body();
             if headers["content-type"] == "application/strategic-merge-patch+json" {
                 convert_finalizer_patch(&object, &mut change["metadata"]);
             }
-            for precondition in ["uid", "resourceVersion"] {
-                let wanted = &change["metadata"][precondition];
-                if !wanted.is_null() && *wanted != object["metadata"][precondition] {
-                    return error_response(409, "Conflict", "the object has been modified");
-                }
+            if !meets_preconditions(&object, &change) {
+                return error_response(409, "Conflict", "the object has been modified");
             }
-            if method == Method::PATCH {
-                apply_merge_patch(&mut object, &change);
-                if server.lock().annotates_each_patch {
-                    object["metadata"]["annotations"]["stamp"] =
-                        object["metadata"]["resourceVersion"].clone();
-                }
-            } else {
-                object = change;
-            }
-            server.put(plural, object)
+            let is_patch = method == Method::PATCH;
+            let new_object = if is_patch { patched(&server, object, &change) } else { change };
+            server.put(plural, new_object)
         }
         ("DELETE", Some(mut object)) => {
             object["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
@@ -480,14 +557,60 @@ async fn handle_request(
         }
         _ => {
             let mut status = status_object(404, "NotFound", "not found");
-            status["details"] = json!({"name": name});
+            status["details"] = json!({"name": path.name});
             return (StatusCode::NOT_FOUND, axum::Json(status)).into_response();
         }
     };
     match fault {
-        Some((code, _)) => error_response(code, "", "the answer is lost"),
-        None => axum::Json(answer).into_response(),
+        Some(fault) => error_response(fault.status, "", "the answer is lost"),
+        None => axum::Json(result).into_response(),
     }
+}
+
+/// Returns the body of a list response, with the objects of all namespaces that match a selector.
+fn list_objects(server: &FakeApiServer, plural: &str, selector: &str) -> Value {
+    let version = server.lock().log.len().to_string();
+    let mut items = server.list(plural);
+    items.retain(|object| matches_label_selector(object, selector));
+    json!({"metadata": {"resourceVersion": version}, "items": items})
+}
+
+/// Stores and returns a new object. Returns `None` if an object with the same name exists.
+fn create_object(
+    server: &FakeApiServer,
+    path: &RequestPath<'_>,
+    mut object: Value,
+) -> Option<Value> {
+    if let Some(prefix) = object["metadata"]["generateName"].as_str() {
+        let name = format!("{prefix}{}", server.lock().log.len());
+        object["metadata"]["name"] = json!(name);
+    }
+    if let Some(namespace) = path.namespace {
+        object["metadata"]["namespace"] = json!(namespace);
+    }
+    if server.get(path.plural, object["metadata"]["name"].as_str().unwrap()).is_some() {
+        return None;
+    }
+    Some(server.put(path.plural, object))
+}
+
+/// Returns whether the stored object has the UID and the resource version that an update or a patch
+/// expects. A field that `change` omits is not checked.
+fn meets_preconditions(stored: &Value, change: &Value) -> bool {
+    ["uid", "resourceVersion"].into_iter().all(|field| {
+        let expected = &change["metadata"][field];
+        expected.is_null() || *expected == stored["metadata"][field]
+    })
+}
+
+/// Returns an object with a JSON merge patch applied, and with the annotation of the simulated
+/// mutating webhook if the test has turned that webhook on.
+fn patched(server: &FakeApiServer, mut object: Value, patch: &Value) -> Value {
+    apply_merge_patch(&mut object, patch);
+    if server.lock().annotates_each_patch {
+        object["metadata"]["annotations"]["stamp"] = object["metadata"]["resourceVersion"].clone();
+    }
+    object
 }
 
 /// Returns an HTTP error response with a Kubernetes `Status` object as its body.
@@ -512,38 +635,41 @@ fn status_object(code: u16, reason: &str, message: &str) -> Value {
 
 /// Returns whether an object's labels match a selector. Only the forms `key=value` and `!key` are
 /// supported.
-fn matches_label_selector(object: &Value, labels: &str) -> bool {
-    let has = &object["metadata"]["labels"];
-    labels.split(',').filter(|it| !it.is_empty()).all(|label| match label.split_once('=') {
-        Some((key, value)) => has[key] == value,
-        None => has[label.trim_start_matches('!')].is_null(),
+fn matches_label_selector(object: &Value, selector: &str) -> bool {
+    let labels = &object["metadata"]["labels"];
+    let mut requirements = selector.split(',').filter(|requirement| !requirement.is_empty());
+    requirements.all(|requirement| match requirement.split_once('=') {
+        Some((key, value)) => labels[key] == value,
+        None => labels[requirement.trim_start_matches('!')].is_null(),
     })
 }
 
 /// Converts a strategic merge patch that adds or removes one finalizer into a JSON merge patch,
 /// which has the complete list of finalizers.
-fn convert_finalizer_patch(object: &Value, patch: &mut Value) {
-    let [added, removed] =
-        ["finalizers", "$deleteFromPrimitiveList/finalizers"].map(|it| patch[it].take()[0].clone());
-    let old = object["metadata"]["finalizers"].as_array().into_iter().flatten();
-    let kept = old.filter(|it| **it != added && **it != removed);
-    patch["finalizers"] = kept.chain([&added]).filter(|it| !it.is_null()).cloned().collect();
+fn convert_finalizer_patch(object: &Value, metadata_patch: &mut Value) {
+    let added = metadata_patch["finalizers"].take()[0].clone();
+    let removed = metadata_patch["$deleteFromPrimitiveList/finalizers"].take()[0].clone();
+    let mut finalizers = object["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
+    finalizers.retain(|finalizer| *finalizer != added && *finalizer != removed);
+    finalizers.push(added);
+    finalizers.retain(|finalizer| !finalizer.is_null());
+    metadata_patch["finalizers"] = Value::Array(finalizers);
 }
 
 /// Applies a JSON merge patch to `target`. A null in the patch removes the field.
-fn apply_merge_patch(into: &mut Value, patch: &Value) {
+fn apply_merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
-        *into = patch.clone();
+        *target = patch.clone();
         return;
     };
-    if !into.is_object() {
-        *into = json!({});
+    if !target.is_object() {
+        *target = json!({});
     }
     for (key, value) in patch {
         if value.is_null() {
-            into.as_object_mut().unwrap().remove(key);
+            target.as_object_mut().unwrap().remove(key);
         } else {
-            apply_merge_patch(&mut into[key], value);
+            apply_merge_patch(&mut target[key], value);
         }
     }
 }

@@ -27,8 +27,9 @@ pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,
     pub(crate) readiness: ReadinessHandle,
-    /// Calls that create, attach and expand volumes wait until it is open.
-    gate: watch::Sender<bool>,
+    /// Whether the calls that create, attach or expand a volume, or create a group snapshot, may
+    /// proceed. These calls wait while the value is false.
+    are_calls_allowed: watch::Sender<bool>,
 }
 
 /// The volumes and snapshots of a [`FakeDriver`], its injected errors, and the calls that it has
@@ -39,16 +40,16 @@ struct FakeDriverState {
     volumes: BTreeMap<String, i64>,
     /// The ID of the node to which each volume is attached, by volume ID.
     attached: BTreeMap<String, String>,
-    /// Volume and node of each ControllerUnpublishVolume.
-    detached: Vec<[String; 2]>,
-    /// The last ones of any volume.
-    attributes: HashMap<String, String>,
+    /// The volume ID and node ID of each successful ControllerUnpublishVolume call.
+    unpublish_calls: Vec<[String; 2]>,
+    /// The mutable parameters of the latest successful CreateVolume or ControllerModifyVolume call.
+    last_mutable_parameters: HashMap<String, String>,
     /// The existing snapshots, by the name with which they were created.
     snapshots: BTreeMap<String, Snapshot>,
     /// The method names of the received calls, such as `CreateVolume`.
     calls: Vec<&'static str>,
-    /// The last ones that came with a call.
-    secrets: HashMap<String, String>,
+    /// The secrets of the latest successful call that records its secrets.
+    last_secrets: HashMap<String, String>,
     /// The errors that the next calls return, one error for each call.
     errors: VecDeque<Status>,
     /// The largest size in bytes that ControllerExpandVolume returns. A larger request still
@@ -56,8 +57,9 @@ struct FakeDriverState {
     size_limit: Option<i64>,
     /// Whether the next ListVolumes call starts a list in which every page has a `next_token`.
     has_endless_list: bool,
-    /// What the last calls had in `grpc-timeout`, `max_entries` and `snapshot_ids`.
-    seen: HashMap<&'static str, String>,
+    /// The latest received values of `grpc-timeout`, `max_entries` and `snapshot_ids`, by these
+    /// names.
+    last_request_values: HashMap<&'static str, String>,
 }
 
 impl FakeDriver {
@@ -65,9 +67,9 @@ impl FakeDriver {
     /// sender is dropped.
     pub(crate) fn start(
         socket: &Path,
-        more: &[ControllerCapability],
+        extra_capabilities: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
-        Self::start_with_name(DRIVER_NAME, socket, more)
+        Self::start_with_name(DRIVER_NAME, socket, extra_capabilities)
     }
 
     /// Starts a fake driver for `node-1` on `socket`, with its default capabilities and
@@ -75,25 +77,25 @@ impl FakeDriver {
     pub(crate) fn start_with_name(
         name: &str,
         socket: &Path,
-        more: &[ControllerCapability],
+        extra_capabilities: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
         let plugin = Plugin::new(name, "1.2.3").unwrap();
         let driver = Self {
             state: Arc::default(),
             readiness: plugin.readiness(),
-            gate: watch::Sender::new(true),
+            are_calls_allowed: watch::Sender::new(true),
         };
-        let capabilities = [
+        let plugin = plugin.group_controller(driver.clone());
+        let mut capabilities = vec![
             ControllerCapability::CreateDeleteVolume,
             ControllerCapability::CreateDeleteSnapshot,
             ControllerCapability::GetCapacity,
             ControllerCapability::ListSnapshots,
         ];
-        let plugin = plugin.group_controller(driver.clone());
-        let capabilities = capabilities.into_iter().chain(more.iter().copied());
-        let capabilities = capabilities.filter(|it| {
-            name != DRIVER_WITHOUT_LIST_SNAPSHOTS || *it != ControllerCapability::ListSnapshots
-        });
+        capabilities.extend_from_slice(extra_capabilities);
+        if name == DRIVER_WITHOUT_LIST_SNAPSHOTS {
+            capabilities.retain(|capability| *capability != ControllerCapability::ListSnapshots);
+        }
         let plugin = plugin.controller_with(capabilities, driver.clone());
         let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
         let plugin = plugin.node_id("node-1").unwrap().topology(TOPOLOGY_KEY, "node-1").unwrap();
@@ -120,11 +122,11 @@ impl FakeDriver {
     /// Makes the calls that create, attach or expand a volume, or create a group snapshot, hang
     /// until [`Self::unblock_calls`] is called.
     pub(crate) fn block_calls(&self) {
-        self.gate.send_replace(false);
+        self.are_calls_allowed.send_replace(false);
     }
 
     pub(crate) fn unblock_calls(&self) {
-        self.gate.send_replace(true);
+        self.are_calls_allowed.send_replace(true);
     }
 
     pub(crate) fn volume_ids(&self) -> Vec<String> {
@@ -132,11 +134,11 @@ impl FakeDriver {
     }
 
     pub(crate) fn last_secrets(&self) -> HashMap<String, String> {
-        self.lock().secrets.clone()
+        self.lock().last_secrets.clone()
     }
 
     pub(crate) fn last_mutable_parameters(&self) -> HashMap<String, String> {
-        self.lock().attributes.clone()
+        self.lock().last_mutable_parameters.clone()
     }
 
     pub(crate) fn is_attached(&self, volume: &str) -> bool {
@@ -145,7 +147,7 @@ impl FakeDriver {
 
     /// Returns the volume ID and node ID of each successful ControllerUnpublishVolume call.
     pub(crate) fn unpublish_calls(&self) -> Vec<[String; 2]> {
-        self.lock().detached.clone()
+        self.lock().unpublish_calls.clone()
     }
 
     /// Detaches a volume in the driver's storage, without a CSI call and without updating its
@@ -190,14 +192,14 @@ impl FakeDriver {
     }
 
     /// Returns how often the driver has received a call of one method, such as `CreateVolume`.
-    pub(crate) fn call_count(&self, call: &str) -> usize {
-        self.lock().calls.iter().filter(|it| **it == call).count()
+    pub(crate) fn call_count(&self, method: &str) -> usize {
+        self.lock().calls.iter().filter(|received| **received == method).count()
     }
 
     /// Returns the latest value that a request had for `grpc-timeout`, `max_entries` or
     /// `snapshot_ids`.
     pub(crate) fn last_request_value(&self, field: &str) -> String {
-        self.lock().seen.get(field).cloned().unwrap_or_default()
+        self.lock().last_request_values.get(field).cloned().unwrap_or_default()
     }
 
     /// Marks an existing snapshot as a member of a group snapshot.
@@ -207,12 +209,15 @@ impl FakeDriver {
 
     /// Records a call, and waits while calls are blocked. Then returns the next injected error, or
     /// the request if no error is left.
-    async fn begin_call<T>(&self, call: &'static str, request: Request<T>) -> Result<T, Status> {
-        let limit = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
-        self.lock().seen.insert("grpc-timeout", limit.to_owned());
-        self.lock().calls.push(call);
-        self.gate.subscribe().wait_for(|is_open| *is_open).await.unwrap();
-        self.lock().errors.pop_front().map_or(Ok(request.into_inner()), Err)
+    async fn begin_call<T>(&self, method: &'static str, request: Request<T>) -> Result<T, Status> {
+        let timeout = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
+        self.lock().last_request_values.insert("grpc-timeout", timeout.to_owned());
+        self.lock().calls.push(method);
+        self.are_calls_allowed.subscribe().wait_for(|is_allowed| *is_allowed).await.unwrap();
+        if let Some(error) = self.lock().errors.pop_front() {
+            return Err(error);
+        }
+        Ok(request.into_inner())
     }
 
     fn lock(&self) -> MutexGuard<'_, FakeDriverState> {
@@ -228,8 +233,8 @@ impl Controller for FakeDriver {
     ) -> Result<Response<CreateVolumeResponse>, Status> {
         let request = self.begin_call("CreateVolume", request).await?;
         let mut state = self.lock();
-        state.secrets = request.secrets;
-        state.attributes = request.mutable_parameters;
+        state.last_secrets = request.secrets;
+        state.last_mutable_parameters = request.mutable_parameters;
         let size = request.capacity_range.unwrap_or_default().required_bytes;
         state.volumes.insert(format!("vol-{}", request.name), size);
         let volume = Volume {
@@ -261,7 +266,7 @@ impl Controller for FakeDriver {
     ) -> Result<Response<ControllerPublishVolumeResponse>, Status> {
         let request = self.begin_call("ControllerPublishVolume", request).await?;
         let mut state = self.lock();
-        state.secrets = request.secrets;
+        state.last_secrets = request.secrets;
         state.attached.insert(request.volume_id, request.node_id.clone());
         let publish_context = [("node".to_owned(), request.node_id)].into();
         Ok(Response::new(ControllerPublishVolumeResponse { publish_context }))
@@ -279,8 +284,8 @@ impl Controller for FakeDriver {
         let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
             request.into_inner();
         state.attached.retain(|volume, node| *volume != volume_id || *node != node_id);
-        state.detached.push([volume_id, node_id]);
-        state.secrets = secrets;
+        state.unpublish_calls.push([volume_id, node_id]);
+        state.last_secrets = secrets;
         Ok(Response::new(ControllerUnpublishVolumeResponse {}))
     }
 
@@ -290,7 +295,7 @@ impl Controller for FakeDriver {
     ) -> Result<Response<ListVolumesResponse>, Status> {
         let mut state = self.lock();
         state.calls.push("ListVolumes");
-        state.seen.insert("max_entries", request.get_ref().max_entries.to_string());
+        state.last_request_values.insert("max_entries", request.get_ref().max_entries.to_string());
         let entries = state.attached.iter().map(|(volume, node)| list_volumes_response::Entry {
             volume: Some(Volume { volume_id: volume.clone(), ..Volume::default() }),
             status: Some(list_volumes_response::VolumeStatus {
@@ -314,7 +319,8 @@ impl Controller for FakeDriver {
             return Err(error);
         }
         let request = request.into_inner();
-        (state.attributes, state.secrets) = (request.mutable_parameters, request.secrets);
+        state.last_mutable_parameters = request.mutable_parameters;
+        state.last_secrets = request.secrets;
         Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
 
@@ -353,7 +359,8 @@ impl Controller for FakeDriver {
         _: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
         let state = self.lock();
-        let entries = state.snapshots.values().map(|it| Entry { snapshot: Some(it.clone()) });
+        let entries =
+            state.snapshots.values().map(|snapshot| Entry { snapshot: Some(snapshot.clone()) });
         let entries = entries.collect();
         Ok(Response::new(ListSnapshotsResponse { entries, ..Default::default() }))
     }
@@ -368,12 +375,12 @@ impl Controller for FakeDriver {
         if required_bytes > 100 << 30 {
             return Err(Status::out_of_range("too large"));
         }
-        // It has only whole GiB.
+        // The driver rounds the size up to whole GiB.
         let capacity_bytes = ((required_bytes + (1 << 30) - 1) >> 30) << 30;
         let capacity_bytes = capacity_bytes.min(self.lock().size_limit.unwrap_or(i64::MAX));
         let node_expansion_required = false;
-        let answer = ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required };
-        Ok(Response::new(answer))
+        let response = ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required };
+        Ok(Response::new(response))
     }
 
     /// Returns the free part of 100 GiB. For a StorageClass with the parameter `refusal`, returns
@@ -384,19 +391,19 @@ impl Controller for FakeDriver {
     ) -> Result<Response<GetCapacityResponse>, Status> {
         self.lock().calls.push("GetCapacity");
         if let Some(reason) = request.get_ref().parameters.get("refusal") {
-            let mut answer = Response::new(GetCapacityResponse::default());
+            let mut response = Response::new(GetCapacityResponse::default());
             let reason = tonic::metadata::MetadataValue::from_bytes(reason.as_bytes());
-            answer.metadata_mut().insert_bin(csi_identity::NO_CAPACITY, reason);
-            return Ok(answer);
+            response.metadata_mut().insert_bin(csi_identity::NO_CAPACITY, reason);
+            return Ok(response);
         }
         let used: i64 = self.lock().volumes.values().sum();
-        let answer =
+        let response =
             GetCapacityResponse { available_capacity: (100 << 30) - used, ..Default::default() };
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }
 
-/// The kubelet is not there, so nobody calls it.
+/// The Node service implements no calls, because the tests have no kubelet that would call it.
 impl Node for FakeDriver {}
 
 #[tonic::async_trait]
@@ -406,8 +413,8 @@ impl GroupController for FakeDriver {
         _: Request<GroupControllerGetCapabilitiesRequest>,
     ) -> Result<Response<GroupControllerGetCapabilitiesResponse>, Status> {
         use group_controller_service_capability::{Rpc, Type, rpc};
-        if self.lock().errors.pop_front_if(|error| error.message() == "not logged in yet").is_some()
-        {
+        let error = self.lock().errors.pop_front_if(|error| error.message() == "not logged in yet");
+        if error.is_some() {
             return Err(Status::internal("not logged in yet"));
         }
         let rpc = Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() };
@@ -420,7 +427,9 @@ impl GroupController for FakeDriver {
         &self,
         request: Request<CreateVolumeGroupSnapshotRequest>,
     ) -> Result<Response<CreateVolumeGroupSnapshotResponse>, Status> {
-        request.get_ref().source_volume_ids.iter().for_each(|volume| self.add_snapshot(volume));
+        for volume in &request.get_ref().source_volume_ids {
+            self.add_snapshot(volume);
+        }
         let request = self.begin_call("CreateVolumeGroupSnapshot", request).await?;
         let snapshots = self.lock().snapshots.values().cloned().collect();
         let group_snapshot = Some(VolumeGroupSnapshot {
@@ -437,8 +446,8 @@ impl GroupController for FakeDriver {
         request: Request<GetVolumeGroupSnapshotRequest>,
     ) -> Result<Response<GetVolumeGroupSnapshotResponse>, Status> {
         let request = request.into_inner();
-        self.lock().secrets = request.secrets;
-        self.lock().seen.insert("snapshot_ids", request.snapshot_ids.join(","));
+        self.lock().last_secrets = request.secrets;
+        self.lock().last_request_values.insert("snapshot_ids", request.snapshot_ids.join(","));
         let group_snapshot = Some(VolumeGroupSnapshot { ready_to_use: true, ..Default::default() });
         Ok(Response::new(GetVolumeGroupSnapshotResponse { group_snapshot }))
     }
@@ -447,9 +456,10 @@ impl GroupController for FakeDriver {
         &self,
         request: Request<DeleteVolumeGroupSnapshotRequest>,
     ) -> Result<Response<DeleteVolumeGroupSnapshotResponse>, Status> {
-        let (request, mut state) = (request.into_inner(), self.lock());
+        let request = request.into_inner();
+        let mut state = self.lock();
         state.snapshots.retain(|_, snapshot| !request.snapshot_ids.contains(&snapshot.snapshot_id));
-        state.secrets = request.secrets;
+        state.last_secrets = request.secrets;
         Ok(Response::new(DeleteVolumeGroupSnapshotResponse {}))
     }
 }

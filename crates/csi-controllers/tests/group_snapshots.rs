@@ -18,8 +18,8 @@ fn group_snapshot_key(name: &str) -> String {
 /// `monday` with the given `spec.source`.
 async fn start_with_group_snapshot(source: Value) -> TestCluster {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
-    let get = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
-    let parameters = json!({get("name"): "attach", get("namespace"): "default"});
+    let secret_key = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
+    let parameters = json!({secret_key("name"): "attach", secret_key("namespace"): "default"});
     let class = json!({"metadata": {"name": "disk"}, "parameters": parameters});
     cluster.api.put("volumegroupsnapshotclasses", class);
     let content = json!({
@@ -78,7 +78,10 @@ async fn deleting_a_group_snapshot_whose_creation_timed_out_leaks_no_snapshots()
     cluster.run_controllers();
     cluster.wait_for_event("GroupSnapshotCreationFailed", "slow").await;
     delete_group_snapshot(&cluster);
-    eventually("its object is gone", || cluster.api.list(CONTENTS).is_empty()).await;
+    eventually("the VolumeGroupSnapshotContent is deleted", || {
+        cluster.api.list(CONTENTS).is_empty()
+    })
+    .await;
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }
@@ -91,8 +94,10 @@ async fn deleting_an_imported_group_snapshot_waits_until_its_secret_exists() {
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.driver.add_snapshot("a");
     cluster.run_controllers();
-    eventually("it is ready", || content_status(&cluster)["volumeGroupSnapshotHandle"] == "old")
-        .await;
+    eventually("the group snapshot is ready", || {
+        content_status(&cluster)["volumeGroupSnapshotHandle"] == "old"
+    })
+    .await;
     assert_eq!(
         (&*cluster.driver.last_request_value("snapshot_ids"), cluster.driver.last_secrets().len()),
         ("id of a", 1)
@@ -104,7 +109,10 @@ async fn deleting_an_imported_group_snapshot_waits_until_its_secret_exists() {
     cluster.wait_for_event("GroupSnapshotDeleteError", "secret default/data").await;
     assert_eq!(cluster.driver.snapshot_names(), ["a"]);
     cluster.api.put("secrets", secret);
-    eventually("its object is gone", || cluster.api.list(CONTENTS).is_empty()).await;
+    eventually("the VolumeGroupSnapshotContent is deleted", || {
+        cluster.api.list(CONTENTS).is_empty()
+    })
+    .await;
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
 }
 
@@ -113,7 +121,8 @@ async fn group_snapshots_work_even_if_the_first_capabilities_call_fails() {
     let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     cluster.driver.fail_next_calls([Status::internal("not logged in yet")]);
     cluster.run_controllers();
-    eventually("it is ready", || content_status(&cluster)["readyToUse"] == true).await;
+    eventually("the group snapshot is ready", || content_status(&cluster)["readyToUse"] == true)
+        .await;
 }
 
 #[tokio::test]
@@ -126,27 +135,26 @@ async fn without_list_snapshots_a_member_snapshot_becomes_ready_when_its_group_i
         &[],
     );
     cluster.plugin_options.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
-    let (spec, group) = (
-        json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS}),
-        "volumeGroupSnapshotHandle",
-    );
+    let spec = json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS});
+    let group_handle_field = "volumeGroupSnapshotHandle";
     cluster.api.patch(
         CONTENTS,
         "monday",
-        &json!({"spec": spec, "status": {group: "groupsnapshot-1"}}),
+        &json!({"spec": spec, "status": {group_handle_field: "groupsnapshot-1"}}),
     );
-    let spec = json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS, "source": {"volumeHandle": "a"}});
-    let status = json!({group: "groupsnapshot-1", "snapshotHandle": "id of a"});
+    let source = json!({"volumeHandle": "a"});
+    let spec = json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS, "source": source});
+    let status = json!({group_handle_field: "groupsnapshot-1", "snapshotHandle": "id of a"});
     let member = json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
     cluster.api.put("volumesnapshotcontents", member);
-    let is_ready =
+    let member_ready_to_use =
         || cluster.api.list("volumesnapshotcontents")[0]["status"]["readyToUse"].as_bool();
 
     cluster.driver.block_calls();
     cluster.run_controllers();
     eventually("a second attempt", || cluster.api.request_count("GET volumesnapshotcontents") >= 4)
         .await;
-    assert_eq!(is_ready(), None);
+    assert_eq!(member_ready_to_use(), None);
     cluster.driver.unblock_calls();
-    eventually("the member is ready", || is_ready() == Some(true)).await;
+    eventually("the member is ready", || member_ready_to_use() == Some(true)).await;
 }

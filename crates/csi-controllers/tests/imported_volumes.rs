@@ -11,15 +11,15 @@ use crate::{TestCluster, eventually, shared_volumes};
 /// Returns one cluster with local volumes and one cluster with shared storage. Each cluster has the
 /// pending PVC `data`.
 async fn start_local_and_shared_clusters() -> [TestCluster; 2] {
-    [
+    let mut clusters = [
         TestCluster::start().await,
         shared_volumes::start_shared_cluster(Controller::Provisioner).await,
-    ]
-    .map(|mut cluster| {
+    ];
+    for cluster in &mut clusters {
         cluster.set_flags("--retry-interval-start=5m");
         cluster.create_pvc("data", &[]);
-        cluster
-    })
+    }
+    clusters
 }
 
 /// Returns the name that the provisioner gives to the volume and the PV of the PVC `data`.
@@ -29,13 +29,14 @@ fn provisioned_pv_name(cluster: &TestCluster) -> String {
 
 /// Creates the PV `by-hand` as an operator would. The PV refers to the volume that is provisioned
 /// for the PVC `data`, and is reserved for the PVC `pvc_name`.
-pub(crate) fn import_volume(cluster: &TestCluster, claim: &str, policy: &str) {
+pub(crate) fn import_volume(cluster: &TestCluster, pvc_name: &str, reclaim_policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let handle = format!("vol-{}", provisioned_pv_name(cluster));
     let spec = json!({
-        "claimRef": {"name": claim, "uid": cluster.pvc(claim)["metadata"]["uid"]},
-        "csi": {"driver": DRIVER_NAME, "volumeHandle": format!("vol-{}", provisioned_pv_name(cluster))},
+        "claimRef": {"name": pvc_name, "uid": cluster.pvc(pvc_name)["metadata"]["uid"]},
+        "csi": {"driver": DRIVER_NAME, "volumeHandle": handle},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
-        "persistentVolumeReclaimPolicy": policy,
+        "persistentVolumeReclaimPolicy": reclaim_policy,
     });
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": "by-hand"}, "spec": spec}));
 }
@@ -61,17 +62,19 @@ async fn binding_a_pvc_by_hand_after_a_timeout_stops_create_volume_and_reports_a
 
 #[tokio::test]
 async fn a_volume_that_gets_a_handwritten_pv_during_create_volume_is_not_deleted() {
-    for stalled in [None, Some("persistentvolumeclaims")] {
+    for stalled_resource in [None, Some("persistentvolumeclaims")] {
         for cluster in start_local_and_shared_clusters().await {
             cluster.driver.block_calls();
             cluster.run_controllers();
-            eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
-            cluster.api.stall_watches(stalled);
+            eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1)
+                .await;
+            cluster.api.stall_watches(stalled_resource);
             import_volume(&cluster, "data", "Retain");
             eventually("the PVC is bound", || cluster.is_bound("data")).await;
             cluster.driver.unblock_calls();
             cluster.wait_for_event("PossibleLeak", "vol-pvc-").await;
-            eventually("one PV", || cluster.api.list("persistentvolumes").len() == 1).await;
+            eventually("only one PV is left", || cluster.api.list("persistentvolumes").len() == 1)
+                .await;
             assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
         }
     }
@@ -86,7 +89,8 @@ async fn a_volume_with_two_pvs_is_deleted_only_with_its_last_pv() {
         import_volume(&cluster, "second", "Delete");
         cluster.delete_pvc("data");
         cluster.wait_for_event("PossibleLeak", "PV by-hand also refers to").await;
-        eventually("one PV", || cluster.api.list("persistentvolumes").len() == 1).await;
+        eventually("only one PV is left", || cluster.api.list("persistentvolumes").len() == 1)
+            .await;
         assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
         cluster.delete_pvc_and_wait("second").await;
     }
@@ -96,32 +100,35 @@ async fn a_volume_with_two_pvs_is_deleted_only_with_its_last_pv() {
 async fn an_unfinished_volume_whose_pvc_is_deleted_during_a_restart_is_reported_and_not_deleted() {
     let [local, mut shared] = start_local_and_shared_clusters().await;
     local.api.forbid("POST persistentvolumes");
-    // Another pod can write the PV for shared storage.
+    // With shared storage, another replica may have created the PV even after a mere timeout.
     shared.options.state_dir = Some(shared.directory.path().to_owned());
     shared.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
     for cluster in [local, shared] {
         let controllers = cluster.run_controllers();
-        eventually("a failure", || !cluster.event_messages("ProvisioningFailed").is_empty()).await;
+        eventually("provisioning fails", || {
+            !cluster.event_messages("ProvisioningFailed").is_empty()
+        })
+        .await;
         controllers.abort();
         cluster.api.clear_faults();
         cluster.delete_pvc("data");
         cluster.run_controllers();
         cluster.wait_for_event("PossibleLeak", "was not active").await;
-        eventually("the record is removed", || cluster.unfinished_volume_count() == 0).await;
+        eventually("the state file is removed", || cluster.unfinished_volume_count() == 0).await;
         assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
     }
 }
 
 #[tokio::test]
 async fn a_second_pv_prevents_deleting_a_local_volume_unless_its_affinity_excludes_the_node() {
-    let on = |key, node| {
+    let affinity_to = |key, node| {
         let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
         json!({"required": {"nodeSelectorTerms": [term]}})
     };
     for (affinity, is_kept) in [
         (json!(null), true),
-        (on("kubernetes.io/hostname", "node-1"), true),
-        (on(TOPOLOGY_KEY, "node-2"), false),
+        (affinity_to("kubernetes.io/hostname", "node-1"), true),
+        (affinity_to(TOPOLOGY_KEY, "node-2"), false),
     ] {
         for times_out in [false, true] {
             let cluster = TestCluster::start().await;
@@ -132,7 +139,9 @@ async fn a_second_pv_prevents_deleting_a_local_volume_unless_its_affinity_exclud
                 "by-hand",
                 &json!({"spec": {"nodeAffinity": affinity}}),
             );
-            cluster.driver.fail_next_calls(times_out.then(|| Status::deadline_exceeded("slow")));
+            if times_out {
+                cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
+            }
             let controllers = cluster.run_controllers();
             if times_out {
                 cluster.wait_for_event("ProvisioningFailed", "slow").await;
@@ -142,12 +151,12 @@ async fn a_second_pv_prevents_deleting_a_local_volume_unless_its_affinity_exclud
                 eventually("the PVC is bound", || cluster.is_bound("data")).await;
             }
             cluster.delete_pvc("data");
-            let deletions = || cluster.driver.call_count("DeleteVolume");
-            eventually("a decision", || {
-                deletions() + cluster.event_messages("PossibleLeak").len() > 0
+            let delete_calls = || cluster.driver.call_count("DeleteVolume");
+            eventually("the volume is deleted or reported", || {
+                delete_calls() + cluster.event_messages("PossibleLeak").len() > 0
             })
             .await;
-            assert_eq!(deletions() == 0, is_kept, "{affinity}");
+            assert_eq!(delete_calls() == 0, is_kept, "{affinity}");
         }
     }
 }
@@ -175,7 +184,7 @@ async fn a_final_create_volume_error_after_a_timeout_reports_a_possible_leak_if_
     cluster.driver.block_calls();
     cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
+    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
     cluster.delete_pvc("data");
     cluster.driver.unblock_calls();
     cluster.wait_for_event("PossibleLeak", "INTERNAL: broken").await;

@@ -38,13 +38,13 @@ async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
 /// Waits until the PVC `data` is bound, and then creates a VolumeAttachment for its PV and raises
 /// its size to 2 GiB.
 async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});
     let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
     let spec = json!({"resources": {"requests": {"storage": "2Gi"}}});
-    let change = json!({"spec": spec, "status": {"capacity": {"storage": "1Gi"}}});
-    cluster.api.patch("persistentvolumeclaims", "data", &change);
+    let patch = json!({"spec": spec, "status": {"capacity": {"storage": "1Gi"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &patch);
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn an_in_tree_ebs_volume_is_created_attached_expanded_and_deleted_through_
     let id = cluster.driver.volume_ids().concat();
     let source = cluster.api.list("persistentvolumes")[0]["spec"]["awsElasticBlockStore"].take();
     assert_eq!([&source["volumeID"], &source["fsType"]], [&*id, "xfs"]);
-    eventually("it is attached", || cluster.driver.is_attached(&id)).await;
+    eventually("the volume is attached", || cluster.driver.is_attached(&id)).await;
     cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
     cluster.api.delete("volumeattachments", "a");
     cluster.delete_pvc_and_wait("data").await;
@@ -81,11 +81,11 @@ async fn an_in_tree_ebs_volume_is_created_attached_expanded_and_deleted_through_
 #[tokio::test]
 async fn the_volume_attachment_of_a_replaced_ebs_pv_neither_attaches_nor_detaches_the_new_disk() {
     let driver = "ebs.csi.aws.com";
-    // The name that Kubernetes gives to the attachment of `vol-old` to `node-1`
+    // Kubernetes gives this name to the VolumeAttachment of `vol-old` on `node-1`.
     let name = "csi-51dc15a07a207f1b16c98976fea36fbc1eda5c0d31829e3fd5567e0bb78f171e";
-    for is_recorded in [true, false] {
+    for is_attached_by_this_attacher in [true, false] {
         let cluster = start_with_in_tree_pvc(driver, "kubernetes.io/aws-ebs").await;
-        let volume = |id: &str| {
+        let ebs_pv = |id: &str| {
             let source = json!({"volumeID": format!("aws://eu-west-1a/{id}")});
             let spec = json!({"awsElasticBlockStore": source, "claimRef": {"name": "old"}});
             json!({"metadata": {"name": "old"}, "spec": spec})
@@ -93,20 +93,20 @@ async fn the_volume_attachment_of_a_replaced_ebs_pv_neither_attaches_nor_detache
         let source = json!({"persistentVolumeName": "old"});
         let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
         let mut attachment = json!({"metadata": {"name": name}, "spec": spec});
-        if !is_recorded {
+        if !is_attached_by_this_attacher {
             attachment["metadata"]["finalizers"] = json!(["external-attacher/ebs-csi-aws-com"]);
             attachment["status"] = json!({"attached": true});
         }
-        cluster.api.put("persistentvolumes", volume("vol-old"));
+        cluster.api.put("persistentvolumes", ebs_pv("vol-old"));
         cluster.api.put("volumeattachments", attachment);
         let status = || cluster.api.get("volumeattachments", name).unwrap()["status"].take();
-        eventually("it is attached", || status()["attached"] == true).await;
+        eventually("the volume is attached", || status()["attached"] == true).await;
 
         force_delete(&cluster, "persistentvolumes", "old");
-        cluster.api.put("persistentvolumes", volume("vol-new"));
+        cluster.api.put("persistentvolumes", ebs_pv("vol-new"));
         cluster.api.patch("volumeattachments", name, &json!({"status": {"attached": false}}));
         cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
-        let expected = is_recorded.then_some(["vol-old", "i-1"]);
+        let expected = is_attached_by_this_attacher.then_some(["vol-old", "i-1"]);
         assert_eq!(delete_attachment_and_wait(&cluster, name).await, expected.as_slice());
         assert!(!cluster.driver.is_attached("vol-new"));
     }
@@ -114,10 +114,11 @@ async fn the_volume_attachment_of_a_replaced_ebs_pv_neither_attaches_nor_detache
 
 #[tokio::test]
 async fn volumes_of_an_unsupported_in_tree_plugin_get_a_warning_event_and_no_driver_call() {
-    let (driver, plugin) = ("cinder.csi.openstack.org", "kubernetes.io/cinder");
+    let driver = "cinder.csi.openstack.org";
+    let plugin = "kubernetes.io/cinder";
     let cluster = start_with_in_tree_pvc(driver, plugin).await;
     cluster.wait_for_event("ProvisioningFailed", "keep the upstream").await;
-    let volume = json!({
+    let pv = json!({
         "metadata": {"name": "old", "annotations": {"pv.kubernetes.io/provisioned-by": plugin}},
         "spec": {
             "capacity": {"storage": "1Gi"},
@@ -126,7 +127,7 @@ async fn volumes_of_an_unsupported_in_tree_plugin_get_a_warning_event_and_no_dri
             "persistentVolumeReclaimPolicy": "Delete",
         },
     });
-    cluster.api.put("persistentvolumes", volume);
+    cluster.api.put("persistentvolumes", pv);
     request_attach_and_expansion(&cluster, driver).await;
     cluster.wait_for_event("AttachmentFailed", "keep the upstream").await;
     cluster.wait_for_event("VolumeResizeFailed", "keep the upstream").await;

@@ -16,7 +16,8 @@ use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
 /// The flag that makes the replicas renew the Lease, or try to acquire it, every 50 ms.
 const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=50ms";
 /// The flags that make a leader with an unready driver hand over its Lease within seconds.
-const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
+const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms \
+    --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
 /// Returns two replicas with leader election, each with a driver of its own. Their controllers are
 /// not started yet.
@@ -28,8 +29,9 @@ async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     let mut second = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     first.options.cluster.as_mut().unwrap().leader_election = true;
     first.set_flags(flags);
-    // Both have the same host name.
-    (second.options, second.settings) = (first.options.clone(), first.settings.clone());
+    // The two replicas also have the same host name.
+    second.options = first.options.clone();
+    second.settings = first.settings.clone();
     [first, second]
 }
 
@@ -41,7 +43,7 @@ async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> Controller
     let started =
         csi_controllers::start_with(monitor, plugin_options, options.clone(), settings.clone());
     let controllers = started.await.unwrap();
-    eventually("a leader", || !lease(cluster).is_null()).await;
+    eventually("the Lease exists", || !lease(cluster).is_null()).await;
     controllers
 }
 
@@ -53,13 +55,19 @@ fn lease(cluster: &TestCluster) -> Value {
 /// Waits until the API server has received six more updates of the Lease.
 async fn wait_for_renewals(cluster: &TestCluster) {
     let before = cluster.api.request_count("PUT leases");
-    eventually("renewals", || cluster.api.request_count("PUT leases") > before + 5).await;
+    eventually("the Lease is renewed", || cluster.api.request_count("PUT leases") > before + 5)
+        .await;
+}
+
+/// Returns the number of CreateVolume calls that the driver of each replica has received.
+fn create_volume_calls(replicas: [&TestCluster; 2]) -> [usize; 2] {
+    replicas.map(|replica| replica.driver.call_count("CreateVolume"))
 }
 
 /// Creates a PVC, and waits until the PVC is bound.
-async fn provision(cluster: &TestCluster, claim: &str) {
-    cluster.create_pvc(claim, &[]);
-    eventually("the claim is bound", || cluster.is_bound(claim)).await;
+async fn provision(cluster: &TestCluster, pvc_name: &str) {
+    cluster.create_pvc(pvc_name, &[]);
+    eventually("the PVC is bound", || cluster.is_bound(pvc_name)).await;
 }
 
 #[tokio::test]
@@ -68,23 +76,26 @@ async fn only_the_leader_provisions_and_another_replica_takes_over_when_it_stops
         "--leader-election-lease-duration=137s --leader-election-labels=app:disk",
     )
     .await;
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
-    eventually("the second wants the Lease", || first.api.request_count("GET leases") > 2).await;
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
+    eventually("the standby replica polls the Lease", || first.api.request_count("GET leases") > 2)
+        .await;
     provision(&first, "a").await;
     assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
     assert_eq!(lease(&first)["metadata"]["labels"], json!({"app": "disk"}));
 
     leader.stop().await;
     provision(&first, "b").await;
-    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [1, 1]);
-    other.stop().await;
+    assert_eq!(create_volume_calls([&first, &second]), [1, 1]);
+    standby.stop().await;
     assert_eq!(lease(&first)["spec"]["holderIdentity"], "");
 }
 
 #[tokio::test]
 async fn a_stopping_leader_keeps_its_lease_despite_conflicts_until_its_running_call_finishes() {
     let [first, second] = start_two_replicas(FAST_RETRY_FLAG).await;
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
     first.driver.block_calls();
     first.create_pvc("data", &[]);
     eventually("the call has begun", || first.driver.call_count("CreateVolume") == 1).await;
@@ -94,39 +105,41 @@ async fn a_stopping_leader_keeps_its_lease_despite_conflicts_until_its_running_c
         times: 2,
         applies_request: false,
     });
-    let stopped = tokio::spawn(leader.stop());
+    let stopping = tokio::spawn(leader.stop());
     wait_for_renewals(&first).await;
     assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
     first.driver.unblock_calls();
-    stopped.await.unwrap();
+    stopping.await.unwrap();
     assert_eq!(first.api.list("persistentvolumes").len(), 1);
-    other.stop().await;
-    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [1, 0]);
+    standby.stop().await;
+    assert_eq!(create_volume_calls([&first, &second]), [1, 0]);
 }
 
 #[tokio::test]
 async fn the_leader_keeps_its_lease_if_its_driver_restarts_but_not_if_the_driver_stays_down() {
     let [mut first, second] = start_two_replicas(FAST_RETRY_FLAG).await;
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
     provision(&first, "data").await;
     let source = json!({"kind": "PersistentVolumeClaim", "name": "data"});
     first.create_pvc("clone", &[("dataSource", source)]);
     first.wait_for_event("ProvisioningFailed", "the driver cannot clone").await;
 
     let socket = first.plugin_options.endpoint.path().to_owned();
+    // Replacing the sender drops the old sender, which stops the driver.
     first.stop_driver = oneshot::channel().0;
     eventually("the driver has stopped", || !socket.exists()).await;
     (first.driver, first.stop_driver) =
         FakeDriver::start(&socket, &[ControllerCapability::CloneVolume]);
-    eventually("the new capability counts", || first.is_bound("clone")).await;
+    eventually("the clone is bound", || first.is_bound("clone")).await;
     assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
 
-    let stopped = Instant::now();
+    let stopped_at = Instant::now();
     first.stop_driver = oneshot::channel().0;
-    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
-    assert!(stopped.elapsed() > Duration::from_secs(9));
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    assert!(stopped_at.elapsed() > Duration::from_secs(9));
     provision(&first, "later").await;
-    tokio::join!(leader.stop(), other.stop());
+    tokio::join!(leader.stop(), standby.stop());
 }
 
 #[tokio::test]
@@ -136,13 +149,14 @@ async fn a_replica_with_a_ready_driver_takes_the_lease_from_a_leader_whose_drive
     for replica in [&first, &second] {
         replica.driver.readiness.set("array", Readiness::broken("down"));
     }
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
     first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "down").await;
     second.driver.readiness.set("array", Readiness::Ready);
-    eventually("the claim is bound", || first.is_bound("data")).await;
-    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [0, 1]);
-    tokio::join!(leader.stop(), other.stop());
+    eventually("the PVC is bound", || first.is_bound("data")).await;
+    assert_eq!(create_volume_calls([&first, &second]), [0, 1]);
+    tokio::join!(leader.stop(), standby.stop());
 }
 
 #[tokio::test]
@@ -151,7 +165,8 @@ async fn an_unfinished_volume_whose_pvc_is_deleted_after_a_leader_change_is_repo
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
     ))
     .await;
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
     first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
     second.driver.fail_next_calls([Status::unauthenticated("wrong password")]);
     first.create_pvc("data", &[]);
@@ -160,7 +175,7 @@ async fn an_unfinished_volume_whose_pvc_is_deleted_after_a_leader_change_is_repo
     first.wait_for_event("ProvisioningFailed", "wrong password").await;
     first.delete_pvc("data");
     first.driver.readiness.set("array", Readiness::Ready);
-    other.stop().await;
+    standby.stop().await;
     first.wait_for_event("PossibleLeak", "was not active").await;
     assert_eq!(first.driver.call_count("CreateVolume"), 1);
     leader.stop().await;
@@ -172,18 +187,19 @@ async fn the_unfinished_volume_of_a_deleted_pvc_is_cleaned_up_and_does_not_block
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
     ))
     .await;
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
     first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
     first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
     first.delete_pvc("data");
     first.driver.readiness.set("array", Readiness::broken("down"));
-    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     provision(&first, "later").await;
     first.driver.readiness.set("array", Readiness::Ready);
     eventually("the volume is deleted", || second.driver.call_count("DeleteVolume") == 1).await;
-    assert_eq!([&first, &second].map(|it| it.driver.call_count("CreateVolume")), [2, 1]);
-    tokio::join!(leader.stop(), other.stop());
+    assert_eq!(create_volume_calls([&first, &second]), [2, 1]);
+    tokio::join!(leader.stop(), standby.stop());
 }
 
 #[tokio::test]
@@ -192,12 +208,14 @@ async fn a_former_leader_retries_create_volume_for_a_deleted_pvc_even_if_pvcs_ca
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
     ))
     .await;
-    let (leader, other) = (run_replica(&first, &first).await, run_replica(&second, &first).await);
+    let leader = run_replica(&first, &first).await;
+    let standby = run_replica(&second, &first).await;
     first.driver.fail_next_calls([Status::deadline_exceeded("the array is slow")]);
     first.create_pvc("data", &[]);
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
     first.delete_pvc("data");
-    // The watch shows the changes in their order.
+    // A watch delivers changes in order, so the leader has received the deletion when the later
+    // PVC is bound.
     provision(&first, "later").await;
     let request = "GET persistentvolumeclaims";
     first.api.inject_fault(InjectedFault {
@@ -207,8 +225,8 @@ async fn a_former_leader_retries_create_volume_for_a_deleted_pvc_even_if_pvcs_ca
         applies_request: false,
     });
     first.driver.readiness.set("array", Readiness::broken("down"));
-    eventually("another leader", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
     first.driver.readiness.set("array", Readiness::Ready);
     eventually("the call is repeated", || first.driver.call_count("CreateVolume") == 3).await;
-    tokio::join!(leader.stop(), other.stop());
+    tokio::join!(leader.stop(), standby.stop());
 }

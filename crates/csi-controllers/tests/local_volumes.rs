@@ -12,36 +12,38 @@ async fn start_with_two_nodes() -> TestCluster {
     let cluster =
         TestCluster::start_with_capabilities(&[csi_identity::ControllerCapability::CloneVolume])
             .await;
-    ["node-1", "node-2"].into_iter().for_each(|node| cluster.add_node(node, node));
+    for node in ["node-1", "node-2"] {
+        cluster.add_node(node, node);
+    }
     cluster
 }
 
 /// Creates a PV for a PVC as the provisioner of `node` would, and waits until the PVC is bound.
-async fn bind_pvc_on_node(cluster: &TestCluster, claim: &str, node: &str, handle: &str) {
-    let uid = cluster.pvc(claim)["metadata"]["uid"].take();
-    let place = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
-    let volume = json!({
+async fn bind_pvc_on_node(cluster: &TestCluster, pvc_name: &str, node: &str, handle: &str) {
+    let uid = cluster.pvc(pvc_name)["metadata"]["uid"].take();
+    let on_node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": [node]});
+    let pv = json!({
         "metadata": {"name": format!("pvc-{}", uid.as_str().unwrap())},
         "spec": {
-            "claimRef": {"namespace": "default", "name": claim, "uid": uid},
+            "claimRef": {"namespace": "default", "name": pvc_name, "uid": uid},
             "csi": {"driver": DRIVER_NAME, "volumeHandle": handle},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
         },
     });
-    cluster.api.put("persistentvolumes", volume);
-    eventually("the claim is bound", || cluster.is_bound(claim)).await;
+    cluster.api.put("persistentvolumes", pv);
+    eventually("the PVC is bound", || cluster.is_bound(pvc_name)).await;
 }
 
 /// Returns a cluster with the PVC `clone`, which is scheduled to `node-1` and whose source is on
 /// `source_node`. The first CreateVolume call will fail with `code`.
 ///
 /// If `is_central` is true, one provisioner manages the volumes of all nodes.
-async fn start_with_refused_clone(home: &str, is_central: bool, code: Code) -> TestCluster {
+async fn start_with_refused_clone(source_node: &str, is_central: bool, code: Code) -> TestCluster {
     let mut cluster = start_with_two_nodes().await;
     cluster.options.cluster = is_central.then(Default::default);
     cluster.set_flags("--retry-interval-start=5m");
     cluster.create_pvc("source", &[]);
-    bind_pvc_on_node(&cluster, "source", home, "source").await;
+    bind_pvc_on_node(&cluster, "source", source_node, "source").await;
     let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
     cluster.create_pvc("clone", &[("dataSource", source)]);
     cluster.driver.fail_next_calls([Status::new(code, "refused")]);
@@ -50,8 +52,9 @@ async fn start_with_refused_clone(home: &str, is_central: bool, code: Code) -> T
 
 #[tokio::test]
 async fn a_refused_clone_moves_to_the_node_of_its_source_only_for_errors_about_the_location() {
-    let (moved, failed) = ("SourceNodeSelected", "ProvisioningFailed");
-    for (home, is_central, code, selected, event, text) in [
+    let moved = "SourceNodeSelected";
+    let failed = "ProvisioningFailed";
+    for (source_node, is_central, code, selected, event, text) in [
         ("node-2", false, Code::ResourceExhausted, json!("node-2"), moved, "on node node-2"),
         ("node-2", true, Code::InvalidArgument, json!("node-2"), moved, "on node node-2"),
         ("node-1", false, Code::ResourceExhausted, json!("node-1"), failed, "which has the source"),
@@ -59,7 +62,7 @@ async fn a_refused_clone_moves_to_the_node_of_its_source_only_for_errors_about_t
         ("node-2", true, Code::Internal, json!("node-1"), failed, "INTERNAL: refused"),
         ("node-2", true, Code::ResourceExhausted, Value::Null, failed, "asking the scheduler"),
     ] {
-        let cluster = start_with_refused_clone(home, is_central, code).await;
+        let cluster = start_with_refused_clone(source_node, is_central, code).await;
         cluster.run_controllers();
         cluster.wait_for_event(event, text).await;
         assert_eq!(cluster.selected_node("clone"), selected);
@@ -68,8 +71,9 @@ async fn a_refused_clone_moves_to_the_node_of_its_source_only_for_errors_about_t
 
 #[tokio::test]
 async fn with_node_deployment_a_clone_on_a_full_node_goes_back_to_the_scheduler() {
-    for home in ["node-1", "removed"] {
-        let mut cluster = start_with_refused_clone(home, false, Code::ResourceExhausted).await;
+    for source_node in ["node-1", "removed"] {
+        let mut cluster =
+            start_with_refused_clone(source_node, false, Code::ResourceExhausted).await;
         cluster.set_flags("--node-deployment --retry-interval-start=5m");
         cluster.run_controllers();
         cluster.wait_for_event("ProvisioningFailed", "asking the scheduler").await;
@@ -92,21 +96,21 @@ async fn a_clone_moves_to_the_node_of_its_source_once_that_node_is_uncordoned() 
 #[tokio::test]
 async fn a_clone_does_not_move_to_a_node_that_is_not_ready_cordoned_or_outside_allowed_topologies()
 {
-    let only_first =
+    let only_node_1 =
         json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
     let unreachable = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
-    for (plural, name, change, text) in [
+    for (plural, name, patch, text) in [
         ("nodes", "node-2", json!({"status": unreachable}), "node node-2 is not ready"),
         ("nodes", "node-2", json!({"spec": {"unschedulable": true}}), "node node-2 is cordoned"),
         (
             "storageclasses",
             "disk",
-            json!({"allowedTopologies": only_first}),
+            json!({"allowedTopologies": only_node_1}),
             "not allow node node-2",
         ),
     ] {
         let cluster = start_with_refused_clone("node-2", false, Code::NotFound).await;
-        cluster.api.patch(plural, name, &change);
+        cluster.api.patch(plural, name, &patch);
         cluster.run_controllers();
         cluster.wait_for_event("ProvisioningFailed", text).await;
         assert_eq!(cluster.selected_node("clone"), "node-1");
@@ -116,7 +120,8 @@ async fn a_clone_does_not_move_to_a_node_that_is_not_ready_cordoned_or_outside_a
 #[tokio::test]
 async fn a_node_clears_the_selected_node_of_another_nodes_pvc_only_if_that_node_was_deleted() {
     let cluster = start_with_two_nodes().await;
-    // With fewer nodes, the turn of this one comes sooner.
+    // The delay before a node checks a PVC grows with the number of CSINodes, so deleting a
+    // CSINode makes the test faster.
     cluster.api.delete("csinodes", "node-1");
     for node in ["node-2", "removed"] {
         cluster.create_pvc(node, &[]);
@@ -124,9 +129,10 @@ async fn a_node_clears_the_selected_node_of_another_nodes_pvc_only_if_that_node_
     }
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "node removed does not exist").await;
-    eventually("both are checked", || cluster.api.request_count("GET nodes") >= 3).await;
+    eventually("both selected nodes are checked", || cluster.api.request_count("GET nodes") >= 3)
+        .await;
     assert_eq!(
-        ["node-2", "removed"].map(|it| cluster.selected_node(it)),
+        ["node-2", "removed"].map(|pvc_name| cluster.selected_node(pvc_name)),
         [json!("node-2"), Value::Null]
     );
 }
@@ -141,15 +147,16 @@ async fn a_restarted_node_deletes_its_unused_volume_if_the_pvc_was_bound_on_anot
         eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
         controllers.abort();
         cluster.driver.unblock_calls();
-        eventually("there is a volume", || cluster.driver.volume_ids().len() == 1).await;
+        eventually("the driver has created the volume", || cluster.driver.volume_ids().len() == 1)
+            .await;
         if is_imported {
             crate::imported_volumes::import_volume(&cluster, "other", "Retain");
         }
-        let own = cluster.driver.volume_ids().concat();
-        bind_pvc_on_node(&cluster, "data", "node-2", if has_same_id { &own } else { "other" })
-            .await;
+        let local_volume_id = cluster.driver.volume_ids().concat();
+        let handle = if has_same_id { &local_volume_id } else { "other" };
+        bind_pvc_on_node(&cluster, "data", "node-2", handle).await;
         cluster.run_controllers();
-        eventually("the request is finished", || cluster.unfinished_volume_count() == 0).await;
+        eventually("the state file is removed", || cluster.unfinished_volume_count() == 0).await;
         assert_eq!(cluster.driver.volume_ids().len(), usize::from(has_same_id || is_imported));
     }
 }
@@ -167,7 +174,8 @@ async fn a_full_node_neither_updates_nor_warns_about_a_pvc_that_another_node_has
         &json!({"metadata": {"annotations": annotations}}),
     );
     cluster.run_controllers();
-    eventually("both turns are over", || cluster.driver.call_count("GetCapacity") >= 2).await;
+    eventually("the capacity is checked twice", || cluster.driver.call_count("GetCapacity") >= 2)
+        .await;
     cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningSucceeded", "volume").await;
     assert_eq!(cluster.event_messages("ProvisioningFailed"), [""; 0]);
@@ -179,15 +187,16 @@ async fn an_idle_node_rereads_its_csi_storage_capacity_only_after_another_client
     let mut cluster = start_with_two_nodes().await;
     cluster.set_flags("--capacity-poll-interval=10ms");
     cluster.run_controllers();
-    let reads_after = async |polls| {
-        eventually("polls", || cluster.driver.call_count("GetCapacity") >= polls).await;
+    let reads_after_polls = async |polls| {
+        eventually("the capacity is polled", || cluster.driver.call_count("GetCapacity") >= polls)
+            .await;
         cluster.api.request_count("GET csistoragecapacities")
     };
-    assert_eq!(reads_after(5).await, reads_after(8).await);
+    assert_eq!(reads_after_polls(5).await, reads_after_polls(8).await);
     let mut object = cluster.api.list("csistoragecapacities").remove(0);
     object["capacity"] = json!("1Gi");
     cluster.api.put("csistoragecapacities", object);
-    eventually("it is right again", || {
+    eventually("the capacity is corrected", || {
         cluster.api.list("csistoragecapacities")[0]["capacity"] == "100Gi"
     })
     .await;
@@ -198,16 +207,17 @@ async fn a_pvc_gets_an_event_with_the_drivers_reason_if_no_node_has_capacity_for
 {
     let cluster = start_with_two_nodes().await;
     for (class, parameters) in [("fast", json!({"refusal": "no such pool"})), ("slow", json!({}))] {
-        let mode = "WaitForFirstConsumer";
-        let metadata = json!({"name": class});
-        cluster.api.put(
-            "storageclasses",
-            json!({"metadata": metadata, "provisioner": DRIVER_NAME, "volumeBindingMode": mode, "parameters": parameters}),
-        );
-        // Kubernetes names no provisioner before the scheduler has chosen a node.
+        let storage_class = json!({
+            "metadata": {"name": class},
+            "provisioner": DRIVER_NAME,
+            "volumeBindingMode": "WaitForFirstConsumer",
+            "parameters": parameters,
+        });
+        cluster.api.put("storageclasses", storage_class);
+        // A PVC gets no provisioner annotation until the scheduler has selected a node.
         let metadata = json!({"namespace": "default", "name": class});
-        let claim = json!({"metadata": metadata, "spec": {"storageClassName": class}});
-        cluster.api.put("persistentvolumeclaims", claim);
+        let pvc = json!({"metadata": metadata, "spec": {"storageClassName": class}});
+        cluster.api.put("persistentvolumeclaims", pvc);
     }
     cluster.run_controllers();
     let expected = "no node has capacity for StorageClass fast; on node node-1: no such pool";

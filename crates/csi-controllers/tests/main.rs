@@ -115,9 +115,8 @@ impl TestCluster {
     /// flags.
     fn set_flags(&mut self, flags: &str) {
         let command = Settings::augment_args(clap::Command::new("").no_binary_name(true));
-        self.settings =
-            Settings::from_arg_matches(&command.try_get_matches_from(flags.split(' ')).unwrap())
-                .unwrap();
+        let matches = command.try_get_matches_from(flags.split(' ')).unwrap();
+        self.settings = Settings::from_arg_matches(&matches).unwrap();
     }
 
     /// Starts the controllers in a task. Aborting the returned handle simulates a crash.
@@ -143,10 +142,12 @@ impl TestCluster {
 
     /// Starts the controllers in a task, and lets them use `monitor` to watch the driver.
     fn run_with_monitor(&self, monitor: Monitor) -> AbortHandle {
-        let (plugin, options) = (self.plugin_options.clone(), self.options.clone());
+        let plugin_options = self.plugin_options.clone();
+        let options = self.options.clone();
         let settings = self.settings.clone();
         let run = async move {
-            let result = csi_controllers::run_with(monitor, &plugin, options, settings).await;
+            let result =
+                csi_controllers::run_with(monitor, &plugin_options, options, settings).await;
             panic!("{result:?}");
         };
         tokio::spawn(run).abort_handle()
@@ -154,13 +155,13 @@ impl TestCluster {
 
     /// Creates a PVC of 1 GiB for which the scheduler has selected `node-1`. `spec_overrides` sets
     /// or replaces fields of the PVC's spec.
-    fn create_pvc(&self, name: &str, changes: &[(&str, Value)]) {
+    fn create_pvc(&self, name: &str, spec_overrides: &[(&str, Value)]) {
         let mut spec = json!({
             "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": "1Gi"}},
             "storageClassName": "disk",
         });
-        for (key, value) in changes {
+        for (key, value) in spec_overrides {
             spec[*key] = value.clone();
         }
         let annotations = json!({
@@ -179,13 +180,13 @@ impl TestCluster {
     /// has no volume left.
     async fn delete_pvc_and_wait(&self, name: &str) {
         self.delete_pvc(name);
-        eventually("everything is gone", || self.api.list("persistentvolumes").is_empty()).await;
+        eventually("all PVs are deleted", || self.api.list("persistentvolumes").is_empty()).await;
         assert_eq!(self.driver.volume_ids().len(), 0);
     }
 
-    fn is_bound(&self, claim: &str) -> bool {
-        let claim = self.api.get("persistentvolumeclaims", claim);
-        claim.is_some_and(|claim| claim["status"]["phase"] == "Bound")
+    fn is_bound(&self, pvc_name: &str) -> bool {
+        let pvc = self.api.get("persistentvolumeclaims", pvc_name);
+        pvc.is_some_and(|pvc| pvc["status"]["phase"] == "Bound")
     }
 
     /// Returns the messages of all Kubernetes events that have this reason.
@@ -196,9 +197,9 @@ impl TestCluster {
     }
 
     /// Waits until an event with this reason has a message that contains `text`.
-    async fn wait_for_event(&self, reason: &str, part: &str) {
-        eventually(&format!("{reason}: {part}"), || {
-            self.event_messages(reason).concat().contains(part)
+    async fn wait_for_event(&self, reason: &str, text: &str) {
+        eventually(&format!("{reason}: {text}"), || {
+            self.event_messages(reason).concat().contains(text)
         })
         .await;
     }
@@ -209,23 +210,24 @@ impl TestCluster {
     }
 
     /// Returns the value of a PVC's `selected-node` annotation, or JSON null if the PVC has none.
-    fn selected_node(&self, claim: &str) -> Value {
-        self.pvc(claim)["metadata"]["annotations"][SELECTED_NODE_ANNOTATION].take()
+    fn selected_node(&self, pvc_name: &str) -> Value {
+        self.pvc(pvc_name)["metadata"]["annotations"][SELECTED_NODE_ANNOTATION].take()
     }
 
     /// Sets or removes a PVC's `selected-node` annotation, as the scheduler does.
-    fn select_node(&self, claim: &str, node: Option<&str>) {
-        let change = json!({"metadata": {"annotations": {SELECTED_NODE_ANNOTATION: node}}});
-        self.api.patch("persistentvolumeclaims", claim, &change);
+    fn select_node(&self, pvc_name: &str, node: Option<&str>) {
+        let patch = json!({"metadata": {"annotations": {SELECTED_NODE_ANNOTATION: node}}});
+        self.api.patch("persistentvolumeclaims", pvc_name, &patch);
     }
 
     /// Adds a Node and a CSINode on which the driver is registered. `zone` is the Node's value for
     /// the driver's topology key.
-    fn add_node(&self, name: &str, place: &str) {
-        let (key, id) = (fake_driver::TOPOLOGY_KEY, format!("id of {name}"));
-        self.api.put("nodes", json!({"metadata": {"name": name, "labels": {key: place}}}));
+    fn add_node(&self, name: &str, zone: &str) {
+        let key = fake_driver::TOPOLOGY_KEY;
+        let node_id = format!("id of {name}");
+        self.api.put("nodes", json!({"metadata": {"name": name, "labels": {key: zone}}}));
         let drivers =
-            json!([{"name": fake_driver::DRIVER_NAME, "nodeID": id, "topologyKeys": [key]}]);
+            json!([{"name": fake_driver::DRIVER_NAME, "nodeID": node_id, "topologyKeys": [key]}]);
         self.api.put("csinodes", json!({"metadata": {"name": name}, "spec": {"drivers": drivers}}));
     }
 
@@ -242,55 +244,60 @@ struct AgentHttpEndpoint(SocketAddr);
 impl AgentHttpEndpoint {
     /// Sends a GET request, and returns the whole HTTP response, including the status line.
     async fn get(&self, path: &str) -> String {
-        let (mut connection, mut text) = (TcpStream::connect(self.0).await.unwrap(), String::new());
+        let mut connection = TcpStream::connect(self.0).await.unwrap();
+        let mut response = String::new();
         connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-        connection.read_to_string(&mut text).await.unwrap();
-        text
+        connection.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     /// Requests `path` repeatedly until the response contains `text`.
-    async fn wait_for(&self, path: &str, part: &str) {
+    async fn wait_for(&self, path: &str, text: &str) {
         let check = async {
-            while !self.get(path).await.contains(part) {
+            while !self.get(path).await.contains(text) {
                 sleep(Duration::from_millis(50)).await;
             }
         };
         timeout(TEST_TIMEOUT, check)
             .await
-            .unwrap_or_else(|_| panic!("not in time: {part} at {path}"));
+            .unwrap_or_else(|_| panic!("not in time: {text} at {path}"));
     }
 }
 
 /// Binds and releases PVs in an endless loop, as the kube-controller-manager does.
 async fn bind_pvcs(api: FakeApiServer) {
     loop {
-        for volume in api.list("persistentvolumes") {
-            let wanted = &volume["spec"]["claimRef"];
-            let claim = api.get("persistentvolumeclaims", wanted["name"].as_str().unwrap());
-            let claim = claim.filter(|claim| claim["metadata"]["uid"] == wanted["uid"]);
-            let claim = claim.filter(|claim| {
-                let bound_to = &claim["spec"]["volumeName"];
-                bound_to.is_null() || *bound_to == volume["metadata"]["name"]
-            });
-            let phase = if claim.is_some() { "Bound" } else { "Released" };
-            let name = volume["metadata"]["name"].as_str().unwrap();
-            if volume["status"]["phase"] != phase {
-                api.patch("persistentvolumes", name, &json!({"status": {"phase": phase}}));
-            }
-            if let Some(claim) = claim.filter(|claim| claim["spec"]["volumeName"].is_null()) {
-                let bound = json!({
-                    "metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
-                    "spec": {"volumeName": name},
-                    "status": {"phase": "Bound"},
-                });
-                api.patch(
-                    "persistentvolumeclaims",
-                    claim["metadata"]["name"].as_str().unwrap(),
-                    &bound,
-                );
-            }
+        for pv in api.list("persistentvolumes") {
+            bind_or_release_pv(&api, &pv);
         }
         sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Binds a PV to the PVC in its `claimRef`. Releases the PV instead if that PVC no longer exists,
+/// or is bound to another PV.
+fn bind_or_release_pv(api: &FakeApiServer, pv: &Value) {
+    let claim_ref = &pv["spec"]["claimRef"];
+    let pvc = api.get("persistentvolumeclaims", claim_ref["name"].as_str().unwrap());
+    let pvc = pvc.filter(|pvc| {
+        let bound_to = &pvc["spec"]["volumeName"];
+        let can_bind = bound_to.is_null() || *bound_to == pv["metadata"]["name"];
+        pvc["metadata"]["uid"] == claim_ref["uid"] && can_bind
+    });
+    let phase = if pvc.is_some() { "Bound" } else { "Released" };
+    let pv_name = pv["metadata"]["name"].as_str().unwrap();
+    if pv["status"]["phase"] != phase {
+        api.patch("persistentvolumes", pv_name, &json!({"status": {"phase": phase}}));
+    }
+    if let Some(pvc) = pvc
+        && pvc["spec"]["volumeName"].is_null()
+    {
+        let bound = json!({
+            "metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+            "spec": {"volumeName": pv_name},
+            "status": {"phase": "Bound"},
+        });
+        api.patch("persistentvolumeclaims", pvc["metadata"]["name"].as_str().unwrap(), &bound);
     }
 }
 
@@ -311,8 +318,8 @@ async fn crash_at_each_request(
                 applies_last_request,
             }));
             let controllers = cluster.run_controllers();
-            let has_ended = || cluster.api.has_crashed() || is_done(&cluster);
-            eventually("an end or a crash", has_ended).await;
+            let is_crashed_or_done = || cluster.api.has_crashed() || is_done(&cluster);
+            eventually("the controllers crash or finish", is_crashed_or_done).await;
             controllers.abort();
             if !cluster.api.has_crashed() {
                 assert!(requests > 2, "the controllers have done nothing");
@@ -320,7 +327,10 @@ async fn crash_at_each_request(
             }
             cluster.api.set_crash_point(None);
             let controllers = cluster.run_controllers();
-            eventually(&format!("an end after {requests} requests"), || is_done(&cluster)).await;
+            eventually(&format!("recovery from a crash at request {requests}"), || {
+                is_done(&cluster)
+            })
+            .await;
             controllers.abort();
         }
     }
@@ -328,11 +338,11 @@ async fn crash_at_each_request(
 
 /// Polls until `condition` is true. Panics with `description` if that takes longer than
 /// [`TEST_TIMEOUT`].
-async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let check = async {
-        while !is_true() {
+        while !condition() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TEST_TIMEOUT, check).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+    timeout(TEST_TIMEOUT, check).await.unwrap_or_else(|_| panic!("not in time: {description}"));
 }

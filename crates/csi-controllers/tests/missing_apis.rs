@@ -13,17 +13,17 @@ use crate::fake_api_server::FakeApiServer;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TEST_TIMEOUT, eventually};
 
-const MISSING_CSI_NODES_MESSAGE: &str = "the API server does not serve csinodes in storage.k8s.io/v1; this API \
-                            needs Kubernetes 1.17 or later";
+const MISSING_CSI_NODES_MESSAGE: &str = "the API server does not serve csinodes in \
+    storage.k8s.io/v1; this API needs Kubernetes 1.17 or later";
 
 #[tokio::test]
 async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_provisioning() {
     let log = NamedTempFile::new().unwrap();
-    // With only one subscriber, tracing would let another test's thread turn our messages off.
-    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    // The controllers run in the thread of the test.
+    // With only one subscriber, tracing would let another test's thread disable this test's logs.
+    let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+    // A thread-local subscriber is enough, because the controllers run in the test's thread.
     let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).set_default();
-    let count = |text: &str| read_to_string(&log).unwrap().matches(text).count();
+    let count_in_log = |text: &str| read_to_string(&log).unwrap().matches(text).count();
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.controllers.push(Controller::Snapshotter);
     cluster.options.cluster = Some(ClusterOptions { enable_capacity: true, ..Default::default() });
@@ -33,18 +33,24 @@ async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_prov
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    eventually("several attempts", || cluster.api.request_count("GET csistoragecapacities") > 8)
-        .await;
+    eventually("publishing is retried several times", || {
+        cluster.api.request_count("GET csistoragecapacities") > 8
+    })
+    .await;
 
-    let capacity = "cannot publish the free capacity: the API server does not serve \
-                    csistoragecapacities in storage.k8s.io/v1; this API needs Kubernetes 1.24 or later";
-    let snapshots = "install the CRD volumesnapshotcontents.snapshot.storage.k8s.io";
+    let capacity_message = "cannot publish the free capacity: the API server does not serve \
+        csistoragecapacities in storage.k8s.io/v1; this API needs Kubernetes 1.24 or later";
+    let snapshot_message = "install the CRD volumesnapshotcontents.snapshot.storage.k8s.io";
     let counts =
-        [capacity, "cannot watch csistoragecapacities", snapshots, "was deleted"].map(count);
+        [capacity_message, "cannot watch csistoragecapacities", snapshot_message, "was deleted"]
+            .map(count_in_log);
     assert_eq!(counts, [1, 1, 1, 0], "{}", read_to_string(&log).unwrap());
 
     cluster.api.clear_faults();
-    eventually("capacities", || cluster.api.list("csistoragecapacities").len() == 2).await;
+    eventually("the capacities are published", || {
+        cluster.api.list("csistoragecapacities").len() == 2
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -67,7 +73,7 @@ async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots
 async fn a_pvc_that_needs_a_missing_api_gets_an_event_that_names_the_api() {
     let snapshot =
         json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"});
-    for (api, spec, missing_api, missing_object) in [
+    for (api, spec_field, missing_api, missing_object) in [
         (
             "volumeattributesclasses",
             ("volumeAttributesClassName", json!("gold")),
@@ -85,7 +91,7 @@ async fn a_pvc_that_needs_a_missing_api_gets_an_event_that_names_the_api() {
         cluster.set_flags("--retry-interval-max=50ms");
         cluster.api.remove_api(api);
         cluster.run_controllers();
-        cluster.create_pvc("data", &[spec]);
+        cluster.create_pvc("data", &[spec_field]);
         cluster.wait_for_event("ProvisioningFailed", missing_api).await;
         cluster.api.clear_faults();
         cluster.wait_for_event("ProvisioningFailed", missing_object).await;
@@ -124,7 +130,7 @@ async fn status_reports_a_missing_api_as_unchecked_and_still_reads_the_other_api
     assert_eq!(report.unchecked, [MISSING_CSI_NODES_MESSAGE]);
     assert_eq!((&*report.drivers[0].name, report.drivers[0].registered), ("disk.acme.io", None));
 
-    // Every cluster has nodes.
+    // Every real cluster serves Nodes, so a 404 for Nodes is an error and not a missing API.
     api.remove_api("nodes");
     let error = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("a proxy or gateway"), "{error}");

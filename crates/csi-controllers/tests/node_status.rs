@@ -29,7 +29,8 @@ const STARTUP_TAINT: &str = "disk.acme.io/not-ready";
 /// agent.
 struct TestNode {
     api: FakeApiServer,
-    server: kube::Config,
+    /// The client configuration with which the agent connects to the fake API server.
+    client_config: kube::Config,
     /// The temporary directory for the driver's socket and the registration socket.
     directory: TempDir,
 }
@@ -38,15 +39,16 @@ struct TestNode {
 /// readiness and to stop it.
 struct RunningDriver {
     readiness: ReadinessHandle,
-    running: oneshot::Sender<()>,
+    /// The handle that keeps the driver running. Dropping it stops the driver.
+    keep_running: oneshot::Sender<()>,
     task: JoinHandle<Result<(), csi_identity::Error>>,
 }
 
 impl TestNode {
     async fn new() -> Self {
         let (api, address) = FakeApiServer::start().await;
-        let server = kube::Config::new(address.parse().unwrap());
-        let node = Self { api, server, directory: tempfile::tempdir().unwrap() };
+        let client_config = kube::Config::new(address.parse().unwrap());
+        let node = Self { api, client_config, directory: tempfile::tempdir().unwrap() };
         node.put_node("first");
         node.put_csi_node("first");
         node
@@ -60,8 +62,8 @@ impl TestNode {
 
     /// Creates or replaces the CSINode, which lists the driver and is owned by the Node with the
     /// UID `node_uid`.
-    fn put_csi_node(&self, owner: &str) {
-        let owners = json!([{"apiVersion": "v1", "kind": "Node", "name": NODE, "uid": owner}]);
+    fn put_csi_node(&self, node_uid: &str) {
+        let owners = json!([{"apiVersion": "v1", "kind": "Node", "name": NODE, "uid": node_uid}]);
         let metadata = json!({"name": NODE, "ownerReferences": owners, "annotations": {"a": "b"}});
         self.api.put(
             "csinodes",
@@ -77,27 +79,28 @@ impl TestNode {
     fn start_driver(&self, name: &str, version: &str) -> RunningDriver {
         let plugin = Plugin::new(name, version).unwrap().node_id(NODE).unwrap();
         let plugin = plugin.volume_expansion(VolumeExpansion::Online);
-        let (readiness, (running, stopped)) = (plugin.readiness(), oneshot::channel());
+        let readiness = plugin.readiness();
+        let (keep_running, stopped) = oneshot::channel();
         let task =
             tokio::spawn(plugin.run_until(self.plugin_options(), async { _ = stopped.await }));
-        RunningDriver { readiness, running, task }
+        RunningDriver { readiness, keep_running, task }
     }
 
     /// Starts an agent that registers the driver, publishes the driver's identity, and removes the
     /// startup taint.
     async fn start_agent(&self) -> Controllers {
-        let agent = AgentOptions {
+        let agent_options = AgentOptions {
             register: true,
             register_when: RegisterWhen::Serving,
             plugin_registration_path: self.directory.path().to_owned(),
             ..AgentOptions::default()
         };
-        let plugin = csi_identity::Options { agent, ..self.plugin_options() };
+        let plugin = csi_identity::Options { agent: agent_options, ..self.plugin_options() };
         let agent = Agent::bind(plugin.endpoint.clone(), plugin.agent.clone()).await.unwrap();
         let monitor = agent.monitor();
         tokio::spawn(agent.run_until(pending()));
         let options = Options {
-            api_server: Some(self.server.clone()),
+            api_server: Some(self.client_config.clone()),
             pod_name: Some("disk-x7k2p".to_owned()),
             ..Options::default()
         };
@@ -112,7 +115,7 @@ impl TestNode {
     /// registration.
     async fn confirm_registration(&self) {
         let socket = self.directory.path().join(format!("{DRIVER_NAME}-reg.sock"));
-        eventually("the registration socket", || socket.exists()).await;
+        eventually("the registration socket exists", || socket.exists()).await;
         let channel =
             Channel::new(Endpoint::from_path(socket).unwrap(), &ConnectOptions::default());
         let status = RegistrationStatus { plugin_registered: true, error: String::new() };
@@ -127,7 +130,10 @@ impl TestNode {
     /// Waits until the driver's identity annotation on the CSINode contains `text`.
     async fn wait_for_annotation(&self, text: &str) {
         eventually(text, || {
-            self.annotations()[IDENTITY_ANNOTATION].as_str().is_some_and(|it| it.contains(text))
+            let annotations = self.annotations();
+            annotations[IDENTITY_ANNOTATION]
+                .as_str()
+                .is_some_and(|identity| identity.contains(text))
         })
         .await;
     }
@@ -141,7 +147,7 @@ impl TestNode {
 
 impl RunningDriver {
     async fn stop(self) {
-        drop(self.running);
+        drop(self.keep_running);
         self.task.await.unwrap().unwrap();
     }
 }
@@ -149,7 +155,8 @@ impl RunningDriver {
 #[tokio::test]
 async fn the_csi_node_annotation_shows_the_drivers_state_and_is_removed_at_a_clean_stop() {
     let node = TestNode::new().await;
-    let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+    let driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
     node.wait_for_annotation(
         "version: 1.2.3\ncapabilities: VOLUME_EXPANSION_ONLINE\nreadiness: ready",
     )
@@ -173,7 +180,8 @@ async fn the_csi_node_annotation_shows_the_drivers_state_and_is_removed_at_a_cle
 async fn the_annotation_is_replaced_when_the_driver_restarts_with_another_version_or_name() {
     for (name, version) in [(DRIVER_NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
         let node = TestNode::new().await;
-        let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+        let driver = node.start_driver(DRIVER_NAME, "1.2.3");
+        let agent = node.start_agent().await;
         node.wait_for_annotation("version: 1.2.3").await;
         driver.stop().await;
         let _driver = node.start_driver(name, version);
@@ -187,7 +195,8 @@ async fn the_annotation_is_replaced_when_the_driver_restarts_with_another_versio
 #[tokio::test]
 async fn a_stopping_agent_does_not_remove_an_annotation_that_another_process_has_written() {
     let node = TestNode::new().await;
-    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+    let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
     node.wait_for_annotation("waiting_for_kubelet").await;
     node.api.patch(
         "csinodes",
@@ -209,7 +218,8 @@ async fn writing_the_annotation_and_removing_the_taint_are_retried_after_a_403()
             applies_request: false,
         });
     }
-    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+    let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
     node.confirm_registration().await;
     node.wait_for_annotation("registration: registered").await;
     eventually("the taint is removed", || node.is_untainted()).await;
@@ -219,11 +229,12 @@ async fn writing_the_annotation_and_removing_the_taint_are_retried_after_a_403()
 #[tokio::test]
 async fn a_login_to_the_api_server_that_fails_at_startup_is_retried() {
     let mut node = TestNode::new().await;
-    let answer = node.directory.path().join("answer");
-    let exec = json!({"command": "cat", "args": [answer], "interactiveMode": "Never"});
-    node.server.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
-    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
-    std::fs::write(answer, json!({"status": {"token": "fresh"}}).to_string()).unwrap();
+    let credential_file = node.directory.path().join("answer");
+    let exec = json!({"command": "cat", "args": [credential_file], "interactiveMode": "Never"});
+    node.client_config.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
+    let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
+    std::fs::write(credential_file, json!({"status": {"token": "fresh"}}).to_string()).unwrap();
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
     agent.stop().await;
@@ -232,14 +243,15 @@ async fn a_login_to_the_api_server_that_fails_at_startup_is_retried() {
 #[tokio::test]
 async fn the_startup_taint_is_removed_only_when_the_driver_is_registered_and_ready() {
     let node = TestNode::new().await;
-    let (driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+    let driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
     node.wait_for_annotation("readiness: ready").await;
     driver.readiness.set("array", Readiness::waiting("down"));
     node.wait_for_annotation("readiness: not_ready").await;
     node.confirm_registration().await;
     node.wait_for_annotation("registration: registered").await;
     node.api.end_watches(false);
-    eventually("another look at the Node", || node.api.request_count("WATCH nodes") > 1).await;
+    eventually("the Node is watched again", || node.api.request_count("WATCH nodes") > 1).await;
     assert_eq!(node.api.request_count("PATCH nodes"), 0);
     driver.readiness.set("array", Readiness::Ready);
     eventually("the taint is removed", || node.is_untainted()).await;
@@ -248,12 +260,13 @@ async fn the_startup_taint_is_removed_only_when_the_driver_is_registered_and_rea
 
 #[tokio::test]
 async fn a_recreated_node_keeps_its_startup_taint_until_its_csi_node_is_recreated_too() {
-    // For the whole process, because the agent has a separate thread.
+    // The subscriber is global, because the agent logs from a separate thread.
     let log = tempfile::NamedTempFile::new().unwrap();
     let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
     warnings.with_writer(log.reopen().unwrap()).init();
     let node = TestNode::new().await;
-    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+    let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
     node.put_node("second");
@@ -269,7 +282,8 @@ async fn a_recreated_node_keeps_its_startup_taint_until_its_csi_node_is_recreate
 #[tokio::test]
 async fn turning_publish_identity_off_removes_the_annotation_and_turning_it_on_restores_it() {
     let node = TestNode::new().await;
-    let (_driver, agent) = (node.start_driver(DRIVER_NAME, "1.2.3"), node.start_agent().await);
+    let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
+    let agent = node.start_agent().await;
     node.wait_for_annotation("version: 1.2.3").await;
     let mut settings = Settings::default();
     agent.update(&settings);

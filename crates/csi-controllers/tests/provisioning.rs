@@ -4,6 +4,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
+use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually};
 
 #[tokio::test]
@@ -11,17 +12,24 @@ async fn creating_a_pvc_creates_a_volume_and_deleting_the_pvc_deletes_the_volume
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     let names = ["a", "b", "c", "d", "e"];
-    names.iter().for_each(|name| cluster.create_pvc(name, &[]));
-    eventually("all claims are bound", || names.iter().all(|name| cluster.is_bound(name))).await;
-    eventually("the volumes are finished", || cluster.unfinished_volume_count() == 0).await;
+    for name in names {
+        cluster.create_pvc(name, &[]);
+    }
+    eventually("all PVCs are bound", || names.iter().all(|name| cluster.is_bound(name))).await;
+    eventually("the state files are removed", || cluster.unfinished_volume_count() == 0).await;
     assert_eq!(
         (cluster.driver.volume_ids().len(), cluster.driver.call_count("CreateVolume")),
         (5, 5)
     );
-    eventually("an event", || cluster.event_messages("ProvisioningSucceeded").len() == 5).await;
+    eventually("the event is emitted", || {
+        cluster.event_messages("ProvisioningSucceeded").len() == 5
+    })
+    .await;
 
-    names.iter().for_each(|name| cluster.delete_pvc(name));
-    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    for name in names {
+        cluster.delete_pvc(name);
+    }
+    eventually("all PVs are deleted", || cluster.api.list("persistentvolumes").is_empty()).await;
     assert_eq!(
         (cluster.driver.volume_ids().len(), cluster.driver.call_count("DeleteVolume")),
         (0, 5)
@@ -35,7 +43,7 @@ async fn a_volume_is_created_once_and_deleted_despite_transient_api_server_error
         ("GET persistentvolumeclaims", 500, false),
         ("GET storageclasses", 429, false),
         ("POST persistentvolumes", 500, false),
-        // The PersistentVolume is there, but the controllers do not know.
+        // The PV is created, but the controllers get an error.
         ("POST persistentvolumes", 500, true),
         ("GET persistentvolumes", 503, false),
         ("DELETE persistentvolumes", 500, true),
@@ -48,8 +56,8 @@ async fn a_volume_is_created_once_and_deleted_despite_transient_api_server_error
     }
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("the volume is finished", || cluster.unfinished_volume_count() == 0).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    eventually("the state file is removed", || cluster.unfinished_volume_count() == 0).await;
     assert_eq!(
         (cluster.driver.volume_ids().len(), cluster.api.list("persistentvolumes").len()),
         (1, 1)
@@ -62,12 +70,12 @@ async fn a_volume_is_created_once_and_deleted_despite_transient_api_server_error
 async fn provisioning_continues_after_the_api_server_ends_the_watches() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
-    for (name, forget) in [("a", false), ("b", true), ("c", false)] {
+    for (name, expires_history) in [("a", false), ("b", true), ("c", false)] {
         cluster.create_pvc(name, &[]);
-        eventually("the claim is bound", || cluster.is_bound(name)).await;
-        cluster.api.end_watches(forget);
+        eventually("the PVC is bound", || cluster.is_bound(name)).await;
+        cluster.api.end_watches(expires_history);
     }
-    // Nobody asks more often than needed.
+    // The provisioner must not restart its watch more often than necessary.
     assert!(cluster.api.request_count("WATCH persistentvolumeclaims") < 10);
 }
 
@@ -86,7 +94,7 @@ async fn a_restart_during_create_volume_leaks_no_volume_if_the_pvc_is_deleted() 
 
     cluster.run_controllers();
     eventually("the volume is gone", || cluster.driver.volume_ids().is_empty()).await;
-    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    eventually("all PVs are deleted", || cluster.api.list("persistentvolumes").is_empty()).await;
     assert_eq!(cluster.unfinished_volume_count(), 0);
 }
 
@@ -113,9 +121,9 @@ async fn a_new_volume_is_reported_as_a_leak_if_its_pv_already_refers_to_another_
 #[tokio::test]
 async fn an_unfinished_volume_in_a_state_file_of_the_first_release_is_reported_and_cleaned_up() {
     let cluster = TestCluster::start().await;
-    let dir = cluster.directory.path().join("unfinished-volumes");
-    std::fs::create_dir(&dir).unwrap();
-    let file = dir.join("pvc-3201acd0-3159-4598-91b2-bebe3d1775eb.json");
+    let directory = cluster.directory.path().join("unfinished-volumes");
+    std::fs::create_dir(&directory).unwrap();
+    let file = directory.join("pvc-3201acd0-3159-4598-91b2-bebe3d1775eb.json");
     std::fs::write(file, include_str!("unfinished-format-1.json")).unwrap();
     let metadata = json!({
         "name": "source",
@@ -124,7 +132,7 @@ async fn an_unfinished_volume_in_a_state_file_of_the_first_release_is_reported_a
     });
     cluster.api.put("persistentvolumeclaims", json!({"metadata": metadata}));
     cluster.run_controllers();
-    // Its PVC is gone, and the file does not say whether the volume had a PV.
+    // The volume's PVC no longer exists, and the old format does not say whether it had a PV.
     cluster.wait_for_event("PossibleLeak", "pvc-3201acd0-3159-4598-91b2-bebe3d1775eb").await;
     eventually("the file is gone", || cluster.unfinished_volume_count() == 0).await;
     assert_eq!(cluster.pvc("source")["metadata"]["finalizers"], json!([]));
@@ -133,16 +141,16 @@ async fn an_unfinished_volume_in_a_state_file_of_the_first_release_is_reported_a
 #[tokio::test]
 async fn a_corrupt_state_file_is_kept_and_does_not_stop_provisioning() {
     let cluster = TestCluster::start().await;
-    let dir = cluster.directory.path().join("unfinished-volumes");
-    std::fs::create_dir(&dir).unwrap();
-    std::fs::write(dir.join("pvc-1.json"), "{").unwrap();
-    // Interrupted before the driver was called
-    std::fs::write(dir.join("pvc-2.new"), "{").unwrap();
+    let directory = cluster.directory.path().join("unfinished-volumes");
+    std::fs::create_dir(&directory).unwrap();
+    std::fs::write(directory.join("pvc-1.json"), "{").unwrap();
+    // The write of this temporary file was interrupted, so the driver was never called.
+    std::fs::write(directory.join("pvc-2.new"), "{").unwrap();
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("the volume is finished", || cluster.unfinished_volume_count() == 1).await;
-    assert_eq!(std::fs::read_to_string(dir.join("pvc-1.json")).unwrap(), "{");
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    eventually("the state file is removed", || cluster.unfinished_volume_count() == 1).await;
+    assert_eq!(std::fs::read_to_string(directory.join("pvc-1.json")).unwrap(), "{");
 }
 
 /// Returns a running cluster whose PVC was deleted after CreateVolume timed out. The provisioner
@@ -150,10 +158,11 @@ async fn a_corrupt_state_file_is_kept_and_does_not_stop_provisioning() {
 async fn start_with_pvc_deleted_after_timeout() -> TestCluster {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
-    // The first call goes on in the driver after this answer.
+    // After a timeout, the call may still continue in the driver.
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow disk")]);
     cluster.create_pvc("data", &[]);
-    eventually("a reason", || !cluster.event_messages("ProvisioningFailed").is_empty()).await;
+    eventually("provisioning fails", || !cluster.event_messages("ProvisioningFailed").is_empty())
+        .await;
     cluster.delete_pvc("data");
     cluster
 }
@@ -161,9 +170,9 @@ async fn start_with_pvc_deleted_after_timeout() -> TestCluster {
 #[tokio::test]
 async fn deleting_a_pvc_after_create_volume_timed_out_leaks_no_volume() {
     let cluster = start_with_pvc_deleted_after_timeout().await;
-    eventually("another call", || cluster.driver.call_count("CreateVolume") == 2).await;
+    eventually("CreateVolume is retried", || cluster.driver.call_count("CreateVolume") == 2).await;
     eventually("the volume is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
-    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    eventually("all PVs are deleted", || cluster.api.list("persistentvolumes").is_empty()).await;
     assert_eq!((cluster.driver.volume_ids().len(), cluster.unfinished_volume_count()), (0, 0));
 }
 
@@ -178,7 +187,7 @@ async fn a_pvc_that_is_recreated_during_provisioning_gets_a_new_volume_and_the_o
     cluster.wait_for_event("ProvisioningFailed", "still busy").await;
     cluster.delete_pvc("data");
     cluster.create_pvc("data", &[]);
-    eventually("the second claim is bound", || cluster.is_bound("data")).await;
+    eventually("the second PVC is bound", || cluster.is_bound("data")).await;
     controllers.abort();
     cluster.run_controllers();
     eventually("the first volume is gone", || cluster.driver.call_count("DeleteVolume") == 1).await;
@@ -194,7 +203,7 @@ async fn a_pvc_with_the_beta_storage_class_annotation_is_provisioned_but_a_prebo
     cluster.api.patch("persistentvolumeclaims", "old", &metadata);
     cluster.create_pvc("restored", &[("volumeName", json!("of-a-backup"))]);
     cluster.run_controllers();
-    eventually("the claim is bound", || cluster.is_bound("old")).await;
+    eventually("the PVC is bound", || cluster.is_bound("old")).await;
     assert_eq!(cluster.driver.volume_ids().len(), 1);
 }
 
@@ -205,12 +214,12 @@ async fn resource_exhausted_from_create_volume_sends_the_pvc_back_to_the_schedul
     cluster.driver.fail_next_calls([Status::resource_exhausted("1 GiB is too much")]);
     cluster.create_pvc("data", &[]);
     let selected_node = || {
-        let claim = cluster.api.get("persistentvolumeclaims", "data").unwrap();
-        claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].clone()
+        let pvc = cluster.api.get("persistentvolumeclaims", "data").unwrap();
+        pvc["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].clone()
     };
     eventually("the node is not selected any more", || selected_node().is_null()).await;
     let events = || cluster.event_messages("ProvisioningFailed");
-    eventually("an event", || !events().is_empty()).await;
+    eventually("the event is emitted", || !events().is_empty()).await;
     let reason = "RESOURCE_EXHAUSTED: 1 GiB is too much (asking the scheduler for another node)";
     assert_eq!(events(), [reason]);
     assert_eq!(
@@ -223,14 +232,15 @@ async fn resource_exhausted_from_create_volume_sends_the_pvc_back_to_the_schedul
 async fn a_pvc_with_immediate_binding_is_provisioned_only_on_a_node_with_enough_free_space() {
     let cluster = TestCluster::start().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
-    for (claim, size) in [("data", "1Gi"), ("large", "1Ei")] {
-        cluster.create_pvc(claim, &[("resources", json!({"requests": {"storage": size}}))]);
+    for (name, size) in [("data", "1Gi"), ("large", "1Ei")] {
+        cluster.create_pvc(name, &[("resources", json!({"requests": {"storage": size}}))]);
         let metadata = json!({"annotations": {"volume.kubernetes.io/selected-node": null}});
-        cluster.api.patch("persistentvolumeclaims", claim, &json!({"metadata": metadata}));
+        cluster.api.patch("persistentvolumeclaims", name, &json!({"metadata": metadata}));
     }
     cluster.run_controllers();
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("an event", || !cluster.event_messages("ProvisioningFailed").is_empty()).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    eventually("the event is emitted", || !cluster.event_messages("ProvisioningFailed").is_empty())
+        .await;
     assert!(
         cluster.event_messages("ProvisioningFailed")[0]
             .ends_with("on node node-1: less than 1Ei free")
@@ -250,7 +260,7 @@ async fn replacing_the_storage_class_ends_the_backoff_of_a_failing_pvc() {
         cluster.wait_for_event("ProvisioningFailed", "pool").await;
         let class = json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]});
         cluster.api.patch("storageclasses", "disk", &class);
-        eventually("the claim is bound", || cluster.is_bound("data")).await;
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
         assert_eq!(cluster.api.list("persistentvolumes")[0]["spec"]["mountOptions"][0], "new");
     }
 }
@@ -258,11 +268,12 @@ async fn replacing_the_storage_class_ends_the_backoff_of_a_failing_pvc() {
 #[tokio::test]
 async fn a_node_keeps_one_up_to_date_csi_storage_capacity_for_each_storage_class() {
     let mut cluster = TestCluster::start().await;
-    (cluster.options.pod_name, cluster.options.pod_uid) = (Some("pod".into()), Some("new".into()));
-    // An earlier pod has left these.
-    let topology = json!({"matchLabels": {crate::fake_driver::TOPOLOGY_KEY: "node-1"}});
+    cluster.options.pod_name = Some("pod".into());
+    cluster.options.pod_uid = Some("new".into());
+    // An earlier pod has left two objects for one StorageClass, and one for a deleted StorageClass.
+    let topology = json!({"matchLabels": {TOPOLOGY_KEY: "node-1"}});
     let labels = json!({
-        "csi.storage.k8s.io/drivername": crate::fake_driver::DRIVER_NAME,
+        "csi.storage.k8s.io/drivername": DRIVER_NAME,
         "csi.storage.k8s.io/managed-by": "external-provisioner-node-1",
     });
     for (name, class) in [("old", "disk"), ("twin", "disk"), ("other", "gone")] {
@@ -272,23 +283,27 @@ async fn a_node_keeps_one_up_to_date_csi_storage_capacity_for_each_storage_class
         cluster.api.put("csistoragecapacities", object);
     }
     cluster.run_controllers();
-    let sizes = || {
+    let capacities = || {
         let objects = cluster.api.list("csistoragecapacities");
         objects.iter().map(|object| object["capacity"].clone()).collect::<Vec<_>>()
     };
-    eventually("an object", || sizes() == ["100Gi"]).await;
+    eventually("one capacity object is left", || capacities() == ["100Gi"]).await;
     cluster.create_pvc("data", &[]);
-    // The next poll is in a minute, which is longer than this waits.
-    eventually("less space", || sizes() == ["99Gi"]).await;
+    // The next poll is a minute away, so only the new volume can cause an update in time.
+    eventually("the capacity is reduced", || capacities() == ["99Gi"]).await;
 
     let object = cluster.api.list("csistoragecapacities").remove(0);
     assert_eq!(object["metadata"]["ownerReferences"][0]["uid"], "new");
     assert_eq!(object["nodeTopology"], topology);
-    let now = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
-    cluster.api.patch("csistoragecapacities", object["metadata"]["name"].as_str().unwrap(), &now);
-    eventually("a new object", || sizes() == ["99Gi"]).await;
-    cluster.api.patch("storageclasses", "disk", &now);
-    eventually("no object", || sizes().is_empty()).await;
+    let deletion = json!({"metadata": {"deletionTimestamp": "2026-01-02T03:04:05Z"}});
+    cluster.api.patch(
+        "csistoragecapacities",
+        object["metadata"]["name"].as_str().unwrap(),
+        &deletion,
+    );
+    eventually("the capacity object is created again", || capacities() == ["99Gi"]).await;
+    cluster.api.patch("storageclasses", "disk", &deletion);
+    eventually("the capacity object is deleted", || capacities().is_empty()).await;
 }
 
 #[tokio::test]
@@ -306,7 +321,7 @@ async fn a_volume_snapshot_has_a_finalizer_while_pvcs_are_restored_from_it() {
         "volumesnapshotcontents",
         json!({
             "metadata": {"name": "content"},
-            "spec": {"driver": crate::fake_driver::DRIVER_NAME, "volumeSnapshotRef": {"uid": "1"}},
+            "spec": {"driver": DRIVER_NAME, "volumeSnapshotRef": {"uid": "1"}},
             "status": {"snapshotHandle": "snap-1"},
         }),
     );
@@ -317,61 +332,63 @@ async fn a_volume_snapshot_has_a_finalizer_while_pvcs_are_restored_from_it() {
     cluster.driver.block_calls();
     cluster.run_controllers();
     let source = json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": "monday"});
-    for claim in ["data", "second", "third"] {
-        cluster.create_pvc(claim, &[("dataSource", source.clone())]);
+    for name in ["data", "second", "third"] {
+        cluster.create_pvc(name, &[("dataSource", source.clone())]);
     }
     eventually("the calls have begun", || cluster.driver.call_count("CreateVolume") == 3).await;
     let finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
     assert_eq!(finalizers(), json!([finalizer]));
     cluster.driver.unblock_calls();
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
-    eventually("the snapshot may go", || finalizers() == json!([])).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    eventually("the finalizer is removed", || finalizers() == json!([])).await;
 }
 
 #[tokio::test]
 async fn a_released_pv_that_external_provisioner_created_is_deleted_with_its_volume() {
     let cluster = TestCluster::start().await;
-    // Old releases left no annotation for the secret, and this one cannot be found without the claim.
+    // Old releases of external-provisioner did not record the Secret in an annotation of the PV.
+    // The name of this StorageClass's Secret cannot be resolved without the deleted PVC.
     let key = |part| format!("csi.storage.k8s.io/node-publish-secret-{part}");
     let parameters = json!({key("name"): "${pvc.annotations['key']}", key("namespace"): "default"});
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.run_controllers();
     eventually("the watches run", || cluster.api.request_count("WATCH persistentvolumes") == 1)
         .await;
-    let expression =
-        json!({"key": crate::fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let expression = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let term = json!({"matchExpressions": [expression]});
     cluster.api.put(
         "persistentvolumes",
         json!({
             "metadata": {
                 "name": "pvc-1",
-                "annotations": {"pv.kubernetes.io/provisioned-by": crate::fake_driver::DRIVER_NAME},
+                "annotations": {"pv.kubernetes.io/provisioned-by": DRIVER_NAME},
                 "finalizers": ["external-provisioner.volume.kubernetes.io/finalizer"],
             },
             "spec": {
                 "claimRef": {"namespace": "default", "name": "gone", "uid": "1"},
-                "csi": {"driver": crate::fake_driver::DRIVER_NAME, "volumeHandle": "pvc-1"},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}},
+                "csi": {"driver": DRIVER_NAME, "volumeHandle": "pvc-1"},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
                 "persistentVolumeReclaimPolicy": "Delete",
                 "storageClassName": "disk",
             },
         }),
     );
-    eventually("everything is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
+    eventually("all PVs are deleted", || cluster.api.list("persistentvolumes").is_empty()).await;
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
 #[tokio::test]
 async fn provisioning_metrics_have_the_same_names_as_in_external_provisioner() {
     let cluster = TestCluster::start().await;
-    let endpoints = cluster.run_with_agent().await;
+    let agent = cluster.run_with_agent().await;
 
     cluster.create_pvc("good", &[]);
     cluster.create_pvc("bad", &[("selector", json!({}))]);
-    eventually("a volume", || cluster.is_bound("good")).await;
-    eventually("an event", || cluster.event_messages("ProvisioningFailed").len() == 1).await;
-    let text = endpoints.get("/metrics").await;
-    for line in [
+    eventually("the valid PVC is bound", || cluster.is_bound("good")).await;
+    eventually("the event is emitted", || cluster.event_messages("ProvisioningFailed").len() == 1)
+        .await;
+    let metrics = agent.get("/metrics").await;
+    for expected in [
         "controller_persistentvolumeclaim_provision_total{class=\"disk\",source=\"\"} 1",
         "controller_persistentvolumeclaim_provision_failed_total{class=\"disk\",source=\"\"} 1",
         "controller_persistentvolumeclaim_provision_duration_seconds_count{class=\"disk\",source=\"\"} 1",
@@ -380,7 +397,7 @@ async fn provisioning_metrics_have_the_same_names_as_in_external_provisioner() {
         "csistoragecapacities_desired_goal 1",
         "csi_sidecar_operations_seconds_count{driver_name=\"disk.acme.io\",method_name=\"/csi.v1.Controller/CreateVolume\",grpc_status_code=\"OK\"} 1",
     ] {
-        assert!(text.lines().any(|it| it == line), "{line} is not in\n{text}");
+        assert!(metrics.lines().any(|line| line == expected), "{expected} is not in\n{metrics}");
     }
 }
 
@@ -444,6 +461,6 @@ async fn a_pv_uses_the_old_storage_class_if_its_volume_was_created_before_the_cl
         "disk",
         &json!({"metadata": {"uid": "new"}, "mountOptions": ["new"]}),
     );
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert!(cluster.api.list("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
 }

@@ -39,7 +39,8 @@ fn replace_pv(cluster: &TestCluster) {
 /// Starts the controllers, and waits until the VolumeAttachment `a` is attached.
 async fn run_until_attached(cluster: &TestCluster) -> tokio::task::AbortHandle {
     let controllers = cluster.run_controllers();
-    eventually("it is attached", || attachment(cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(cluster)["status"]["attached"] == true)
+        .await;
     controllers
 }
 
@@ -50,13 +51,17 @@ pub(crate) async fn delete_attachment_and_wait(
     name: &str,
 ) -> Vec<[String; 2]> {
     cluster.api.delete("volumeattachments", name);
-    eventually("it is gone", || cluster.api.get("volumeattachments", name).is_none()).await;
+    eventually("the VolumeAttachment is deleted", || {
+        cluster.api.get("volumeattachments", name).is_none()
+    })
+    .await;
     cluster.driver.unpublish_calls()
 }
 
 #[tokio::test]
 async fn a_detach_uses_the_original_volume_handle_if_the_pv_was_replaced_or_deleted() {
-    for change in [replace_pv, |it: &TestCluster| force_delete(it, "persistentvolumes", "data")] {
+    let delete_pv = |cluster: &TestCluster| force_delete(cluster, "persistentvolumes", "data");
+    for change in [replace_pv, delete_pv] {
         let cluster = start_with_attachment().await;
         run_until_attached(&cluster).await;
         change(&cluster);
@@ -69,11 +74,13 @@ async fn a_detach_uses_the_original_volume_handle_if_the_pv_was_replaced_or_dele
 async fn a_volume_attachment_from_external_attacher_is_not_detached_if_its_pv_was_replaced() {
     for is_replaced in [false, true] {
         let cluster = start_with_attachment().await;
-        let mut old = attachment(&cluster);
+        let mut old_attachment = attachment(&cluster);
         cluster.api.delete("volumeattachments", "a");
-        old["metadata"] = json!({"name": HASHED_ATTACHMENT_NAME, "finalizers": ["external-attacher/disk-acme-io"]});
-        old["status"] = json!({"attached": true});
-        cluster.api.put("volumeattachments", old);
+        let finalizers = json!(["external-attacher/disk-acme-io"]);
+        old_attachment["metadata"] =
+            json!({"name": HASHED_ATTACHMENT_NAME, "finalizers": finalizers});
+        old_attachment["status"] = json!({"attached": true});
+        cluster.api.put("volumeattachments", old_attachment);
         if is_replaced {
             replace_pv(&cluster);
         }
@@ -125,8 +132,8 @@ async fn after_a_node_id_change_the_volume_is_attached_again_and_the_old_id_is_r
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     run_until_attached(&cluster).await;
     replace_node(&cluster);
-    let machine = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
-    eventually("the new machine has it", || machine() == "new machine").await;
+    let node_id = || attachment(&cluster)["status"]["attachmentMetadata"]["node"].take();
+    eventually("the volume is attached to the new machine", || node_id() == "new machine").await;
     assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "new machine"]]);
     cluster.wait_for_event("PossibleLeak", LEAK_WARNING).await;
 }
@@ -134,6 +141,7 @@ async fn after_a_node_id_change_the_volume_is_attached_again_and_the_old_id_is_r
 #[tokio::test]
 async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_reports_a_leak() {
     type ClusterChange = fn(&TestCluster);
+    // A restore from a backup gives the VolumeAttachment a new UID and no status.
     let restore: ClusterChange = |cluster| {
         cluster.api.patch(
             "volumeattachments",
@@ -141,8 +149,12 @@ async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_r
             &json!({"metadata": {"uid": "restored"}, "status": null}),
         );
     };
+    // An older release recorded earlier node IDs, but not the VolumeAttachment's UID.
     let older_release: ClusterChange = |cluster| {
-        let annotations = json!({"csi-identity/attachment-uid": null, "csi-identity/earlier-node-ids": r#"["first"]"#});
+        let annotations = json!({
+            "csi-identity/attachment-uid": null,
+            "csi-identity/earlier-node-ids": r#"["first"]"#,
+        });
         cluster.api.patch(
             "volumeattachments",
             "a",
@@ -150,7 +162,8 @@ async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_r
         );
     };
     let remove_node: ClusterChange = |cluster| cluster.api.delete("csinodes", "node-1");
-    // The changes, the machine that loses the disk, and the warning
+    // Each case has the changes to the cluster, the node ID from which the volume must be detached,
+    // and the expected warning.
     let cases: [(&[ClusterChange], _, _); 10] = [
         (&[replace_node], Some("new machine"), LEAK_WARNING),
         (&[replace_node, replace_pv], None, LEAK_WARNING),
@@ -163,12 +176,14 @@ async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_r
         (&[older_release, remove_node], Some("id of node-1"), "attached to first,"),
         (&[older_release, replace_pv], Some("id of node-1"), "attached to first,"),
     ];
-    for (index, (changes, machine, warning)) in cases.into_iter().enumerate() {
+    for (index, (changes, node_id, warning)) in cases.into_iter().enumerate() {
         let cluster = start_with_attachment().await;
         run_until_attached(&cluster).await.abort();
-        changes.iter().for_each(|change| change(&cluster));
+        for change in changes {
+            change(&cluster);
+        }
         cluster.run_controllers();
-        let expected = machine.map(|machine| ["data", machine]);
+        let expected = node_id.map(|node_id| ["data", node_id]);
         assert_eq!(delete_attachment_and_wait(&cluster, "a").await, expected.as_slice(), "{index}");
         cluster.wait_for_event("PossibleLeak", warning).await;
     }
@@ -183,7 +198,7 @@ async fn an_inline_volume_is_attached_again_if_the_storage_has_lost_the_attachme
     cluster.api.patch("volumeattachments", "a", &json!({"spec": {"source": source}}));
     run_until_attached(&cluster).await;
     cluster.driver.detach_without_call("data");
-    eventually("it is attached again", || cluster.driver.is_attached("data")).await;
+    eventually("the volume is attached again", || cluster.driver.is_attached("data")).await;
 }
 
 #[tokio::test]
@@ -191,9 +206,14 @@ async fn force_deleting_a_volume_attachment_during_its_attach_causes_a_warning_a
     for fails in [false, true] {
         let cluster = start_with_attachment().await;
         cluster.driver.block_calls();
-        cluster.driver.fail_next_calls(fails.then(|| Status::deadline_exceeded("slow")));
+        if fails {
+            cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
+        }
         cluster.run_controllers();
-        eventually("the call", || cluster.driver.call_count("ControllerPublishVolume") == 1).await;
+        eventually("the call has begun", || {
+            cluster.driver.call_count("ControllerPublishVolume") == 1
+        })
+        .await;
         force_delete(&cluster, "volumeattachments", "a");
         cluster.driver.unblock_calls();
         cluster.wait_for_event("PossibleLeak", LEAK_WARNING).await;
@@ -215,9 +235,8 @@ async fn start_with_pvc_moved_after_timeout(
 ) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=5m");
-    cluster
-        .driver
-        .fail_next_calls([Status::deadline_exceeded("the node is dead")].into_iter().chain(errors));
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("the node is dead")]);
+    cluster.driver.fail_next_calls(errors);
     cluster.create_pvc("data", &[]);
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "the node is dead").await;
@@ -226,8 +245,8 @@ async fn start_with_pvc_moved_after_timeout(
 }
 
 /// Returns the zone that a PV's node affinity requires.
-fn pv_zone(volume: &Value) -> &Value {
-    let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+fn pv_zone(pv: &Value) -> &Value {
+    let terms = &pv["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
     &terms[0]["matchExpressions"][0]["values"][0]
 }
 
@@ -235,7 +254,7 @@ fn pv_zone(volume: &Value) -> &Value {
 async fn after_a_timeout_a_pvc_gets_its_volume_on_the_new_node_unless_the_first_call_succeeded() {
     for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
         let cluster = start_with_pvc_moved_after_timeout(error).await;
-        eventually("the claim is bound", || cluster.is_bound("data")).await;
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
         assert_eq!(pv_zone(&cluster.api.list("persistentvolumes")[0]), expected);
     }
 }
@@ -247,7 +266,7 @@ async fn after_timeouts_on_two_nodes_the_pv_gets_the_zone_in_which_the_first_cal
     cluster.wait_for_event("ProvisioningFailed", "slow too").await;
     let edit = json!({"metadata": {"labels": {"retry": "now"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &edit);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert_eq!(pv_zone(&cluster.api.list("persistentvolumes")[0]), "a");
 }
 
@@ -258,7 +277,8 @@ async fn a_node_deletes_a_released_local_volume_even_if_its_pv_has_the_labels_of
         "csi.storage.k8s.io/drivername": DRIVER_NAME,
         "csi.storage.k8s.io/managed-by": "external-provisioner-old-node",
     });
-    let term = json!({"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]}]});
+    let on_node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let term = json!({"matchExpressions": [on_node]});
     let spec = json!({
         "csi": {"driver": DRIVER_NAME, "volumeHandle": "data"},
         "claimRef": {"name": "data", "uid": "gone"},
@@ -268,5 +288,5 @@ async fn a_node_deletes_a_released_local_volume_even_if_its_pv_has_the_labels_of
     let metadata = json!({"name": "data", "labels": labels});
     cluster.api.put("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
     cluster.run_controllers();
-    eventually("it is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
+    eventually("the volume is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
 }

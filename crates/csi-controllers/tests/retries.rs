@@ -28,7 +28,10 @@ async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster
 /// Waits until the attacher has called ListVolumes six more times.
 async fn wait_for_list_volumes_calls(cluster: &TestCluster) {
     let before = cluster.driver.call_count("ListVolumes");
-    eventually("more comparisons", || cluster.driver.call_count("ListVolumes") > before + 5).await;
+    eventually("ListVolumes is called again", || {
+        cluster.driver.call_count("ListVolumes") > before + 5
+    })
+    .await;
 }
 
 /// Waits until the given field is set in the status of the VolumeAttachment `a`.
@@ -45,7 +48,10 @@ async fn retries_of_a_lost_attachment_stop_when_list_volumes_shows_the_volume_as
         cluster.driver.detach_without_call("data");
         wait_for_attachment_status(&cluster, "attachError").await;
         cluster.driver.attach_without_call("data", "id of node-1");
-        eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
+        eventually("the attach error is cleared", || {
+            attachment(&cluster)["status"]["attachError"].is_null()
+        })
+        .await;
         wait_for_list_volumes_calls(&cluster).await;
         assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 3);
     }
@@ -62,7 +68,7 @@ async fn an_attach_or_detach_that_completes_after_its_timeout_does_not_wait_for_
     cluster.api.delete("volumeattachments", "a");
     wait_for_attachment_status(&cluster, "detachError").await;
     cluster.driver.detach_without_call("data");
-    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    eventually("the VolumeAttachment is deleted", || attachment(&cluster).is_null()).await;
 }
 
 #[tokio::test]
@@ -70,7 +76,7 @@ async fn a_failing_attach_skips_its_backoff_only_once_when_list_volumes_shows_it
     let cluster = start_attacher(repeat_n(Status::internal("already attached"), 100)).await;
     wait_for_attachment_status(&cluster, "attachError").await;
     cluster.driver.attach_without_call("data", "id of node-1");
-    eventually("a retry", || cluster.driver.call_count(ATTACH_METHOD) > 1).await;
+    eventually("the attach is retried", || cluster.driver.call_count(ATTACH_METHOD) > 1).await;
     wait_for_list_volumes_calls(&cluster).await;
     assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 2);
 }
@@ -118,12 +124,14 @@ async fn under_an_api_rate_limit_a_new_pvc_is_provisioned_before_the_retries_of_
     cluster.options.cluster.as_mut().unwrap().strict_topology = false;
     cluster.set_flags("--kube-api-qps=10 --kube-api-burst=20 --retry-interval-start=10ms");
     cluster.driver.fail_next_calls(repeat_n(Status::unavailable("the pool is offline"), 10_000));
-    (0..150).for_each(|number| cluster.create_pvc(&format!("failing-{number}"), &[]));
+    for number in 0..150 {
+        cluster.create_pvc(&format!("failing-{number}"), &[]);
+    }
     cluster.run_controllers();
-    eventually("retries", || cluster.driver.call_count("CreateVolume") > 160).await;
+    eventually("CreateVolume is retried", || cluster.driver.call_count("CreateVolume") > 160).await;
     cluster.driver.stop_failing();
     cluster.create_pvc("healthy", &[]);
     eventually("the PVC is bound", || cluster.is_bound("healthy")).await;
-    let volumes = cluster.api.list("persistentvolumes").len();
-    assert!(volumes < 50, "{volumes} PVCs came first");
+    let pv_count = cluster.api.list("persistentvolumes").len();
+    assert!(pv_count < 50, "{pv_count} PVCs came first");
 }

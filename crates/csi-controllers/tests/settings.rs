@@ -18,13 +18,15 @@ async fn worker_threads_limits_the_number_of_pvcs_that_are_provisioned_concurren
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--worker-threads=2");
     cluster.driver.block_calls();
-    (0..5).for_each(|number| cluster.create_pvc(&format!("data-{number}"), &[]));
+    for number in 0..5 {
+        cluster.create_pvc(&format!("data-{number}"), &[]);
+    }
     cluster.run_controllers();
-    eventually("calls", || cluster.driver.call_count("CreateVolume") >= 2).await;
-    // Without the limit, all claims would have been read by now.
+    eventually("two calls have begun", || cluster.driver.call_count("CreateVolume") >= 2).await;
+    // Without the limit of two workers, all five PVCs would have been read by now.
     assert_eq!(cluster.api.request_count("GET persistentvolumeclaims"), 2);
     cluster.driver.unblock_calls();
-    eventually("all volumes", || cluster.driver.volume_ids().len() == 5).await;
+    eventually("all volumes are created", || cluster.driver.volume_ids().len() == 5).await;
 }
 
 #[tokio::test]
@@ -34,17 +36,19 @@ async fn a_short_call_timeout_is_enforced_and_sent_to_the_driver_as_grpc_timeout
     cluster.driver.block_calls();
     cluster.run_controllers();
     let error = || attachment(&cluster)["status"]["attachError"].to_string();
-    eventually("an error", || error().contains("within 500ms")).await;
+    eventually("the attach times out", || error().contains("within 500ms")).await;
     assert_eq!(cluster.driver.last_request_value("grpc-timeout"), "500000u");
 }
 
 #[tokio::test]
 async fn kube_api_qps_throttles_the_requests_to_the_api_server() {
-    let (mut cluster, start) = (start_with_attachment().await, Instant::now());
+    let mut cluster = start_with_attachment().await;
+    let started_at = Instant::now();
     cluster.set_flags("--kube-api-qps=5 --kube-api-burst=1");
     cluster.run_controllers();
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
-    assert!(start.elapsed() > Duration::from_secs(1));
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
+    assert!(started_at.elapsed() > Duration::from_secs(1));
 }
 
 #[tokio::test]
@@ -56,20 +60,26 @@ async fn with_node_deployment_the_provisioner_works_without_a_state_directory() 
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
     cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("a capacity", || cluster.api.list("csistoragecapacities").len() == 1).await;
-    eventually("a volume", || cluster.driver.volume_ids().concat().starts_with("vol-k8s-")).await;
+    eventually("the capacity is published", || cluster.api.list("csistoragecapacities").len() == 1)
+        .await;
+    eventually("the volume is created", || {
+        cluster.driver.volume_ids().concat().starts_with("vol-k8s-")
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn the_client_uses_the_proxy_and_the_impersonated_user_of_its_kubeconfig() {
-    let ((api, address), proxy) =
-        (FakeApiServer::start().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let (api, address) = FakeApiServer::start().await;
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = kube::Config::new("http://cluster.invalid:80".parse().unwrap());
     config.proxy_url = format!("http://a:b@{}", proxy.local_addr().unwrap()).parse().ok();
     config.auth_info.impersonate = Some("storage".to_owned());
     tokio::spawn(async move {
-        let (mut client, mut head) =
-            (BufReader::new(proxy.accept().await.unwrap().0), String::new());
+        let (connection, _) = proxy.accept().await.unwrap();
+        let mut client = BufReader::new(connection);
+        // The head of the CONNECT request ends with an empty line, which has two bytes.
+        let mut head = String::new();
         while client.read_line(&mut head).await.unwrap() > 2 {}
         assert!(
             head.starts_with("CONNECT cluster.invalid:80") && head.contains("Basic YTpi"),

@@ -49,15 +49,15 @@ async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_o
     let key = "volume.kubernetes.io/selected-node";
     let selected = |node: Value| json!({"metadata": {"annotations": {key: node}}});
     cluster.api.patch("persistentvolumeclaims", "data", &selected(json!("node-2")));
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
-    let volume = cluster.api.list("persistentvolumes").remove(0);
-    let place = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+    let pv = cluster.api.list("persistentvolumes").remove(0);
+    let terms = &pv["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
     let expected =
         json!([{"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["b"]}]}]);
-    assert_eq!(*place, expected);
+    assert_eq!(*terms, expected);
     let secret = json!({"name": "attach", "namespace": "default"});
-    assert_eq!(volume["spec"]["csi"]["controllerPublishSecretRef"], secret);
+    assert_eq!(pv["spec"]["csi"]["controllerPublishSecretRef"], secret);
 
     cluster.delete_pvc_and_wait("data").await;
 }
@@ -84,55 +84,66 @@ async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
     cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     cluster.api.delete("secrets", "data");
     cluster.delete_pvc_and_wait("data").await;
 }
 
-/// Another replica may have protected them, and be gone.
+/// The finalizers exist before the provisioner starts, as if a replica that no longer runs had
+/// added them.
 #[tokio::test]
-async fn a_deleted_source_pvc_or_snapshot_loses_its_finalizer_unless_needed_or_of_another_driver() {
+async fn a_deleted_data_source_is_released_unless_a_pvc_needs_it_or_another_driver_owns_it() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
-    let cloning = "provisioner.storage.kubernetes.io/cloning-protection";
-    let restoring = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
-    let now = "2026-01-02T03:04:05Z";
+    let clone_finalizer = "provisioner.storage.kubernetes.io/cloning-protection";
+    let restore_finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
+    let deleted_at = "2026-01-02T03:04:05Z";
     for (name, provisioner) in
         [("free", DRIVER_NAME), ("needed", DRIVER_NAME), ("foreign", "other.acme.io")]
     {
         cluster.create_pvc(name, &[]);
         let key = "volume.kubernetes.io/storage-provisioner";
-        let metadata = json!({"finalizers": [cloning], "annotations": {key: provisioner}});
-        let mut metadata = json!({"metadata": metadata});
-        cluster.api.patch("persistentvolumeclaims", name, &metadata);
-        metadata["metadata"]["deletionTimestamp"] = json!(now);
-        cluster.api.patch("persistentvolumeclaims", name, &metadata);
+        let metadata = json!({"finalizers": [clone_finalizer], "annotations": {key: provisioner}});
+        let mut patch = json!({"metadata": metadata});
+        cluster.api.patch("persistentvolumeclaims", name, &patch);
+        patch["metadata"]["deletionTimestamp"] = json!(deleted_at);
+        cluster.api.patch("persistentvolumeclaims", name, &patch);
 
-        let metadata = json!({"namespace": "default", "name": name, "uid": name, "deletionTimestamp": now, "finalizers": [restoring]});
+        let metadata = json!({
+            "namespace": "default",
+            "name": name,
+            "uid": name,
+            "deletionTimestamp": deleted_at,
+            "finalizers": [restore_finalizer],
+        });
         let status = json!({"boundVolumeSnapshotContentName": name});
         cluster.api.put("volumesnapshots", json!({"metadata": metadata, "status": status}));
         let spec = json!({"driver": provisioner, "volumeSnapshotRef": {"uid": name}});
         let content = json!({"metadata": {"name": name}, "spec": spec});
         cluster.api.put("volumesnapshotcontents", content);
     }
-    let metadata = json!({"namespace": "default", "name": "no-content", "finalizers": [restoring]});
+    let metadata =
+        json!({"namespace": "default", "name": "no-content", "finalizers": [restore_finalizer]});
     cluster.api.put("volumesnapshots", json!({"metadata": metadata}));
     cluster.api.delete("volumesnapshots", "no-content");
-    // Another driver creates these.
+    // These PVCs stay pending, because another driver is responsible for them.
     let group = "snapshot.storage.k8s.io";
     for (name, source) in [
         ("copy", json!({"kind": "PersistentVolumeClaim", "name": "needed"})),
         ("restored", json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": "needed"})),
     ] {
         let metadata = json!({"namespace": "default", "name": name});
-        let claim = json!({"metadata": metadata, "spec": {"dataSource": source}});
-        cluster.api.put("persistentvolumeclaims", claim);
+        let pvc = json!({"metadata": metadata, "spec": {"dataSource": source}});
+        cluster.api.put("persistentvolumeclaims", pvc);
     }
     cluster.run_controllers();
     for plural in ["persistentvolumeclaims", "volumesnapshots"] {
-        eventually("one is gone", || cluster.api.get(plural, "free").is_none()).await;
+        eventually("the unused source is deleted", || cluster.api.get(plural, "free").is_none())
+            .await;
     }
-    eventually("the last is gone", || cluster.api.get("volumesnapshots", "no-content").is_none())
-        .await;
+    eventually("the snapshot without a content is deleted", || {
+        cluster.api.get("volumesnapshots", "no-content").is_none()
+    })
+    .await;
     cluster.wait_for_event("CloningProtection", "Waiting").await;
     for plural in ["persistentvolumeclaims", "volumesnapshots"] {
         for name in ["needed", "foreign"] {
@@ -168,21 +179,25 @@ async fn the_attacher_caches_the_node_id_across_attachments_but_notices_a_new_id
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
-    let add = |name: &str| {
-        cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}))
+    let add_attachment = |name: &str| {
+        cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}));
     };
-    (0..20).for_each(|number| drop(add(&number.to_string())));
+    for number in 0..20 {
+        add_attachment(&number.to_string());
+    }
     cluster.run_controllers();
-    let all = || cluster.api.list("volumeattachments");
-    eventually("all are attached", || all().iter().all(|it| it["status"]["attached"] == true))
-        .await;
+    let attachments = || cluster.api.list("volumeattachments");
+    eventually("all volumes are attached", || {
+        attachments().iter().all(|object| object["status"]["attached"] == true)
+    })
+    .await;
     assert!((1..15).contains(&cluster.api.request_count("GET csinodes")));
 
     let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
     eventually("a new ID is used", || {
-        add(&all().len().to_string());
-        all().iter().any(|it| it["status"]["attachmentMetadata"]["node"] == "new")
+        add_attachment(&attachments().len().to_string());
+        attachments().iter().any(|object| object["status"]["attachmentMetadata"]["node"] == "new")
     })
     .await;
 }
@@ -191,14 +206,15 @@ async fn the_attacher_caches_the_node_id_across_attachments_but_notices_a_new_id
 async fn an_attach_and_detach_take_as_many_api_requests_as_with_external_attacher() {
     let cluster = start_with_attachment().await;
     cluster.run_controllers();
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
     cluster.api.delete("volumeattachments", "a");
-    eventually("it is gone", || attachment(&cluster).is_null()).await;
-    let counts = |plural| {
+    eventually("the VolumeAttachment is deleted", || attachment(&cluster).is_null()).await;
+    let request_counts = |plural| {
         ["GET", "PATCH"].map(|verb| cluster.api.request_count(&format!("{verb} {plural}")))
     };
-    // One read of each is the first list.
-    assert_eq!(["volumeattachments", "persistentvolumes"].map(counts), [[1, 3], [1, 1]]);
+    // The single GET request for each resource is the initial list.
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(request_counts), [[1, 3], [1, 1]]);
 }
 
 #[tokio::test]
@@ -206,11 +222,13 @@ async fn a_second_attach_does_not_patch_a_pv_that_already_has_the_attacher_final
     let cluster = start_with_attachment().await;
     let spec = attachment(&cluster)["spec"].take();
     cluster.run_controllers();
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
     cluster.api.delete("volumeattachments", "a");
-    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    eventually("the VolumeAttachment is deleted", || attachment(&cluster).is_null()).await;
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
     assert_eq!(cluster.api.request_count("PATCH persistentvolumes"), 1);
 }
 
@@ -223,7 +241,7 @@ async fn a_volume_attachment_that_is_deleted_during_its_attach_is_detached() {
         .await;
     cluster.api.delete("volumeattachments", "a");
     cluster.driver.unblock_calls();
-    eventually("it is gone", || attachment(&cluster).is_null()).await;
+    eventually("the VolumeAttachment is deleted", || attachment(&cluster).is_null()).await;
     assert!(!cluster.driver.is_attached("data"));
     assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }
@@ -246,7 +264,8 @@ async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried()
     cluster.driver.unblock_calls();
     // An outage of the whole API server would not be reported so soon.
     cluster.wait_for_event("AttachmentFailed", "a fault that the test has asked for").await;
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
 }
 
 #[tokio::test]
@@ -255,7 +274,7 @@ async fn a_volume_attachment_is_attached_after_an_error_and_detached_when_it_is_
     cluster.driver.fail_next_calls([Status::internal("no free slot")]);
     cluster.run_controllers();
     let error = || attachment(&cluster)["status"]["attachError"].clone();
-    eventually("an error", || !error().is_null()).await;
+    eventually("the call fails", || !error().is_null()).await;
     assert_eq!(
         (&error()["message"], &error()["errorCode"]),
         (&json!("INTERNAL: no free slot"), &json!(13))
@@ -318,8 +337,11 @@ async fn a_volume_is_attached_again_if_list_volumes_no_longer_shows_it_as_attach
         &json!({"status": {"attachmentMetadata": {"old": "1"}}}),
     );
     cluster.driver.detach_without_call("data");
-    let context = || attachment(&cluster)["status"]["attachmentMetadata"].take();
-    eventually("only the new context", || context() == json!({"node": "id of node-1"})).await;
+    let publish_context = || attachment(&cluster)["status"]["attachmentMetadata"].take();
+    eventually("the publish context is replaced", || {
+        publish_context() == json!({"node": "id of node-1"})
+    })
+    .await;
     assert!(cluster.driver.is_attached("data"));
     assert_eq!(cluster.driver.last_request_value("max_entries"), "500");
 }
@@ -331,9 +353,10 @@ async fn a_lost_attachment_is_still_repaired_after_list_volumes_returned_endless
     cluster.settings.timeout = Some(Duration::from_secs(1));
     cluster.driver.list_endlessly();
     cluster.run_controllers();
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
     cluster.driver.detach_without_call("data");
-    eventually("it is attached again", || cluster.driver.is_attached("data")).await;
+    eventually("the volume is attached again", || cluster.driver.is_attached("data")).await;
 }
 
 #[tokio::test]
@@ -344,7 +367,10 @@ async fn the_attach_error_of_an_attached_volume_is_cleared_after_a_successful_at
     let status = json!({"attached": true, "attachError": {"message": "no response within 15s"}});
     cluster.api.patch("volumeattachments", "a", &json!({"status": status}));
     cluster.run_controllers();
-    eventually("no error", || attachment(&cluster)["status"]["attachError"].is_null()).await;
+    eventually("the attach error is cleared", || {
+        attachment(&cluster)["status"]["attachError"].is_null()
+    })
+    .await;
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
 }
 
@@ -353,16 +379,16 @@ async fn a_released_volume_is_deleted_only_after_its_volume_attachment_is_gone()
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let controllers = cluster.run_controllers();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     controllers.abort();
-    let volume = cluster.api.list("persistentvolumes").remove(0)["metadata"]["name"].clone();
-    let source = json!({"persistentVolumeName": volume});
+    let pv_name = cluster.api.list("persistentvolumes").remove(0)["metadata"]["name"].clone();
+    let source = json!({"persistentVolumeName": pv_name});
     let spec = json!({"attacher": DRIVER_NAME, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
-    // They read all attachments before they delete a volume.
+    // The restarted controllers must read all VolumeAttachments before they delete a volume.
     cluster.run_controllers();
     cluster.delete_pvc("data");
-    eventually("an event", || !cluster.event_messages("VolumeDelete").is_empty()).await;
+    eventually("the event is emitted", || !cluster.event_messages("VolumeDelete").is_empty()).await;
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
     cluster.api.delete("volumeattachments", "a");
     eventually("the volume is gone", || cluster.api.list("persistentvolumes").is_empty()).await;
@@ -373,23 +399,27 @@ async fn a_released_volume_is_deleted_only_after_its_volume_attachment_is_gone()
 async fn changing_the_volume_attributes_class_modifies_the_volume_after_any_unfinished_change() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     for (name, speed) in [("silver", "1"), ("gold", "2")] {
-        let class = json!({"metadata": {"name": name}, "driverName": DRIVER_NAME, "parameters": {"speed": speed}});
+        let class = json!({
+            "metadata": {"name": name},
+            "driverName": DRIVER_NAME,
+            "parameters": {"speed": speed},
+        });
         cluster.api.put("volumeattributesclasses", class);
     }
     let provisioner = cluster.run_controllers();
     cluster.create_pvc("data", &[("volumeAttributesClassName", json!("silver"))]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert_eq!(cluster.driver.last_mutable_parameters()["speed"], "1");
-    let class_of_volume =
+    let class_of_pv =
         || cluster.api.list("persistentvolumes")[0]["spec"]["volumeAttributesClassName"].clone();
-    assert_eq!(class_of_volume(), "silver");
+    assert_eq!(class_of_pv(), "silver");
     provisioner.abort();
 
     let mut cluster = cluster;
     cluster.options.controllers = vec![Controller::Resizer];
     cluster.driver.fail_next_calls([Status::deadline_exceeded("busy")]);
     cluster.run_controllers();
-    let change = |class: &str| {
+    let request_class = |class: &str| {
         let spec = json!({"spec": {"volumeAttributesClassName": class}});
         cluster.api.patch("persistentvolumeclaims", "data", &spec);
     };
@@ -399,15 +429,15 @@ async fn changing_the_volume_attributes_class_modifies_the_volume_after_any_unfi
         "data",
         &json!({"status": {"currentVolumeAttributesClassName": "silver"}}),
     );
-    change("gold");
-    eventually("an error", || !cluster.event_messages("VolumeModifyFailed").is_empty()).await;
-    // The driver may be busy with the first class, so that one comes first.
-    change("silver");
-    eventually("the volume has the first class", || {
+    request_class("gold");
+    eventually("the call fails", || !cluster.event_messages("VolumeModifyFailed").is_empty()).await;
+    // The driver may still be applying gold, so the resizer finishes that change first.
+    request_class("silver");
+    eventually("the volume has the class gold", || {
         status()["currentVolumeAttributesClassName"] == "gold"
     })
     .await;
-    eventually("the volume has the second class", || {
+    eventually("the volume has the class silver", || {
         status()["currentVolumeAttributesClassName"] == "silver"
     })
     .await;
@@ -423,24 +453,27 @@ async fn capacity_is_published_for_each_zone_and_refreshed_only_for_the_zone_of_
     cluster.options.cluster =
         Some(ClusterOptions { enable_capacity: true, strict_topology: true, ..Default::default() });
     cluster.run_controllers();
-    let places = || {
+    let zones = || {
         let objects = cluster.api.list("csistoragecapacities");
-        let place = |it: &Value| it["nodeTopology"]["matchLabels"][TOPOLOGY_KEY].to_string();
-        objects.iter().map(place).collect::<Vec<_>>().join(" ")
+        let zone_of =
+            |object: &Value| object["nodeTopology"]["matchLabels"][TOPOLOGY_KEY].to_string();
+        objects.iter().map(zone_of).collect::<Vec<_>>().join(" ")
     };
-    eventually("both places are known", || places() == r#""a" "b""#).await;
+    eventually("both zones have a capacity", || zones() == r#""a" "b""#).await;
     cluster.add_node("node-3", "c");
-    eventually("the new one too", || places().contains('c')).await;
+    eventually("the new zone has a capacity", || zones().contains('c')).await;
 
-    // The driver has one pool, but is asked only about the place of the volume.
+    // All zones share the driver's one pool, but the provisioner refreshes only the capacity of
+    // the new volume's zone.
     cluster.create_pvc("data", &[]);
-    let count = |size| {
-        cluster.api.list("csistoragecapacities").iter().filter(|it| it["capacity"] == size).count()
+    let zones_with = |size| {
+        let objects = cluster.api.list("csistoragecapacities");
+        objects.iter().filter(|object| object["capacity"] == size).count()
     };
-    eventually("less space", || count("99Gi") > 0).await;
+    eventually("the capacity is reduced", || zones_with("99Gi") > 0).await;
     cluster.create_pvc("more", &[]);
-    eventually("still less", || count("98Gi") > 0).await;
-    assert_eq!([count("98Gi"), count("100Gi")], [1, 2]);
+    eventually("the capacity is reduced again", || zones_with("98Gi") > 0).await;
+    assert_eq!([zones_with("98Gi"), zones_with("100Gi")], [1, 2]);
 }
 
 #[tokio::test]
@@ -448,16 +481,18 @@ async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_pv_read_for_
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
     let request = "GET persistentvolumes";
-    // The list of volumes is late.
+    // The first list of PVs fails, so the provisioner receives the PVCs before the PVs.
     cluster.api.inject_fault(InjectedFault {
         request,
         status: 500,
         times: 1,
         applies_request: false,
     });
-    (0..10).for_each(|number| cluster.create_pvc(&number.to_string(), &[]));
+    for number in 0..10 {
+        cluster.create_pvc(&number.to_string(), &[]);
+    }
     cluster.run_controllers();
-    eventually("all have volumes", || cluster.api.list("persistentvolumes").len() == 10).await;
+    eventually("all PVCs have a PV", || cluster.api.list("persistentvolumes").len() == 10).await;
     assert!(cluster.api.request_count(request) < 10);
 }
 
@@ -469,18 +504,19 @@ async fn a_delayed_pvc_watch_event_does_not_recreate_the_deleted_volume_of_an_ea
     let spec = json!({"csi": {"driver": DRIVER_NAME, "volumeHandle": "vol-1"}});
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
     cluster.run_controllers();
-    // The first request is the list.
+    // The first GET request is the initial list.
     eventually("the PV is read", || cluster.api.request_count("GET persistentvolumes") > 1).await;
     cluster.api.stall_watches(Some("persistentvolumeclaims"));
     let label = json!({"metadata": {"labels": {"app": "shop"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &label);
-    let pending = cluster.pvc("data")["metadata"]["resourceVersion"].take();
+    let pending_version = cluster.pvc("data")["metadata"]["resourceVersion"].take();
     cluster.delete_pvc("data");
     cluster.api.delete("persistentvolumes", &name);
 
     let reads = || cluster.api.request_count("GET persistentvolumeclaims");
-    let (reads_before, calls) = (reads(), || cluster.driver.call_count("CreateVolume"));
-    cluster.api.send_stalled_changes_until(pending.as_str().unwrap().parse().unwrap());
+    let reads_before = reads();
+    let calls = || cluster.driver.call_count("CreateVolume");
+    cluster.api.send_stalled_changes_until(pending_version.as_str().unwrap().parse().unwrap());
     eventually("the provisioner reacts", || reads() > reads_before || calls() > 0).await;
     assert_eq!(calls(), 0);
 }
@@ -495,14 +531,15 @@ async fn a_delayed_pvc_watch_event_does_not_recreate_a_deleted_volume() {
     cluster.api.stall_watches(Some("persistentvolumeclaims"));
     let label = json!({"metadata": {"labels": {"app": "shop"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &label);
-    let pending = cluster.pvc("data")["metadata"]["resourceVersion"].take();
+    let pending_version = cluster.pvc("data")["metadata"]["resourceVersion"].take();
     cluster.driver.unblock_calls();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
     cluster.delete_pvc_and_wait("data").await;
 
     let reads = || cluster.api.request_count("GET persistentvolumeclaims");
-    let (reads_before, calls) = (reads(), || cluster.driver.call_count("CreateVolume"));
-    cluster.api.send_stalled_changes_until(pending.as_str().unwrap().parse().unwrap());
+    let reads_before = reads();
+    let calls = || cluster.driver.call_count("CreateVolume");
+    cluster.api.send_stalled_changes_until(pending_version.as_str().unwrap().parse().unwrap());
     eventually("the provisioner reacts", || reads() > reads_before || calls() > 1).await;
     assert_eq!(calls(), 1);
 }
@@ -514,23 +551,22 @@ async fn provisioning_a_pvc_makes_no_get_requests_for_pvcs_pvs_or_storage_classe
     cluster.run_controllers();
     let reads = || {
         ["GET persistentvolumeclaims", "GET persistentvolumes", "GET storageclasses"]
-            .map(|it| cluster.api.request_count(it))
+            .map(|request| cluster.api.request_count(request))
     };
-    eventually("the watches run", || {
+    let watches = || {
         ["WATCH persistentvolumeclaims", "WATCH persistentvolumes", "WATCH storageclasses"]
-            .map(|it| cluster.api.request_count(it))
-            == [1; 3]
-    })
-    .await;
+            .map(|request| cluster.api.request_count(request))
+    };
+    eventually("the watches run", || watches() == [1; 3]).await;
     let before = reads();
     cluster.create_pvc("data", &[]);
-    eventually("the claim is bound", || cluster.is_bound("data")).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert_eq!(reads(), before);
 
-    // The nodes are known now, except this one.
+    // The provisioner has cached the existing nodes, but must also find a new node.
     cluster.add_node("node-3", "c");
     cluster.create_pvc("new", &[]);
     cluster.select_node("new", Some("node-3"));
-    eventually("the claim is bound", || cluster.is_bound("new")).await;
+    eventually("the PVC is bound", || cluster.is_bound("new")).await;
     assert_eq!(cluster.event_messages("ProvisioningFailed"), [""; 0]);
 }

@@ -16,7 +16,7 @@ const BEING_CREATED_KEY: &str = "snapshot.storage.kubernetes.io/volumesnapshot-b
 /// `monday` as the snapshot-controller creates it.
 ///
 /// `edit_content` can change the VolumeSnapshotContent before it is stored.
-pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCluster {
+pub(crate) async fn start_snapshotter(edit_content: impl FnOnce(&mut Value)) -> TestCluster {
     let mut cluster = TestCluster::start().await;
     cluster.options.controllers = vec![Controller::Snapshotter];
     cluster.api.put("volumesnapshotclasses", json!({"metadata": {"name": "disk"}}));
@@ -36,7 +36,7 @@ pub(crate) async fn start_snapshotter(change: impl FnOnce(&mut Value)) -> TestCl
             "volumeSnapshotRef": {"namespace": "default", "name": "monday", "uid": "1"},
         },
     });
-    change(&mut content);
+    edit_content(&mut content);
     cluster.api.put(CONTENTS, content);
     cluster
 }
@@ -74,7 +74,7 @@ async fn creating_or_deleting_a_snapshot_finishes_after_a_controller_crash_at_an
     )
     .await;
 
-    let deleted = async || {
+    let prepare_deletion = async || {
         let cluster = start_snapshotter(|_| {}).await;
         let controllers = cluster.run_controllers();
         eventually("the snapshot is ready", || is_ready(&cluster)).await;
@@ -82,7 +82,7 @@ async fn creating_or_deleting_a_snapshot_finishes_after_a_controller_crash_at_an
         delete_snapshot(&cluster);
         cluster
     };
-    crash_at_each_request(deleted, |cluster| {
+    crash_at_each_request(prepare_deletion, |cluster| {
         content(cluster).is_null() && cluster.driver.snapshot_names().is_empty()
     })
     .await;
@@ -95,12 +95,12 @@ async fn deleting_a_snapshot_whose_creation_timed_out_leaks_no_snapshot() {
         .driver
         .fail_next_calls([Status::deadline_exceeded("slow"), Status::unavailable("stopped")]);
     cluster.run_controllers();
-    let message = || content(&cluster)["status"]["error"]["message"].clone();
-    eventually("the user sees why", || message() == "DEADLINE_EXCEEDED: slow").await;
+    let error_message = || content(&cluster)["status"]["error"]["message"].clone();
+    eventually("the status shows the error", || error_message() == "DEADLINE_EXCEEDED: slow").await;
     assert_eq!(content(&cluster)["metadata"]["annotations"][BEING_CREATED_KEY], "yes");
 
     delete_snapshot(&cluster);
-    eventually("its object is gone", || content(&cluster).is_null()).await;
+    eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
     assert_eq!(
         (cluster.driver.call_count("CreateSnapshot"), cluster.driver.call_count("DeleteSnapshot")),
@@ -116,12 +116,14 @@ async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_s
             content["spec"]["source"] = json!({"snapshotHandle": id});
         }
     };
-    let here = async || {
+    let prepare_local_snapshot = async || {
         let cluster = start_snapshotter(import("id of old")).await;
-        ["older", "old"].iter().for_each(|name| cluster.driver.add_snapshot(name));
+        for name in ["older", "old"] {
+            cluster.driver.add_snapshot(name);
+        }
         cluster
     };
-    crash_at_each_request(here, |cluster| {
+    crash_at_each_request(prepare_local_snapshot, |cluster| {
         let content = content(cluster);
         is_ready(cluster)
             && content["metadata"]["labels"][MANAGED_BY_LABEL] == "node-1"
@@ -133,13 +135,14 @@ async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_s
     cluster.driver.add_snapshot("old");
     let before = content(&cluster);
     cluster.run_controllers();
-    // A snapshot of this node comes after it, so the first one was looked at.
+    // The second VolumeSnapshotContent belongs to this node. Once it is ready, the snapshotter has
+    // also processed the first one.
     let mut other = before.clone();
     other["metadata"] = json!({"name": "tuesday"});
     other["spec"]["source"] = json!({"snapshotHandle": "id of old"});
     cluster.api.put(CONTENTS, other);
     let is_ready = |name| cluster.api.get(CONTENTS, name).unwrap()["status"]["readyToUse"] == true;
-    eventually("the second one is ready", || is_ready("tuesday")).await;
+    eventually("the second snapshot is ready", || is_ready("tuesday")).await;
     assert_eq!(content(&cluster), before);
 }
 
@@ -150,12 +153,12 @@ async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let before = content(&cluster);
     cluster.run_controllers();
-    let has_looked = || cluster.api.request_count("WATCH volumesnapshotcontents") == 2;
-    eventually("the watches run", has_looked).await;
+    let are_watches_running = || cluster.api.request_count("WATCH volumesnapshotcontents") == 2;
+    eventually("the watches run", are_watches_running).await;
     assert_eq!(content(&cluster), before);
 
-    let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
-    let volume = json!({
+    let on_node = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let pv = json!({
         "metadata": {
             "name": "volume",
             "labels": {
@@ -166,10 +169,10 @@ async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its
         "spec": {
             "claimRef": {"name": "data"},
             "csi": {"driver": fake_driver::DRIVER_NAME, "volumeHandle": "volume"},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
         },
     });
-    cluster.api.put("persistentvolumes", volume);
+    cluster.api.put("persistentvolumes", pv);
     let is_ready = || content(&cluster)["status"]["readyToUse"] == true;
     eventually("the snapshot is ready", is_ready).await;
 }
@@ -177,11 +180,11 @@ async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its
 #[tokio::test]
 async fn a_node_does_not_adopt_the_snapshot_of_a_volume_whose_pv_was_deleted() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
-    let place = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
-    let put_volume = |name: &str| {
+    let on_node = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
+    let put_pv = |name: &str| {
         let spec = json!({
             "csi": {"driver": fake_driver::DRIVER_NAME, "volumeHandle": name},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [place]}]}},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
         });
         cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
     };
@@ -191,25 +194,30 @@ async fn a_node_does_not_adopt_the_snapshot_of_a_volume_whose_pv_was_deleted() {
         other["spec"]["source"] = json!({"volumeHandle": name});
         cluster.api.put(CONTENTS, other);
     };
-    let is_taken = |name| !cluster.api.get(CONTENTS, name).unwrap()["metadata"]["labels"].is_null();
+    let is_adopted =
+        |name| !cluster.api.get(CONTENTS, name).unwrap()["metadata"]["labels"].is_null();
     cluster.run_controllers();
     eventually("the watches run", || cluster.api.request_count("WATCH persistentvolumes") == 1)
         .await;
-    ["gone", "first", "second"].into_iter().for_each(put_volume);
+    for name in ["gone", "first", "second"] {
+        put_pv(name);
+    }
     put_content("first");
-    eventually("the node knows its volumes", || is_taken("first")).await;
+    eventually("the node knows its volumes", || is_adopted("first")).await;
 
     cluster.api.delete("persistentvolumes", "gone");
-    ["gone", "second"].into_iter().for_each(put_content);
+    for name in ["gone", "second"] {
+        put_content(name);
+    }
     let is_ready = || cluster.api.get(CONTENTS, "second").unwrap()["status"]["readyToUse"] == true;
-    eventually("the later one is ready", is_ready).await;
-    assert!(!is_taken("gone"));
+    eventually("the later snapshot is ready", is_ready).await;
+    assert!(!is_adopted("gone"));
 }
 
 #[tokio::test]
 async fn an_imported_member_of_a_group_snapshot_keeps_its_handle_and_gets_no_delete_snapshot() {
     let cluster = start_snapshotter(|content| {
-        // The driver answers with another spelling.
+        // The driver returns this snapshot with a differently spelled ID, `id of old`.
         content["spec"]["source"] = json!({"snapshotHandle": "old"});
         content["metadata"]["finalizers"] =
             json!(["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"]);
@@ -221,7 +229,7 @@ async fn an_imported_member_of_a_group_snapshot_keeps_its_handle_and_gets_no_del
     eventually("the snapshot is ready", || is_ready(&cluster)).await;
     assert_eq!(content(&cluster)["status"]["snapshotHandle"], "old");
     delete_snapshot(&cluster);
-    eventually("its object is gone", || content(&cluster).is_null()).await;
+    eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.call_count("DeleteSnapshot"), 0);
 }
 
@@ -237,8 +245,9 @@ async fn a_snapshot_that_the_driver_has_lost_is_retried_only_after_an_edit_and_c
     cluster.wait_for_event("SnapshotCreationFailed", "snapshot lost, got id of snapshot-1").await;
     assert_eq!(content(&cluster)["status"]["readyToUse"], false);
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"labels": {"retry": "1"}}}));
-    eventually("another call", || cluster.driver.call_count("CreateSnapshot") > 1).await;
+    eventually("CreateSnapshot is retried", || cluster.driver.call_count("CreateSnapshot") > 1)
+        .await;
     delete_snapshot(&cluster);
-    eventually("the content is gone", || content(&cluster).is_null()).await;
+    eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.call_count("CreateSnapshot"), 2);
 }

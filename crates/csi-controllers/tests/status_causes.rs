@@ -14,7 +14,8 @@ async fn status_decides_whether_a_pvc_is_stuck_from_the_cause_of_its_event_and_n
     cluster
         .api
         .put("volumesnapshots", json!({"metadata": {"namespace": "default", "name": "monday"}}));
-    let snapshot = |name| json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name});
+    let group = "snapshot.storage.k8s.io";
+    let snapshot = |name| json!({"apiGroup": group, "kind": "VolumeSnapshot", "name": name});
     cluster.create_pvc("uploading", &[("dataSource", snapshot("monday"))]);
     cluster.create_pvc("no-snapshot", &[("dataSource", snapshot("tuesday"))]);
     cluster.create_pvc(
@@ -33,20 +34,19 @@ async fn status_decides_whether_a_pvc_is_stuck_from_the_cause_of_its_event_and_n
     }
 
     let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
-    for (age, expected) in [
+    for (age_seconds, expected) in [
         (0, &["default/refused"][..]),
         (120, &["default/no-class", "default/no-snapshot", "default/no-source", "default/refused"]),
     ] {
-        let created = Timestamp::now() - SignedDuration::from_secs(age);
-        for mut claim in cluster.api.list("persistentvolumeclaims") {
-            claim["metadata"]["creationTimestamp"] = json!(created);
-            cluster.api.put("persistentvolumeclaims", claim);
+        let created = Timestamp::now() - SignedDuration::from_secs(age_seconds);
+        for mut pvc in cluster.api.list("persistentvolumeclaims") {
+            pvc["metadata"]["creationTimestamp"] = json!(created);
+            cluster.api.put("persistentvolumeclaims", pvc);
         }
         let report = status::read(client.clone(), None, TEST_TIMEOUT).await.unwrap();
-        let claims = report.drivers[0].claims.as_ref().unwrap();
-        let stuck: Vec<_> =
-            claims.iter().filter(|claim| claim.stuck).map(|claim| &claim.name).collect();
-        assert_eq!(stuck, expected, "{claims:#?}");
-        assert_eq!(claims.len(), 5);
+        let pvcs = report.drivers[0].claims.as_ref().unwrap();
+        let stuck: Vec<_> = pvcs.iter().filter(|pvc| pvc.stuck).map(|pvc| &pvc.name).collect();
+        assert_eq!(stuck, expected, "{pvcs:#?}");
+        assert_eq!(pvcs.len(), 5);
     }
 }

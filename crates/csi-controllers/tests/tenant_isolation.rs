@@ -16,13 +16,13 @@ async fn a_pvc_that_cannot_be_parsed_does_not_stop_the_provisioning_of_other_pvc
     ] {
         let conditions = json!([{"lastProbeTime": "9999-12-31T23:59:59Z"}]);
         let metadata = json!({"namespace": "team", "name": "odd"});
-        let odd = json!({"metadata": metadata, "status": {"conditions": conditions}});
-        cluster.api.put("persistentvolumeclaims", odd.clone());
+        let unparsable_pvc = json!({"metadata": metadata, "status": {"conditions": conditions}});
+        cluster.api.put("persistentvolumeclaims", unparsable_pvc.clone());
         cluster.run_controllers();
         for name in ["a", "b"] {
             cluster.create_pvc(name, &[]);
-            eventually("the claim is bound", || cluster.is_bound(name)).await;
-            cluster.api.put("persistentvolumeclaims", odd.clone());
+            eventually("the PVC is bound", || cluster.is_bound(name)).await;
+            cluster.api.put("persistentvolumeclaims", unparsable_pvc.clone());
         }
     }
 }
@@ -33,10 +33,10 @@ async fn an_unknown_storage_class_name_is_escaped_in_events_and_is_not_used_as_a
     let class = format!("odd\n{}", "x".repeat(5000));
     let source = json!({"apiGroup": "example.com", "kind": "OddKind", "name": "a"});
     cluster.create_pvc("data", &[("storageClassName", json!(class)), ("dataSource", source)]);
-    let endpoints = cluster.run_with_agent().await;
+    let agent = cluster.run_with_agent().await;
     cluster.wait_for_event("ProvisioningFailed", "does not exist").await;
     assert!(cluster.event_messages("ProvisioningFailed")[0].starts_with(r"StorageClass odd\nxxx"));
-    assert!(endpoints.get("/metrics").await.contains(r#"failed_total{class="",source="other"}"#));
+    assert!(agent.get("/metrics").await.contains(r#"failed_total{class="",source="other"}"#));
 }
 
 #[tokio::test]
@@ -49,9 +49,9 @@ async fn the_state_directory_and_its_files_are_accessible_only_to_their_owner() 
     cluster.driver.block_calls();
     cluster.create_pvc("data", &[]);
     cluster.run_controllers();
-    eventually("the call", || cluster.driver.call_count("CreateVolume") == 1).await;
+    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
     let files = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().path());
-    let modes =
-        files.chain([directory]).map(|it| it.metadata().unwrap().permissions().mode() & 0o777);
+    let paths = files.chain([directory]);
+    let modes = paths.map(|path| path.metadata().unwrap().permissions().mode() & 0o777);
     assert_eq!(modes.collect::<Vec<_>>(), [0o600, 0o600, 0o700]);
 }

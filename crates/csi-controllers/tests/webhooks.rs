@@ -17,12 +17,15 @@ async fn hanging_requests_to_create_pvs_block_neither_the_attacher_nor_events() 
     let spec = attachment(&cluster)["spec"].take();
     cluster.api.delete("volumeattachments", "a");
     cluster.api.hang_request("POST persistentvolumes");
-    (0..40).for_each(|number| cluster.create_pvc(&number.to_string(), &[]));
+    for number in 0..40 {
+        cluster.create_pvc(&number.to_string(), &[]);
+    }
     cluster.run_controllers();
     eventually("the writes hang", || cluster.api.request_count("POST persistentvolumes") >= 16)
         .await;
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
-    eventually("it is attached", || attachment(&cluster)["status"]["attached"] == true).await;
+    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
+        .await;
     eventually("all PVCs have an event", || cluster.event_messages("Provisioning").len() == 40)
         .await;
 }
@@ -55,11 +58,11 @@ async fn a_webhook_that_annotates_each_patch_of_the_controllers_does_not_cancel_
         cluster.api.annotate_each_patch();
         cluster.driver.fail_next_calls(vec![Status::internal("the cloud is down"); 10]);
         cluster.run_controllers();
-        // The first stamp looks like an operator's edit.
+        // The webhook's first annotation looks like an operator's edit, so it causes one retry.
         eventually("two calls", || cluster.driver.call_count(call) >= 2).await;
         sleep(Duration::from_millis(300)).await;
         assert_eq!(cluster.driver.call_count(call), 2);
-        // The finalizer and two errors
+        // One patch adds the finalizer, and two patches record the errors.
         assert!(cluster.api.request_count("PATCH volumeattachments") <= 3);
     }
 }
