@@ -1,4 +1,5 @@
-//! Predicts how each caller of a driver reacts to its responses.
+//! Predicts how each caller of a driver reacts to its responses. A caller is a CSI client: the
+//! kubelet, a sidecar, Nomad or the command line client `csc`.
 //!
 //! Each prediction checks the responses in the order in which the caller makes its calls, and
 //! applies the caller's timeouts.
@@ -14,47 +15,51 @@ use tonic::Code;
 
 use crate::observation::{Answers, Failure, NoAnswer, Socket};
 
-/// How one caller, such as a sidecar, reacts to a driver.
+/// The predicted reaction of one CSI client, such as a sidecar or the kubelet, to a driver.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The name of the caller, such as `external-provisioner`.
+    /// The name of the CSI client, such as `external-provisioner`.
     pub name: &'static str,
-    /// Whether the caller works with the driver.
+    /// Whether the CSI client works with the driver, or how the client fails.
     pub outcome: Outcome,
-    /// What the caller does, and why.
+    /// The explanation for the user: what the CSI client does, and why.
     pub text: String,
 }
 
-/// Whether a caller works with a driver, and how the caller fails otherwise.
+/// Whether a CSI client, such as a sidecar, works with a driver, and how the client fails
+/// otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The caller does its work.
+    /// The CSI client, such as a sidecar, works normally with the driver.
     Works,
-    /// The caller retries until the driver's response changes.
+    /// The CSI client, such as a sidecar, retries until the driver's response changes.
     Waits,
-    /// The caller exits.
+    /// The CSI client, such as a sidecar, exits.
     Exits,
-    /// The caller runs, but its work fails.
+    /// The CSI client, such as a sidecar, keeps running, but its operations fail.
     Fails,
-    /// The caller causes a restart of the driver.
+    /// The CSI client, such as livenessprobe, causes a restart of the driver.
     Restarts,
-    /// The caller has nothing to do for this driver.
+    /// The CSI client, such as a sidecar, has nothing to do for this driver.
     NotNeeded,
 }
 
-/// The prediction for one caller. `Ok` describes the caller's work if all responses are good.
+/// The predicted reaction of one CSI client, such as a sidecar. `Ok` describes what the client does
+/// if the driver's responses pass all its checks.
 type Reaction = Result<&'static str, EarlyOutcome>;
 
-/// A function that predicts the reaction of one caller from the responses of a socket.
+/// A function that predicts how one CSI client, such as a sidecar, reacts to the recorded responses
+/// of a driver.
 type PredictReaction = fn(&Socket) -> Reaction;
 
-/// The outcome for a caller whose prediction ends before the last check.
+/// The predicted outcome for a CSI client, such as a sidecar, that does not reach its normal
+/// operation, for example because it exits or is not needed.
 #[derive(Debug)]
 struct EarlyOutcome {
     outcome: Outcome,
-    /// What the caller does, and why.
+    /// The explanation for the user: what the CSI client does, and why.
     text: String,
-    /// Whether the prediction has ended because the socket has no Controller service.
+    /// Whether the reason for the outcome is that the driver's socket has no Controller service.
     lacks_controller_service: bool,
 }
 
@@ -67,8 +72,9 @@ impl EarlyOutcome {
 /// The reason why a controller sidecar is not needed on a socket.
 const NO_CONTROLLER: &str = "the socket has no Controller service";
 
-/// Predicts how each caller reacts to a driver that has all its services on this socket. Unlike
-/// [`explain()`], this treats a declared service that is not on the socket as missing.
+/// Predicts how the kubelet, each sidecar and other CSI clients react to a driver that has only
+/// this one socket. [`explain()`] instead assumes that a declared service that is missing here is
+/// on another socket.
 pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
     let is_controller_missing = plugin.capabilities.declares(Service::ControllerService)
         == Ok(true)
@@ -76,13 +82,14 @@ pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
     predict_callers(plugin, is_controller_missing)
 }
 
-/// Predicts how each caller reacts to the responses of a driver.
+/// Predicts how the kubelet, each sidecar and other CSI clients react to the responses of a driver.
 pub fn explain(plugin: &Socket) -> Vec<Caller> {
     predict_callers(plugin, false)
 }
 
-/// Predicts the reaction of each caller. If `is_controller_missing` is true, the driver declares a
-/// Controller service that it has on no socket, so the callers that need the service exit.
+/// Predicts how the kubelet, each sidecar and other CSI clients react to a driver. If
+/// `is_controller_missing` is true, the driver declares a Controller service but serves it on no
+/// socket, so the clients that need the service exit.
 fn predict_callers(plugin: &Socket, is_controller_missing: bool) -> Vec<Caller> {
     let callers: [(_, PredictReaction); 10] = [
         ("node-driver-registrar", node_driver_registrar),
@@ -151,7 +158,8 @@ fn livenessprobe(plugin: &Socket) -> Reaction {
     Ok("reports the driver as healthy")
 }
 
-/// Predicts the wait for a successful Probe, with which every upstream sidecar starts.
+/// Predicts whether an upstream sidecar gets past its first step, in which it calls Probe until the
+/// driver is ready. The error says whether the sidecar keeps waiting or exits.
 fn wait_until_ready(plugin: &Socket) -> Result<(), EarlyOutcome> {
     let waits = |reason: String| {
         EarlyOutcome::new(Outcome::Waits, format!("retries every second: {reason}"))
@@ -288,8 +296,8 @@ fn csc(plugin: &Socket) -> Reaction {
     Ok("prints the responses")
 }
 
-/// Ends the prediction with [`Outcome::NotNeeded`] and the text `otherwise`, unless the caller is
-/// needed.
+/// Returns `Ok` if `is_needed` is true. Otherwise, this predicts that the sidecar or other CSI
+/// client has nothing to do for the driver, with `otherwise` as the explanation.
 fn only_needed_if(is_needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> {
     if is_needed {
         return Ok(());
@@ -297,8 +305,8 @@ fn only_needed_if(is_needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> 
     Err(EarlyOutcome::new(Outcome::NotNeeded, otherwise))
 }
 
-/// Ends the prediction with [`Outcome::NotNeeded`], unless the driver has a Controller service with
-/// one of these capabilities. An empty list accepts any Controller service.
+/// Returns `Ok` if the driver has a Controller service with one of these capabilities. Otherwise,
+/// this predicts that the sidecar is not needed. An empty list accepts any Controller service.
 fn only_needed_with_controller(
     plugin: &Socket,
     capabilities: &[ControllerRpc],
@@ -313,8 +321,8 @@ fn only_needed_with_controller(
     only_needed_if(capabilities.is_empty() || capabilities.iter().any(declared), &otherwise)
 }
 
-/// Returns the first response of an RPC. Predicts that the caller exits if the call failed, or if
-/// even the fastest call took more than `seconds`.
+/// Returns the first recorded response of an RPC. If the call failed, or if even the fastest call
+/// took more than `seconds`, this instead predicts that the calling sidecar exits.
 fn response_within<T>(seconds: u64, calls: &Answers<T>) -> Result<&T, EarlyOutcome> {
     let response = calls.first()?;
     let took = calls.fastest().unwrap_or_default();
@@ -324,14 +332,14 @@ fn response_within<T>(seconds: u64, calls: &Answers<T>) -> Result<&T, EarlyOutco
     Ok(response)
 }
 
-/// Predicts that the caller exits unless GetPluginInfo returns a name within `seconds`.
+/// Predicts that the calling sidecar exits unless GetPluginInfo returns a name within `seconds`.
 fn expect_name_within(plugin: &Socket, seconds: u64) -> Result<(), EarlyOutcome> {
     let info = response_within(seconds, &plugin.info)?;
     if info.name.is_empty() { Err(exits("the name is empty")) } else { Ok(()) }
 }
 
-/// Predicts that the caller exits if these calls take more than one second together, because the
-/// calls share one timeout.
+/// Predicts that the calling sidecar exits if these calls take more than one second together,
+/// because the sidecar uses one timeout for all of them.
 fn expect_one_second_in_total(calls: &[Option<Duration>]) -> Result<(), EarlyOutcome> {
     let took: Duration = calls.iter().flatten().sum();
     let slow = took > Duration::from_secs(1);

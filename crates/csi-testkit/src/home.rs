@@ -4,8 +4,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// The directories in `HOME` that a new `HOME` has as real directories instead of symlinks, because
-/// drivers create their own directories in them.
+/// The subdirectories that are created as real directories when a separate `HOME` is built for a
+/// driver, because drivers create their own directories in them. Other entries are symlinks into
+/// the user's `HOME`.
 const RECREATED_DIRECTORIES: [&str; 4] = [".config", ".local", ".local/share", ".local/state"];
 
 /// Creates a `HOME` directory with symlinks to the entries of the user's real `HOME`.
@@ -28,8 +29,8 @@ pub(crate) fn create(home: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the relative path of one file or directory that the driver has added to a `HOME` from
-/// [`create`].
+/// Returns the relative path of one file or directory that the driver has added to its separate
+/// `HOME` directory, or `None` if the driver has added nothing. [`create`] builds that directory.
 pub(crate) fn find_new_entry(home: &Path) -> Option<PathBuf> {
     [""].into_iter().chain(RECREATED_DIRECTORIES).find_map(|directory| {
         let entries = fs::read_dir(home.join(directory)).ok()?.flatten();

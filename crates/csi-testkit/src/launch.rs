@@ -17,8 +17,8 @@ pub struct Launch {
     /// The log that receives the driver's output. The default is a temporary file.
     pub log: Option<DriverLog>,
     /// Whether the driver gets its own `HOME` and, if it runs as root, its own mount namespace. The
-    /// driver then leaves neither files nor mounts for a later run. The rules with volumes always
-    /// isolate the driver.
+    /// driver then leaves neither files nor mounts for a later run.
+    /// [`verify_volumes`](crate::verify_volumes) always isolates the driver.
     pub is_isolated: bool,
 }
 

@@ -34,8 +34,8 @@ pub(crate) enum Isolation {
 /// Builds the commands that start a driver, with its environment, isolation and log.
 pub(crate) struct Launcher {
     pub(crate) log: DriverLog,
-    /// The sockets that the command has to serve, because they had no server before. The first
-    /// socket is the driver's main endpoint.
+    /// The sockets on which the started driver has to listen. A socket on which another process
+    /// already listened is left out. The first socket is the driver's main endpoint.
     pub(crate) sockets: Vec<Endpoint>,
     /// The shell script that contains the user's command.
     script: String,
@@ -47,7 +47,8 @@ pub(crate) struct Launcher {
 }
 
 impl Launcher {
-    /// Prepares the starts of a driver. Fails if another server already listens at `endpoint`.
+    /// Creates a launcher that can start the driver's shell command several times. Fails if another
+    /// server already listens at `endpoint`.
     pub(crate) fn new(
         command: &str,
         endpoint: &Endpoint,
@@ -82,8 +83,8 @@ impl Launcher {
         Ok(Self { log, sockets, script, wrapper, controller: controller.cloned(), homes })
     }
 
-    /// Returns the command for one start of the driver. Starts with the same `generation` share
-    /// their `HOME` directory.
+    /// Returns the command that starts the driver once. `generation` is the number of the `HOME`
+    /// directory to use, so two starts with the same number share their `HOME`.
     pub(crate) fn command(&self, generation: u32) -> io::Result<Command> {
         let mut command = shell_command(self.wrapper, &self.script);
         if let Some(home) = self.home(generation) {
@@ -103,8 +104,8 @@ impl Launcher {
         Ok(command)
     }
 
-    /// Returns the path of the driver's `HOME` for this `generation`, or `None` if the driver is
-    /// not isolated.
+    /// Returns the path of the driver's separate `HOME` directory with the number `generation`, or
+    /// `None` if the driver uses the user's real `HOME`.
     pub(crate) fn home(&self, generation: u32) -> Option<PathBuf> {
         Some(self.homes.as_ref()?.path().join(format!("home-{generation}")))
     }

@@ -1,4 +1,6 @@
 //! Makes the calls that the kubelet and the sidecars make to a driver, and records every response.
+//!
+//! The recorded responses of one driver are called an [`Observation`].
 
 mod client;
 mod process;
@@ -26,29 +28,30 @@ pub(crate) use client::call_once;
 pub(crate) use socket::MARKER_SECRET;
 
 /// The recorded responses of a driver. [`Report::new`](crate::Report::new) checks them against the
-/// rules, and [`explain`](crate::explain()) predicts how the driver's callers react to them.
+/// rules, and [`explain`](crate::explain()) predicts how the kubelet and the sidecars react to
+/// them.
 #[derive(Clone, Debug)]
 pub struct Observation {
     /// The responses from the driver's main socket.
     pub plugin: Socket,
     /// The responses from the socket of the Controller service, if that service has its own socket.
     pub controller: Option<Socket>,
-    /// Whether all sockets of the driver were observed. If so, a service that is on none of the
-    /// sockets is missing.
+    /// Whether the driver is known to have no other sockets than those that were called. If true, a
+    /// service that is on none of these sockets counts as missing.
     pub complete: bool,
     /// How the driver started and stopped, or why it did not start. This is `None` if the driver
     /// was already running.
     pub process: Option<Result<Process, String>>,
-    /// How long the whole observation took.
+    /// How long it took to call the driver and to record all its responses.
     pub took: Duration,
 }
 
 /// The options for [`observe`].
 #[derive(Clone, Debug)]
 pub struct ObserveOptions {
-    /// The socket with the Controller service, which may be the driver's main socket. Without this
-    /// option, a missing service cannot be detected, because every instance of a driver also
-    /// declares the services of the other instances.
+    /// The socket with the Controller service, which may be the driver's main socket. If this is
+    /// `None`, a declared service that is missing is not reported, because the driver may serve it
+    /// on an unknown socket.
     pub controller: Option<Endpoint>,
     /// The shell command that starts the driver. The command gets `CSI_ENDPOINT` in its
     /// environment. The driver is stopped after the observation.
@@ -122,7 +125,8 @@ pub struct Socket {
     /// The calls of the declared storage RPCs, each with the name of the capability that declares
     /// the RPC.
     pub declared_rpcs: Vec<(&'static str, Answers<()>)>,
-    /// The call of ValidateVolumeCapabilities whose request had only a secret.
+    /// The result of a ValidateVolumeCapabilities call whose request had only a secret. It shows
+    /// whether the driver exposes secrets in its errors.
     pub with_secret: Answers<()>,
 }
 

@@ -1,4 +1,5 @@
-//! Checks a driver against the rules of CSI and of the driver's callers.
+//! Checks a driver against the rules of CSI and of the driver's clients, such as the kubelet and
+//! the sidecars.
 //!
 //! Call [`verify()`] to get a [`Report`]. The crate's front page shows [how to read the
 //! result](crate#read-the-result), and how the types of this module relate. The submodules add
@@ -89,7 +90,8 @@ pub struct Report {
     pub plugin: String,
     /// The result of each rule that was applied.
     pub rows: Vec<Row>,
-    /// Whether a finding with the severity [`Severity::Advice`] also fails the driver.
+    /// Whether the driver also fails if it only breaks a recommendation, which is a rule with the
+    /// severity [`Severity::Advice`].
     pub strict: bool,
     /// How long the checks took.
     pub took: Duration,
@@ -163,7 +165,8 @@ impl Report {
         assert!(self.passed(), "{self}");
     }
 
-    /// Whether a finding of this rule fails the driver.
+    /// Whether breaking this rule makes the driver fail the whole check. A rule that is only a
+    /// recommendation does so only if [`strict`](Self::strict) is set.
     fn is_failed_by(&self, rule: &Rule) -> bool {
         self.strict || rule.severity != Severity::Advice
     }

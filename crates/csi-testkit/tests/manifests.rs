@@ -75,8 +75,8 @@ fn check_text(text: &str, driver: Option<&Observation>) -> Report {
     check(&manifests, driver, &Options::default()).unwrap()
 }
 
-/// Lists the findings of a report by rule number and case, such as `310 DaemonSet/node`, separated
-/// by commas.
+/// Returns the findings of a report as one comma-separated text. Each finding is shown as its rule
+/// number and the affected object, such as `310 DaemonSet/node`.
 fn finding_cases(report: &Report) -> String {
     let mut found = Vec::new();
     for row in &report.rows {
@@ -88,8 +88,8 @@ fn finding_cases(report: &Report) -> String {
     found.join(", ")
 }
 
-/// Applies each list of edits in the table, and asserts that the findings equal the expected text,
-/// in the format of [`finding_cases`].
+/// Checks the manifests once for each row of the table. A row has the edits to apply to the correct
+/// manifests, and the expected findings in the format of [`finding_cases`].
 #[track_caller]
 fn expect_findings(driver: Option<&Observation>, table: &[(&[Edit], &str)]) {
     let mut wrong = String::new();

@@ -1,4 +1,5 @@
-//! Tests the agent with a simulated kubelet, in situations that happen on real nodes.
+//! Tests the agent with a simulated kubelet, in situations that happen on real nodes. The agent is
+//! the part of csi-identity that registers a driver with the kubelet.
 
 use std::fs::{self, File};
 use std::future::pending;
@@ -17,7 +18,8 @@ use tokio::time::timeout;
 
 const PLUGIN: &str = "disk.acme.io";
 
-/// An agent that runs in a background task. Dropping the value stops the agent.
+/// A csi-identity agent, which registers a driver with the kubelet, running in a background task.
+/// Dropping the value stops the agent.
 #[derive(Debug)]
 struct RunningAgent {
     status: watch::Receiver<Status>,
@@ -33,15 +35,16 @@ impl RunningAgent {
         Self { status, _task: task }
     }
 
-    /// Waits up to 10 seconds until the agent's registration reaches this state.
+    /// Waits up to 10 seconds until the driver's registration with the kubelet reaches this state,
+    /// and returns the whole status.
     async fn wait_for(&mut self, state: State) -> Status {
         let status = self.status.wait_for(|status| status.state == state);
         timeout(Duration::from_secs(10), status).await.unwrap().unwrap().clone()
     }
 }
 
-/// Starts a simulated node with changed kubelet options, a correct fake driver, and an agent for
-/// that driver.
+/// Starts a simulated node, a correct fake driver, and the agent that registers the driver with the
+/// kubelet. `change` edits the kubelet's options first.
 async fn start_node_driver_and_agent(
     change: impl FnOnce(&mut Options),
 ) -> (Node, FakePlugin, RunningAgent) {
@@ -168,8 +171,8 @@ async fn the_agent_does_not_register_a_faulty_driver_until_the_fault_is_fixed() 
     node.registered(PLUGIN).await.unwrap();
 }
 
-/// Simulates that the kubelet's directory was removed and created again, while the driver's
-/// container still has the old directory mounted.
+/// Checks that `/livez` asks for a restart of the container after the kubelet's registration
+/// directory was removed, while the container still has the old directory mounted.
 #[tokio::test]
 async fn livez_requests_a_restart_after_the_registration_directory_is_removed() {
     let node = Node::start().await.unwrap();

@@ -17,7 +17,7 @@ use super::{CsiNodeDriver, Version};
 /// One thing that a kubelet noticed or did. `Display` formats the event as one readable line.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// When the event ended.
+    /// The time of the event. For a gRPC call, this is the time at which the call ended.
     pub time: SystemTime,
     /// How long the call took, if the event is a call.
     pub duration: Option<Duration>,
@@ -35,11 +35,11 @@ pub struct Event {
 pub enum EventKind {
     /// The kubelet started, or started again.
     Started { version: Version, directory: PathBuf },
-    /// A socket appeared.
+    /// A registration socket appeared in the kubelet's directory.
     Discovered,
     /// The kubelet ignored a file in its directory.
     Ignored { reason: String },
-    /// A socket was removed.
+    /// A registration socket was removed from the kubelet's directory.
     Removed,
     /// The kubelet connected to the registration socket.
     Dial(Result<(), Status>),
@@ -65,7 +65,8 @@ pub enum EventKind {
     Deregistered,
     /// The kubelet will retry this socket after the backoff `pause`.
     NextRetry { pause: Duration },
-    /// The kubelet will not retry this socket. Only a new socket starts another attempt.
+    /// The kubelet will not retry the failed registration until the registration socket is created
+    /// again.
     NoRetry,
 }
 
@@ -219,7 +220,7 @@ impl Event {
 /// The parts of an [`Event`] from which its text, its JSON and its diagram are made.
 pub(super) struct EventDescription {
     pub(super) name: &'static str,
-    /// The text for people.
+    /// The human-readable description of the event.
     pub(super) message: String,
     /// A JSON object with the fields of the request and the response.
     details: Value,

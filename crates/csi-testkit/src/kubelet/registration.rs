@@ -29,8 +29,9 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RegistrarClient = RegistrationClient<Channel>;
 
-/// Registers the driver behind a registration socket, and records the result for the backoff.
-/// `generation` tells this socket from earlier sockets at the same path.
+/// Registers the driver behind a registration socket, and records the success or failure, which
+/// decides the backoff before a retry. `generation` is a serial number that distinguishes this
+/// socket from earlier sockets at the same path.
 pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, generation: u64) {
     let mut attempt = RegistrationAttempt { kubelet, socket, generation, driver: None };
     if attempt.run().await.is_ok() {
@@ -48,13 +49,14 @@ pub(super) async fn register(kubelet: &SharedKubelet, socket: &Path, generation:
 struct RegistrationAttempt<'a> {
     kubelet: &'a SharedKubelet,
     socket: &'a Path,
-    /// The number that tells this socket from earlier sockets at the same path.
+    /// The serial number that distinguishes this socket from earlier sockets at the same path.
     generation: u64,
     /// The name of the driver, once GetInfo has returned.
     driver: Option<String>,
 }
 
-/// The error of a failed registration. The event with the reason has already been emitted.
+/// The error of a failed registration. It has no data, because the reason is already in the
+/// kubelet's list of events.
 struct Refused;
 
 impl RegistrationAttempt<'_> {
@@ -177,7 +179,8 @@ impl RegistrationAttempt<'_> {
             .await
     }
 
-    /// Fails if the fault [`Fault::Refuse`] or [`Fault::RefuseFirst`] refuses this registration.
+    /// Fails if the simulated kubelet is configured to refuse this registration, with
+    /// [`Fault::Refuse`] or [`Fault::RefuseFirst`].
     fn apply_refusal_faults(&self, driver: &str) -> Result<(), String> {
         let mut state = self.kubelet.state();
         for fault in state.faults.clone() {

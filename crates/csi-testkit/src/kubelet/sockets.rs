@@ -8,38 +8,45 @@
 //! - Running: a task has started. No second task starts for the path.
 //! - Failed: the next task waits for a backoff, which doubles with each failure in a row.
 //!
+//! Each new socket gets a serial number, its generation, which shows when a socket has replaced
+//! another socket at the same path.
+//!
 //! This module does no I/O and reads no clock.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The backoff after the first failure at a path. The backoff doubles until a task succeeds there.
+/// The backoff after the first failed registration of a socket. The backoff doubles with each
+/// further failure at the same socket path.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
-/// The longest backoff between two attempts at a path.
+/// The longest backoff between two attempts to register the same socket path.
 const MAX_BACKOFF: Duration = Duration::from_secs(122);
 
 /// The registration sockets that a kubelet knows, with their registrations and backoffs.
 #[derive(Debug, Default)]
 pub(super) struct SocketTracker {
-    /// The generation of each socket in the directory, by path. Each new socket gets a new
-    /// generation, even if it replaces a socket at the same path.
+    /// The registration sockets that exist now, by path, each with its serial number (generation).
+    /// Each new socket gets a new number, even if it replaces a socket at the same path.
     present: BTreeMap<PathBuf, u64>,
     last_generation: u64,
     /// The drivers that are registered or are being registered, by the path of their socket.
     registered: BTreeMap<PathBuf, RegisteredDriver>,
-    /// The last attempt at each path, if that attempt is still running or has failed.
+    /// The last registration or deregistration of each socket path, if that attempt is still
+    /// running or has failed.
     attempts: BTreeMap<PathBuf, LastAttempt>,
 }
 
-/// A driver that is registered, and the generation of the socket that registered the driver.
+/// The name of a registered driver, and the serial number (generation) of its registration socket.
+/// The number shows whether the socket was replaced later.
 #[derive(Debug)]
 struct RegisteredDriver {
     generation: u64,
     driver: String,
 }
 
-/// The state of the last registration or deregistration at a path, unless it has succeeded.
+/// The state of the last attempt to register or deregister a socket: still running, or failed. A
+/// successful attempt is not stored.
 #[derive(Debug)]
 enum LastAttempt {
     Running { last_backoff: Duration },
@@ -65,7 +72,8 @@ impl SocketTracker {
         self.present.remove(path).is_some()
     }
 
-    /// Returns the tasks that are due, and marks their paths as running.
+    /// Returns the registrations and deregistrations that the kubelet must start now, and records
+    /// them as running.
     ///
     /// Deregistrations come first. A socket that has replaced a registered socket is registered in
     /// a later call.
@@ -105,18 +113,20 @@ impl SocketTracker {
         self.registered.insert(socket.to_owned(), RegisteredDriver { generation, driver });
     }
 
-    /// Forgets the registration at a path. If a socket exists there, it will be registered again.
+    /// Forgets that the driver of this socket path is registered. If a socket still exists at the
+    /// path, the kubelet will register its driver again.
     pub(super) fn deregister(&mut self, socket: &Path) {
         self.registered.remove(socket);
     }
 
-    /// Records that the task at a path has succeeded, which resets the backoff.
+    /// Records that the registration or deregistration of a socket has succeeded, which resets the
+    /// backoff for its path.
     pub(super) fn record_success(&mut self, socket: &Path) {
         self.attempts.remove(socket);
     }
 
-    /// Records that the task at a path has failed. Returns the backoff before the retry, or `None`
-    /// if the kubelet will not retry on the same socket.
+    /// Records that the registration of a socket has failed. Returns the backoff before the retry,
+    /// or `None` if the kubelet will retry only after the socket is created again.
     pub(super) fn record_failure(&mut self, socket: &Path, now: Instant) -> Option<Duration> {
         let backoff = match self.attempts.get(socket) {
             Some(

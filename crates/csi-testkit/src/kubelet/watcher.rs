@@ -27,7 +27,8 @@ pub(super) struct SocketWatcher {
 }
 
 impl SocketWatcher {
-    /// Starts to watch a directory. Also returns a change for each file that exists already.
+    /// Starts to watch a directory. Returns the watcher, and the files that exist already, listed
+    /// as if they had just been created.
     pub(super) fn start(root: &Path) -> io::Result<(Self, Vec<DirectoryChange>)> {
         let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         #[expect(deprecated, reason = "its successor is unsafe, and an OwnedFd stays open")]
@@ -77,8 +78,8 @@ impl SocketWatcher {
         Ok(())
     }
 
-    /// Appends the change for a new directory entry to `changes`. If the entry is a directory, this
-    /// watches the directory instead.
+    /// Appends a new file to `changes`, as a socket that has appeared or as an ignored file. If the
+    /// path is a directory, this starts to watch the directory instead.
     fn inspect_entry(&mut self, path: PathBuf, changes: &mut Vec<DirectoryChange>) {
         let inspected = fs::metadata(&path).and_then(|metadata| {
             if metadata.is_dir() && !path.is_symlink() {

@@ -31,8 +31,8 @@ use crate::launcher::{Isolation, Launcher};
 /// How long a driver may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for a second instance to take over the socket, or for a killed instance to
-/// release the socket.
+/// How long to wait for a second driver process to take over the first one's socket, or for a
+/// killed driver process to stop listening.
 const SOCKET_HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay between two checks of the driver's process or socket.
@@ -46,7 +46,7 @@ pub(super) struct DriverStarter<'a> {
     launcher: Launcher,
     endpoint: &'a Endpoint,
     controller: Option<&'a Endpoint>,
-    /// How long an instance may take until it accepts connections.
+    /// How long a started driver process may take until it accepts connections.
     timeout: Duration,
 }
 
@@ -62,8 +62,8 @@ impl<'a> DriverStarter<'a> {
         Ok(Self { launcher, endpoint, controller, timeout: launch.timeout })
     }
 
-    /// Starts the driver, records its responses, and then stops and restarts it. The second value
-    /// is the record of the process, or the reason why the driver did not start.
+    /// Starts the driver, records its responses, and then stops and restarts it. Returns the
+    /// responses, and either how the process behaved or why the driver did not start.
     pub(super) async fn observe(
         &self,
         options: &ObserveOptions,
@@ -107,8 +107,8 @@ impl<'a> DriverStarter<'a> {
         Ok((sockets, Ok(process)))
     }
 
-    /// Starts the driver again after a clean stop, and once more after a kill. The inner error is
-    /// the reason why the first of these starts failed.
+    /// Records how the driver restarts: first after a clean stop, and then after a kill. The inner
+    /// error is the reason why the restart after the clean stop failed.
     async fn observe_restart(
         &self,
         options: &ObserveOptions,
@@ -132,7 +132,8 @@ impl<'a> DriverStarter<'a> {
         Ok(Ok(Restart { socket, kept_socket, after_crash }))
     }
 
-    /// Starts a second instance, and returns whether the running driver keeps its socket.
+    /// Starts a second driver process, and returns true if that process does not take over the
+    /// socket of the driver that is already running.
     async fn keeps_socket(&self) -> io::Result<bool> {
         let inode =
             || fs::symlink_metadata(self.endpoint.path()).ok().map(|metadata| metadata.ino());
@@ -167,8 +168,8 @@ impl<'a> DriverStarter<'a> {
         Ok(DriverInstance { process, group, log_start, connections: Vec::new() })
     }
 
-    /// Starts the driver, and waits until its sockets accept connections. Returns the instance and
-    /// the duration of its start.
+    /// Starts the driver, and waits until its sockets accept connections. Returns the running
+    /// driver and the duration of its start.
     ///
     /// The inner error says why the driver did not start, and becomes a finding. The outer error is
     /// a problem of the setup, such as a command that does not exist.
@@ -217,7 +218,7 @@ impl<'a> DriverStarter<'a> {
         Ok(Ok((instance, started.elapsed())))
     }
 
-    /// Returns the end of an instance's output, as a suffix for an error message.
+    /// Returns the last output of a driver process, as a suffix for an error message.
     fn output_for_message(&self, instance: &DriverInstance) -> String {
         match self.launcher.log.read_since(instance.log_start, MAX_OUTPUT_BYTES).trim() {
             "" => "; it wrote nothing".to_owned(),
@@ -234,10 +235,10 @@ async fn has_server(socket: &Endpoint) -> bool {
 struct DriverInstance {
     process: Child,
     group: Option<Pid>,
-    /// The position in the log at which the output of this instance begins.
+    /// The byte offset in the log file at which the output of this driver process begins.
     log_start: u64,
-    /// The connections that showed that the driver listens. They stay open, because a faulty driver
-    /// may exit when a client disconnects.
+    /// The connections that were opened to check that the driver has started to listen. They stay
+    /// open, because a faulty driver may exit when a client disconnects.
     connections: Vec<Channel>,
 }
 

@@ -1,4 +1,4 @@
-//! Makes all calls of an observation on one socket of a driver.
+//! Makes all test calls on one socket of a driver, and records the responses.
 //!
 //! The calls become more disruptive step by step: each RPC once, then repeated calls, then
 //! cancelled calls and lost connections. If a step breaks the driver, the remaining steps are
@@ -30,8 +30,8 @@ const REPEAT_TIME_BUDGET: Duration = Duration::from_millis(400);
 /// How long to wait for Probe to return `ready=true`, if the driver was already running.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The duration from which a Probe counts as slow. During a slow Probe, there is enough time to
-/// test another call.
+/// The minimum duration of a Probe call that counts as slow. A slow Probe leaves enough time to
+/// test whether the driver responds to another call meanwhile.
 const SLOW_PROBE: Duration = Duration::from_millis(200);
 
 /// The number of clients that call Probe at the same time, and the number of clients that
@@ -85,9 +85,9 @@ pub(super) struct ObservedSockets {
     pub(super) controller: Option<Socket>,
 }
 
-/// Observes the driver's main socket, and then the separate socket of its Controller service, if
-/// there is one. Both sockets share `ready_timeout`, but the second socket gets at least
-/// [`READY_TIMEOUT`].
+/// Calls the driver and records its responses: first on the main socket, and then on the separate
+/// socket of the Controller service, if there is one. `ready_timeout` limits the total wait for the
+/// driver to become ready, but the second socket gets at least [`READY_TIMEOUT`].
 pub(super) async fn observe_sockets(
     plugin: &Endpoint,
     controller: Option<&Endpoint>,
@@ -104,8 +104,8 @@ pub(super) async fn observe_sockets(
     Ok(ObservedSockets { plugin, controller: Some(controller) })
 }
 
-/// Makes all calls on one socket, and returns their results. Waits up to `ready_timeout` for Probe
-/// to return `ready=true`.
+/// Makes all test calls on one socket of the driver, and returns their results. Waits up to
+/// `ready_timeout` for Probe to return `ready=true`.
 pub(super) async fn observe(
     endpoint: &Endpoint,
     options: &ObserveOptions,
@@ -161,7 +161,8 @@ pub(super) async fn observe(
 }
 
 impl Socket {
-    /// Returns a record without calls for the socket at this path, with its file permissions.
+    /// Returns a value that has only the path and the file permissions of a driver's socket. The
+    /// results of calls are added later.
     pub(crate) fn new(path: &Path) -> Self {
         let mode = |path: &Path| path.metadata().ok().map(|metadata| metadata.mode() & 0o7777);
         Self {
@@ -252,8 +253,8 @@ impl Socket {
             join_all((0..CONCURRENT_CALLERS).map(|_| probe_on_new_connection(target))).await;
     }
 
-    /// Calls Probe while another call is unfinished. If Probe is slow, this also calls
-    /// GetPluginInfo during a Probe.
+    /// Tests whether one call blocks another: calls Probe while a second call is still open. If
+    /// Probe is slow, this also calls GetPluginInfo during a Probe.
     async fn call_during_other_calls(&mut self, client: &mut RecordingClient<'_>) {
         if let Ok(connection) = client.connection().await
             && let Ok(_open_call) = connection.start_calls(PROBE, 1, 0).await

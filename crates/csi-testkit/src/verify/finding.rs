@@ -14,7 +14,8 @@ use super::Rule;
 pub struct Finding {
     /// The rule that is broken. Its severity is the severity of the finding.
     pub rule: &'static Rule,
-    /// The value for `--skip` that accepts this finding: `RULE` or `RULE:CASE`.
+    /// The value that a user can pass to `--skip` to suppress this finding. It is the rule's ID,
+    /// optionally followed by a colon and the name of the affected object or test case.
     pub case: String,
     /// The description of what is wrong.
     pub message: String,
@@ -29,7 +30,8 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Returns a finding about a rule as a whole, with the rule's general fix.
+    /// Returns a finding that has only a message and the rule's default advice on how to fix it.
+    /// The finding names no object or test case.
     pub(super) fn new(rule: &'static Rule, message: String) -> Self {
         let case = rule.id.to_owned();
         let fix = rule.fix.to_owned();

@@ -10,19 +10,20 @@ use super::printable;
 use super::{Annotated, Finding, Location, Notes, Problem, Report, Verdict};
 
 impl Report {
-    /// Returns the report as JSON, for scripts. If the run has notes, use [`Annotated::json`].
+    /// Returns the report as JSON, for scripts. To include the details in [`Notes`], such as
+    /// locations in manifests, use [`Annotated::json`].
     pub fn json(&self) -> Value {
         self.with(&Notes::default()).json()
     }
 
-    /// Returns the report as JUnit XML, with a test case for each rule. If the run has notes, use
-    /// [`Annotated::junit`].
+    /// Returns the report as JUnit XML, with a test case for each rule. To include the details in
+    /// [`Notes`], such as locations in manifests, use [`Annotated::junit`].
     pub fn junit(&self) -> String {
         self.with(&Notes::default()).junit()
     }
 
-    /// Returns the report as Markdown, with a section for each finding. If the run has notes, use
-    /// [`Annotated::markdown`].
+    /// Returns the report as Markdown, with a section for each finding. To include the details in
+    /// [`Notes`], such as locations in manifests, use [`Annotated::markdown`].
     pub fn markdown(&self) -> String {
         self.with(&Notes::default()).markdown()
     }

@@ -4,8 +4,8 @@
 //! result](crate#read-the-result) through [`Report::with`].
 //!
 //! If the manifests do not contain the information that a rule needs, the rule is reported as not
-//! tested. Each finding has a case, such as `Deployment/csi-controller/leases`, with which
-//! [`Options::skip`] can accept the finding.
+//! tested. Each finding has a name, such as `Deployment/csi-controller/leases`, which is called its
+//! case. With that name, [`Options::skip`] can suppress the finding.
 //!
 //! ```no_run
 //! # fn test() -> std::io::Result<()> {
@@ -53,8 +53,9 @@ pub struct Manifests {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// The rules to skip, such as `CSI-ID-301`, and the findings to accept, such as
-    /// `CSI-ID-301:CASE`. Entries for rules that are not about manifests are ignored.
+    /// The rules to skip, such as `CSI-ID-301`, and single findings to suppress, such as
+    /// `CSI-ID-301:Deployment/controller/leases`. Entries for rules that are not about manifests
+    /// are ignored.
     pub skip: Vec<String>,
     /// The set of rules to apply. Only [`Profile::Kubernetes`] has rules for manifests.
     pub profile: Profile,
@@ -159,7 +160,8 @@ pub fn check_with_notes(
     Ok((Report { plugin: installation.title(), rows, strict: false, took }, notes))
 }
 
-/// Returns the cases of one rule that the entries `RULE:CASE` in [`Options::skip`] accept.
+/// Returns the names of the findings of `rule` that the user has suppressed. Each is the part after
+/// the colon in an entry of [`Options::skip`], such as `CSI-ID-301:Deployment/controller/leases`.
 fn accepted_cases<'a>(skip: &'a [String], rule: &Rule) -> Vec<&'a str> {
     skip.iter()
         .filter_map(|entry| entry.split_once(':'))

@@ -1,5 +1,9 @@
 //! Combines a report with its notes into the verdict, the findings, and the list of untested rules.
 //! All formats show this content.
+//!
+//! A report has one row for each rule. A finding is one problem that a rule has found. The notes
+//! hold the additional information, such as locations in manifests. A gap is something that a rule
+//! could not test.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,8 +11,9 @@ use std::path::PathBuf;
 
 use super::{Finding, Problem, Report, Row, Severity};
 
-/// The reason in [`Problem::NotTested`] for a rule that applies to no object in the manifests.
-/// Reports do not list such a rule as untested, because nothing was left unchecked.
+/// The message for a rule that applies to no object in the manifests. It is stored in
+/// [`Problem::NotTested`], but reports leave the rule out of their list of untested rules, because
+/// nothing was left unchecked.
 pub(super) const NOT_APPLICABLE: &str = "the manifests have nothing that the rule applies to";
 
 /// The result of a whole run, which [`Annotated::verdict`] returns.
@@ -25,7 +30,8 @@ pub enum Verdict {
     Stopped,
 }
 
-/// The information about a run that does not fit into the rows of its [`Report`].
+/// The additional information for a [`Report`], such as the locations of findings in manifests and
+/// the driver's log.
 ///
 /// The checks of [manifests](super::manifests) and [volumes](super::volumes) return notes. For the
 /// report of [`verify`](crate::verify()), use `Notes::default()`. Pass the notes to
@@ -38,12 +44,13 @@ pub struct Notes {
     pub incomplete: Option<Incomplete>,
     /// The path of the file with the driver's output.
     pub log: Option<PathBuf>,
-    /// The failed cases and the log lines of each failed rule, by rule ID.
+    /// The details of each failed rule, by rule ID: the `--skip` values of its findings, and lines
+    /// from the driver's log.
     pub details: BTreeMap<&'static str, Detail>,
     /// The findings of the rules for manifests and volumes, which can have several findings each.
     /// [`Annotated::findings`] returns the findings of all rules.
     pub findings: Vec<Finding>,
-    /// The parts that a rule could not test, each as the rule's ID and the reason.
+    /// The rules that could not test everything, each as the rule's ID and the reason.
     pub gaps: Vec<(&'static str, String)>,
 }
 
@@ -57,14 +64,15 @@ pub enum Incomplete {
     Stopped,
 }
 
-/// The failed cases and the log lines of one rule, as stored in [`Notes::details`].
+/// The details of one failed rule: the `--skip` values of its findings, and lines from the driver's
+/// log. [`Notes::details`] stores them.
 ///
-/// Each [`Finding`] has the same information for its own case, so prefer to [read the
+/// Each [`Finding`] has its own part of this information, so prefer to [read the
 /// findings](crate#read-the-result).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Detail {
-    /// The cases that have failed, in the form that `--only` and `--skip` accept.
+    /// The values that select the failed test cases or objects in `--only` and `--skip`.
     pub cases: Vec<String>,
     /// The last lines of the driver's log before the failure, without secrets.
     pub log: Vec<String>,
@@ -82,15 +90,16 @@ pub struct Annotated<'a> {
 }
 
 impl Report {
-    /// Combines the report with the notes of its run, so that you can [read the verdict and the
-    /// findings](crate#read-the-result).
+    /// Combines the report with its additional information, such as the locations of findings, so
+    /// that you can [read the verdict and the findings](crate#read-the-result).
     pub fn with<'a>(&'a self, notes: &'a Notes) -> Annotated<'a> {
         Annotated { report: self, notes }
     }
 }
 
 impl Notes {
-    /// Adds findings to the notes, and records their cases in the [`Detail`] of their rule.
+    /// Stores these findings, and adds the `--skip` value of each finding to the [`Detail`] of its
+    /// rule.
     pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
             // The detail keeps the log of the rule's first finding.
@@ -134,8 +143,8 @@ impl Annotated<'_> {
         findings
     }
 
-    /// Returns the findings of one row. If the notes have no findings for a failed row, this builds
-    /// one finding from the row's text.
+    /// Returns the findings of the rule in `row`. If the rule has failed but no separate findings
+    /// were stored, this builds one finding from the row's error text.
     pub(super) fn findings_of(&self, row: &Row) -> Vec<Finding> {
         let Err(Problem::Failed(message)) = &row.result else { return Vec::new() };
         let noted = self.notes.findings.iter().filter(|finding| finding.rule.id == row.rule.id);
@@ -181,7 +190,8 @@ impl Annotated<'_> {
         }
     }
 
-    /// Returns the verdict with its counts, such as `failed (1 MUST, 60 passed, 12 not tested)`.
+    /// Returns a one-line summary, such as `failed (1 MUST, 60 passed, 12 not tested)`. Failures
+    /// are counted by their severity, such as MUST.
     pub(super) fn summary(&self) -> String {
         let mut outcomes: Vec<_> =
             self.findings().iter().map(|finding| finding.rule.severity.name()).collect();

@@ -70,7 +70,7 @@ pub enum Problem {
     NotTested(String),
 }
 
-/// The function that tests a rule. The variant selects the part of the observation that the
+/// The function that tests a rule. The variant selects which of the driver's recorded responses the
 /// function gets.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RuleTest {
@@ -84,22 +84,24 @@ pub(super) enum RuleTest {
     EachSocket(fn(&Socket) -> RuleResult),
     /// Tests how the driver's process starts and stops.
     Process(fn(&Process) -> RuleResult),
-    /// Tests the whole observation, with all sockets and the process.
+    /// Tests everything that was recorded about the driver: the responses on all its sockets, and
+    /// the behaviour of its process.
     WholeDriver(fn(&Observation) -> RuleResult),
-    /// The rule cannot be tested with an observation. Its test is in a [`RuleCheck`], and runs only
-    /// with this command line flag.
+    /// The rule needs manifests or real volumes, and runs only with this command line flag. Its
+    /// test function is stored separately, in a [`RuleCheck`].
     NeedsFlag(&'static str),
 }
 
-/// A rule for manifests or volumes, together with its test. The test needs other input than an
-/// observation.
+/// A rule for manifests or volumes, together with its test function. The test needs the manifests
+/// or real volumes, and not only the driver's recorded responses.
 pub(super) struct RuleCheck<T> {
     pub(super) rule: Rule,
     pub(super) test: T,
 }
 
-/// Builds a slice of [`RuleCheck`]s from the same syntax that the other rule tables use. The test
-/// is stored next to the rule, because the public type [`Rule`] cannot depend on the test's input.
+/// Builds a slice of [`RuleCheck`]s from a list of `Rule { ... }` entries, each with its test
+/// function. The test is stored next to the rule, because the public type [`Rule`] cannot depend on
+/// the test's input.
 macro_rules! checks {
     ($flag:literal, $(Rule {
         id: $id:expr, title: $title:expr, severity: $severity:expr, source: $source:expr,
@@ -116,7 +118,8 @@ macro_rules! checks {
 }
 pub(super) use checks;
 
-/// The reason why a rule is not tested if the driver may have a socket that was not observed.
+/// The "not tested" message for a rule that needs all sockets of the driver, if the user has not
+/// said which sockets the driver has.
 const NEEDS_ALL_SOCKETS: &str = "needs --one-socket or --controller-endpoint, to know all sockets";
 
 /// Returns the responses from the controller's socket. Returns [`Problem::NotTested`] if the driver
@@ -153,7 +156,8 @@ impl Rule {
         }
     }
 
-    /// Whether the rule belongs to a profile.
+    /// Whether the rule applies when a driver is checked for this environment, such as Kubernetes
+    /// or Nomad.
     pub(super) fn applies(&self, profile: Profile) -> bool {
         match self.severity {
             Severity::Must => true,
@@ -163,11 +167,12 @@ impl Rule {
     }
 }
 
-/// Returns the observation as if each socket had only the services that its callers use. If the
-/// controller has its own socket, nobody sends Controller calls to the node's socket, or Node calls
-/// to the controller's socket.
+/// Returns the recorded responses without those that do not matter in a cluster. If the driver has
+/// a separate controller socket, these are the Controller responses on the node's socket, and the
+/// Node responses on the controller's socket.
 fn without_unused_services(observation: &Observation) -> Cow<'_, Observation> {
-    /// Replaces the results in `unused` with UNIMPLEMENTED, if the other socket serves the RPC.
+    /// Replaces the results of an RPC on one socket (`unused`) with UNIMPLEMENTED, if the driver's
+    /// other socket (`used`) implements that RPC.
     fn mark_unimplemented<T>(unused: &mut Answers<T>, used: &Answers<T>) {
         if used.is_served() != Some(true) {
             return;
@@ -194,9 +199,9 @@ fn without_unused_services(observation: &Observation) -> Cow<'_, Observation> {
     Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*observation })
 }
 
-/// Skips the rule if `rpc` fails because the only observed socket is meant for another service.
-/// Some drivers register both services in each process, and leave the unused service without an
-/// implementation.
+/// Skips the rule if `rpc` seems to fail only because its service runs on another socket, which was
+/// not called. For example, a node plugin may also expose a Controller service that it has never
+/// initialized.
 ///
 /// `same_service_rpc` is a second RPC of the service of `rpc`, and `other_service_rpc` is an RPC of
 /// the other service.
@@ -238,8 +243,8 @@ fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> RuleResult) -> RuleResul
     }
 }
 
-/// Returns the record of the driver's process. Returns [`Problem::NotTested`] if the driver did not
-/// start, or was not started from a command.
+/// Returns how the driver's process started, stopped and restarted. Returns [`Problem::NotTested`]
+/// if the driver did not start, or was already running before the test.
 fn process_record(observation: &Observation) -> Result<&Process, Problem> {
     let reason = match &observation.process {
         Some(Ok(process)) => return Ok(process),
@@ -299,7 +304,8 @@ fn skip_if_unimplemented<T>(record: &Answers<T>) -> RuleResult {
     }
 }
 
-/// Skips the rule if the driver aborted a call of the Identity service. CSI-ID-008 reports that.
+/// Skips the rule if the driver aborted a call of the Identity service, because another rule
+/// (CSI-ID-008) reports that failure.
 fn skip_if_call_was_aborted(socket: &Socket) -> RuleResult {
     let mut failures = socket.identity_failures();
     let aborted = failures.find(|error| matches!(error.failure, Failure::Lost(_)));

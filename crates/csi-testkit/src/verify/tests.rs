@@ -1,4 +1,4 @@
-//! Tests each rule for a driver's responses with an observation that breaks the rule.
+//! Tests each rule for a driver's responses, with invented responses that break the rule.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -157,10 +157,11 @@ fn rules_with_problem(
     rows.filter(|row| row.result.as_ref().is_err_and(is_wanted)).map(|row| row.rule.id).collect()
 }
 
-/// A function that changes the observation of a correct driver so that it shows one fault.
+/// A function that adds one fault to the recorded responses of a correct driver.
 type AddFault = fn(&mut Observation);
 
-/// The ID of each rule, with a change to the observation that breaks only that rule.
+/// The ID of each rule, with a function that changes a correct driver's recorded responses so that
+/// they break only that rule.
 const FAULTS: &[(&str, AddFault)] = &[
     ("CSI-ID-001", |driver| fail_calls(&mut driver.plugin.info, Code::Unimplemented, "")),
     ("CSI-ID-002", |driver| fail_calls(&mut driver.plugin.capabilities, Code::Unimplemented, "")),
@@ -368,7 +369,8 @@ const FAULTS: &[(&str, AddFault)] = &[
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns the observation of a driver that passes all rules and has all services on one socket.
+/// Returns the recorded responses of an invented driver that passes all rules and has all services
+/// on one socket.
 pub(crate) fn correct_driver() -> Observation {
     let mut plugin = Socket::new(Path::new("/run/csi/csi.sock"));
     let info = GetPluginInfoResponse {

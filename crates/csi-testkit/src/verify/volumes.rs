@@ -5,6 +5,9 @@
 //! and it creates and deletes volumes. Call [`Report::assert_passed`] on its result, or [read the
 //! findings](crate#read-the-result) with `report.rules.with(&report.notes)`.
 //!
+//! One call of `verify_volumes` is a run. The run tests each rule in one or more test cases, such
+//! as with a filesystem and with a raw block volume.
+//!
 //! ```no_run
 //! # async fn test(endpoint: csi_identity::Endpoint) -> std::io::Result<()> {
 //! use csi_testkit::verify::volumes::Options;
@@ -93,8 +96,8 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
     rules.into_iter()
 }
 
-/// Returns the names of a rule's cases, such as `raw-block`. If `rule` is `None`, this returns the
-/// names that [`Options::skip`] and [`Options::only`] accept for all rules at once.
+/// Returns the names of the test cases of a rule, such as `raw-block`. If `rule` is `None`, this
+/// returns the names that can be used without a rule ID in [`Options::skip`] and [`Options::only`].
 pub fn cases(rule: Option<&str>) -> Vec<&'static str> {
     let cases: &[_] = match rule {
         None => &case::CASE_GROUPS,
@@ -122,10 +125,10 @@ pub struct Options {
     /// [`command`](Self::command).
     pub restart_command: Option<String>,
     /// The shell command that prints one line for each volume and snapshot in the storage system. A
-    /// line that is new after the run is reported as a leak.
+    /// line that is new after the test run is reported as a leak.
     pub list_command: Option<String>,
     /// The timeout for the driver's start, and the file for its output. A temporary log is kept if
-    /// the run has a finding.
+    /// the test run has a finding.
     pub launch: Launch,
     /// The socket of the Controller service, if that service has its own socket.
     pub controller: Option<Endpoint>,
@@ -149,17 +152,18 @@ pub struct Options {
     pub kubelet_dir: Option<PathBuf>,
     /// The timeout of each call, and of each access to a volume. The default is two minutes.
     pub timeout: Duration,
-    /// How long a failed call is retried. The default is ten seconds. Lists and deletions may take
-    /// six times as long to show a change.
+    /// How long a failed call is retried. The default is ten seconds. The tests wait six times as
+    /// long for the storage system to show a new or deleted volume.
     pub retry_for: Duration,
     /// The set of rules to apply.
     pub profile: Profile,
-    /// The tests to skip. Each entry is a rule such as `CSI-ID-204`, one of a rule's [cases] such
-    /// as `CSI-ID-243:running-pod`, or a case of all rules such as `raw-block`.
+    /// The tests to skip. Each entry is a rule such as `CSI-ID-204`, one of a rule's [test
+    /// cases](cases) such as `CSI-ID-243:running-pod`, or a group of test cases in all rules such
+    /// as `raw-block`.
     pub skip: Vec<String>,
     /// The tests to run, in the same form as [`skip`](Self::skip). An empty list selects all tests.
-    /// The basic use of a volume and the search for leaks also run if they are not listed, and are
-    /// reported if they fail.
+    /// The test of a volume's basic use and the search for leaked volumes run even if they are not
+    /// listed, and are then reported only if they fail.
     pub only: Vec<String>,
     /// The function that receives progress messages: a few lines before the first volume, and one
     /// line after each rule. The default writes to standard error.
@@ -193,7 +197,7 @@ impl Default for Options {
 }
 
 /// Creates, uses, clones and deletes volumes of the driver, and checks that their data is kept. The
-/// run changes only the volumes that it has created.
+/// test run changes only the volumes that it has created.
 ///
 /// Call [`Report::assert_passed`] on the result, or [read the findings](crate#read-the-result).
 ///
@@ -224,14 +228,14 @@ pub async fn verify_volumes_until(
     run.wait().await
 }
 
-/// A run of [`verify_volumes`] on a background thread. Dropping the value stops the run.
+/// A running [`verify_volumes`] on a background thread. Dropping the value stops the run.
 ///
 /// Use this type only if you need a report before the run has finished its cleanup. Otherwise, call
 /// `verify_volumes`.
 pub struct Run {
     journal: Arc<Mutex<RunJournal>>,
     is_stopped: Arc<AtomicBool>,
-    /// Receives the result of the background thread when the run has ended.
+    /// Receives the result of the background thread when the test run has ended.
     ended: oneshot::Receiver<io::Result<()>>,
 }
 
@@ -268,7 +272,7 @@ impl Run {
         Ok(run)
     }
 
-    /// Tells the run to stop. The run abandons its current rule, and then deletes its volumes.
+    /// Tells the test run to stop. The run abandons its current rule, and then deletes its volumes.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
     }
@@ -278,8 +282,8 @@ impl Run {
         self.journal.lock().report(self.is_stopped.load(Ordering::SeqCst))
     }
 
-    /// Waits for the end of the run, and returns its report. You can cancel this method and call it
-    /// again, but you must not call it after it has returned.
+    /// Waits for the end of the test run, and returns its report. You can cancel this method and
+    /// call it again, but you must not call it after it has returned.
     ///
     /// # Errors
     ///

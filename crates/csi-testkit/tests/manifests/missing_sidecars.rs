@@ -5,7 +5,8 @@ use csi_testkit::verify::manifests::{Manifests, Options, check};
 use super::Edit::{self, RemoveKind, RemoveLines, Replace};
 use super::{edited_manifests, expect_findings, expect_not_tested, finding_cases};
 
-/// The edits that turn the registrar into an unrelated container.
+/// The edits to the test manifests that turn the node-driver-registrar container into an unrelated
+/// container.
 const NO_REGISTRAR: [Edit; 4] = [
     Replace("name: registrar", "name: logger"),
     Replace("csi-node-driver-registrar", "logger"),

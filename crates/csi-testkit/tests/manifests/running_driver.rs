@@ -13,7 +13,7 @@ use csi_testkit::{FakePlugin, Fault, Observation, ObserveOptions, observe};
 use super::Edit::{RemoveKind, RemoveLines, Replace};
 use super::{NO_RESIZER, NO_SNAPSHOTTER, WITH_CAPACITY, expect_findings};
 
-/// The Controller capabilities that the correct manifests deploy.
+/// The Controller capabilities for which the unchanged test manifests have the sidecars.
 const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
     Rpc::CreateDeleteVolume,
     Rpc::PublishUnpublishVolume,
@@ -21,8 +21,8 @@ const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
     Rpc::CreateDeleteSnapshot,
 ];
 
-/// Returns the observation of a fake driver that has a topology, stages volumes, and declares these
-/// Controller capabilities.
+/// Returns the recorded responses of a fake driver that has a topology, stages volumes, and
+/// declares these Controller capabilities.
 async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();

@@ -1,4 +1,8 @@
 //! Collects the findings of one rule in all objects, and turns them into a row of the report.
+//!
+//! The case of a finding is the name by which `--skip` can suppress (accept) the finding.
+//! [`FindingCase`] holds that name, with the location and the fix. A gap is a reason why the rule
+//! could not test an object.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -11,22 +15,25 @@ use crate::verify::report::NOT_APPLICABLE;
 use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
 use csi_manifests::objects::label;
 
-/// The subject of one finding: its name for `--skip`, its location in the manifests, and its fix.
-/// `Display` shows the name.
+/// The details of one finding in the manifests: the name by which `--skip` can suppress the
+/// finding, its location in the YAML, and its fix. `Display` shows the name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FindingCase {
-    /// The name of the case, such as `Deployment/controller/leases`.
+    /// The name by which `--skip` can suppress the finding, such as `Deployment/controller/leases`.
     name: String,
     /// The memory addresses of an object and of its nested fields, outermost first. They identify
     /// the location of the finding, and are only compared, never dereferenced.
     value_addresses: Vec<*const Value>,
-    /// The location of the finding, if it is known without a search for `value_addresses`.
+    /// The file position of the finding, if it is already known. If this is `None`, the position is
+    /// looked up later from the YAML values in `value_addresses`.
     location: Option<Location>,
     /// Whether the report shows only the key at the location, because the value may be a password.
     hides_value: bool,
-    /// The name that the case had in earlier releases, which `--skip` still accepts.
+    /// The name by which `--skip` suppressed this finding in earlier releases. That name still
+    /// works.
     former_name: Option<String>,
-    /// The advice that replaces the rule's general fix.
+    /// The advice on how to fix this particular finding, or `None` to show the rule's default
+    /// advice.
     advice: Option<String>,
     /// The YAML that the user can paste into the manifests to follow the advice.
     paste: Option<String>,
@@ -35,7 +42,7 @@ pub(super) struct FindingCase {
 /// The results that one rule has collected from all objects in the manifests.
 #[derive(Debug, Default)]
 pub(super) struct RuleFindings {
-    /// The case and the message of each failure.
+    /// The findings of the rule, each with its `--skip` name and location, and its message.
     failed: Vec<(FindingCase, String)>,
     /// The reasons why the rule could not test some objects.
     gaps: BTreeSet<String>,
@@ -44,17 +51,18 @@ pub(super) struct RuleFindings {
 }
 
 impl FindingCase {
-    /// Returns the case of a finding about one Kubernetes object.
+    /// Returns the `--skip` name and the YAML location for a finding about one Kubernetes object.
     pub(super) fn for_object(object: &Value) -> Self {
         Self::named(label(object), None).located_at(object)
     }
 
-    /// Returns the case of a finding about one container.
+    /// Returns the `--skip` name and the YAML location for a finding about one container.
     pub(super) fn for_container(workload: &Workload<'_>, container: &Container<'_>) -> Self {
         Self::for_object(workload.object).with_suffix(container.name).located_at(container.spec)
     }
 
-    /// Returns the case of a finding about the service account of a workload.
+    /// Returns the `--skip` name and the YAML location for a finding about the service account of a
+    /// workload.
     pub(super) fn for_service_account(workload: &Workload<'_>) -> Self {
         let Workload { object, pod, .. } = workload;
         Self::for_object(object)
@@ -62,53 +70,55 @@ impl FindingCase {
             .located_at(&pod["serviceAccountName"])
     }
 
-    /// Returns the case of a finding about a driver as a whole.
+    /// Returns the `--skip` name and the YAML location for a finding about a driver as a whole.
     pub(super) fn for_driver(driver: Driver<'_>) -> Self {
         let pod = || driver.workloads().next().map(|workload| workload.object);
         Self::named(format!("CSIDriver/{}", driver.name), None)
             .located_at(driver.object.or_else(pod).unwrap_or(&Value::Null))
     }
 
-    /// Returns a case with this name, for a finding that is not tied to a parsed object.
+    /// Returns the details of a finding with this `--skip` name and file position. Use this for a
+    /// finding that is not about a parsed Kubernetes object.
     pub(super) fn named(name: String, location: Option<Location>) -> Self {
         Self { name, location, ..Self::default() }
     }
 
-    /// Appends `/suffix` to the name of the case.
+    /// Appends `/suffix` to the name by which `--skip` can suppress the finding.
     pub(super) fn with_suffix(self, suffix: impl fmt::Display) -> Self {
         Self { name: format!("{}/{suffix}", self.name), ..self }
     }
 
-    /// Moves the location of the finding to a value inside the object. The location does not change
-    /// if the object lacks the value.
+    /// Makes the finding point to this YAML value inside its Kubernetes object. The location does
+    /// not change if the object lacks the value.
     pub(super) fn located_at(mut self, value: &Value) -> Self {
         self.value_addresses.push(value);
         self
     }
 
-    /// Moves the location of the finding to a value that may be a password. The report shows only
-    /// the key.
+    /// Makes the finding point to a YAML value that may be a password. The report then shows only
+    /// the key, without the value.
     pub(super) fn located_at_key(self, value: &Value) -> Self {
         Self { hides_value: true, ..self.located_at(value) }
     }
 
-    /// Moves the location of the finding to another object, and keeps the name of the case.
+    /// Makes the finding point to another Kubernetes object. The finding keeps its `--skip` name.
     pub(super) fn located_in(self, object: &Value) -> Self {
         Self { value_addresses: Vec::new(), ..self }.located_at(object)
     }
 
-    /// Replaces the rule's general fix with this advice and the YAML to paste.
+    /// Sets the advice on how to fix this finding, and the YAML that the user can paste. The advice
+    /// replaces the rule's default advice.
     pub(super) fn with_fix(self, advice: impl Into<String>, paste: impl Into<String>) -> Self {
         Self { paste: Some(paste.into()), ..self.with_advice(advice) }
     }
 
-    /// Replaces the rule's general fix with this advice.
+    /// Sets the advice on how to fix this finding, which replaces the rule's default advice.
     pub(super) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: Some(advice.into()), ..self }
     }
 
-    /// Sets the name that the case had in earlier releases, so that `--skip` still accepts that
-    /// name.
+    /// Sets the name by which `--skip` suppressed this finding in earlier releases, so that the old
+    /// name still works.
     pub(super) fn with_former_name(self, name: &str) -> Self {
         Self { former_name: Some(name.to_owned()), ..self }
     }
@@ -142,11 +152,12 @@ impl RuleFindings {
         self.gaps.insert(reason.into());
     }
 
-    /// Returns the rule's row for the report, and adds its findings and gaps to `notes`.
+    /// Returns the rule's result for the report. Adds the rule's findings to `notes`, and also the
+    /// reasons why some objects could not be tested.
     ///
-    /// Findings whose case is in `accepted` are left out. The rule passes only if it could test
-    /// every object that it applies to. An accepted case without a finding is mentioned, because
-    /// that case is misspelled or no longer needed.
+    /// `accepted` has the names of the findings that the user has suppressed with `--skip`. The
+    /// result warns about a name that matches no finding, because the name is misspelled or no
+    /// longer needed. The rule passes only if it could test every object that it applies to.
     pub(super) fn into_row(
         mut self,
         rule: &'static Rule,

@@ -378,7 +378,8 @@ fn capability_name(capability: &PluginCapability) -> String {
 /// Fails the rule if the Controller service or the Node service declares a capability that CSI does
 /// not define.
 fn expect_defined_service_capabilities(socket: &Socket) -> RuleResult {
-    /// The numbers that the removed capability VOLUME_CONDITION had in the two services.
+    /// The protobuf number that the capability VOLUME_CONDITION had in the Controller service,
+    /// before the CSI specification removed that capability.
     const CONTROLLER_VOLUME_CONDITION: i32 = 11;
     const NODE_VOLUME_CONDITION: i32 = 4;
 

@@ -171,8 +171,8 @@ pub(super) static RULES: &[Rule] = &[
     },
 ];
 
-/// Returns the record of the driver's second start. Returns [`Problem::NotTested`] if that start
-/// failed.
+/// Returns how the driver behaved after it was restarted. Returns [`Problem::NotTested`] if the
+/// restart failed.
 pub(super) fn restart_record(process: &ProcessRecord) -> Result<&Restart, Problem> {
     let reason = |_| Problem::NotTested("the driver did not start again".to_owned());
     process.restart.as_ref().map_err(reason)

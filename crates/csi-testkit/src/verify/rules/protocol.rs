@@ -191,8 +191,9 @@ pub(super) fn is_decode_error(failure: &Failure, cause: &str) -> bool {
     matches!(failure, Failure::NotProtobuf(message) if message.contains(cause))
 }
 
-/// Fails the rule if a call in `record`, which was made in a difficult situation, has failed. Skips
-/// the rule if the RPC also fails in `normal_calls`.
+/// Fails the rule if one of the calls in `record` has failed. These calls were made under a special
+/// condition, such as after a cancelled call. Skips the rule if the RPC also fails without that
+/// condition, in `normal_calls`.
 fn expect_still_works<T>(record: &Answers<T>, normal_calls: &Answers<T>) -> RuleResult {
     if let Some(failure) = normal_calls.failures().next() {
         return Err(failure.into());

@@ -1,12 +1,14 @@
-//! The capabilities that a run tries to prove. Each capability is one row of the report's table.
+//! The capabilities that a run tries to prove, which means to see them work with real volumes. Each
+//! capability is one row of the report's table.
 
 use std::fmt;
 
 use csi_identity::{ControllerCapability, NodeCapability};
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 
-/// A feature of a driver that a run tries to prove. The driver either declares the feature, or
-/// implies it by accepting a request, as with raw block volumes.
+/// A feature of a driver that the volume tests try to confirm with real volumes. The driver either
+/// declares the feature as a CSI capability, or shows it by accepting a request, as with raw block
+/// volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Capability {
     Service(Service),

@@ -1,35 +1,38 @@
 //! The test cases of the rules with volumes, and the names by which users select them.
+//!
+//! A test case is one variant of the test of a rule, such as with a raw block volume.
 
 /// One variant in which a rule is tested, such as with a filesystem or with a raw block volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TestCase {
     Filesystem,
-    /// The case uses a raw block volume.
+    /// The test case uses a raw block volume.
     Block,
-    /// The case uses a CSI ephemeral inline volume.
+    /// The test case uses a CSI ephemeral inline volume.
     Inline,
     Snapshot,
-    /// The case restores a snapshot into a new volume.
+    /// The test case restores a snapshot into a new volume.
     Restore,
     RestoreBlock,
     Clone,
     CloneBlock,
-    /// The case kills the driver during NodeStageVolume.
+    /// The test case kills the driver during NodeStageVolume.
     Stage,
-    /// The case kills the driver during NodePublishVolume.
+    /// The test case kills the driver during NodePublishVolume.
     Publish,
-    /// The case restarts the driver while a pod uses the volume.
+    /// The test case restarts the driver while a pod uses the volume.
     RunningPod,
     RunningPodBlock,
 }
 
-/// The cases that `--only` and `--skip` accept without a rule. Each selects all cases that it
-/// [covers](TestCase::covers), in every rule.
+/// The test cases whose names `--only` and `--skip` accept without a rule ID. Such a name selects a
+/// whole group in every rule. For example, `raw-block` selects all test cases with raw block
+/// volumes.
 pub(super) const CASE_GROUPS: [TestCase; 4] =
     [TestCase::Block, TestCase::Inline, TestCase::Snapshot, TestCase::Clone];
 
 impl TestCase {
-    /// Returns the name of the case in reports and in `--skip`. These names never change.
+    /// Returns the name of the test case in reports and in `--skip`. These names never change.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Filesystem => "filesystem",
@@ -59,8 +62,8 @@ impl TestCase {
         matches!(self, Self::Snapshot | Self::Restore | Self::RestoreBlock)
     }
 
-    /// Whether the case `other` uses every feature that this case uses, so that a bug found in this
-    /// case would also fail `other`.
+    /// Whether the test case `other` uses every feature that this test case uses, so that a bug
+    /// found here would also make `other` fail. For example, `raw-block` covers `raw-block-clone`.
     pub(super) fn covers(self, other: Self) -> bool {
         match self {
             Self::Filesystem => other != Self::Inline,
@@ -71,7 +74,7 @@ impl TestCase {
         }
     }
 
-    /// Whether a value of `--only` or `--skip` selects this case of a rule.
+    /// Whether a value of `--only` or `--skip` selects this test case of a rule.
     pub(super) fn is_selected_by(self, rule: &str, selector: &str) -> bool {
         match selector.split_once(':') {
             Some((id, name)) => id == rule && name == self.name(),

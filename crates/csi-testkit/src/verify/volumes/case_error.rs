@@ -40,20 +40,21 @@ pub(super) enum CaseError {
 /// The description and the cause of one violation of a rule.
 #[derive(Clone, Debug)]
 pub(super) struct RuleViolation {
-    /// The situation in which the violation happened, as a prefix for `text`. It is empty or ends
-    /// with a colon and a space.
+    /// The situation in which the driver broke the rule, such as "on a retry: ". The report puts it
+    /// before the description. It is empty or ends with a colon and a space.
     situation: String,
     /// The description of the violation for the report.
     text: String,
     cause: Box<ViolationCause>,
     /// The name of the RPC whose response is wrong, if the violation is about one response.
     rpc: Option<String>,
-    /// Whether a pod has lost data. A loss of data fails the run, whatever the rule's severity is.
+    /// Whether a pod has lost data. A loss of data fails the test run, whatever the rule's severity
+    /// is.
     pub(super) is_data_loss: bool,
 }
 
-/// The identity of a bug. Rules that fail with an equal cause have found the same bug, which the
-/// report shows only once.
+/// A key that identifies a driver's bug. If several rules fail with an equal key, they have found
+/// the same bug, and the report shows the bug only once.
 #[derive(Clone, Debug, PartialEq)]
 enum ViolationCause {
     /// A call has failed. `words` has the driver's message without the words that contain digits,
@@ -61,20 +62,21 @@ enum ViolationCause {
     Call { rpc: String, code: Option<Code>, words: Vec<String> },
     /// A pod has got this I/O error from its volume.
     Io(io::ErrorKind),
-    /// The check at this location in the source code of this crate has failed.
+    /// An assertion of a test has failed. The value is the assertion's location in the source code
+    /// of this crate.
     Check(&'static Location<'static>),
 }
 
 impl CaseError {
-    /// Returns a violation with this description. The caller's source location identifies its
-    /// cause.
+    /// Returns the error that says that the driver breaks the rule, with this description. Errors
+    /// from the same calling source line count as the same bug.
     #[track_caller]
     pub(super) fn failed(text: impl Into<String>) -> Self {
         Self::Failed(RuleViolation::new(text.into(), ViolationCause::Check(Location::caller())))
     }
 
-    /// Returns a violation for an RPC that returns OK although it has not done its work. The
-    /// caller's source location identifies its cause.
+    /// Returns the error that says that an RPC returned OK without having the required effect.
+    /// Errors from the same calling source line count as the same bug.
     #[track_caller]
     pub(super) fn wrong_response(rpc: &str, response: &str) -> Self {
         let cause = ViolationCause::Check(Location::caller());
@@ -82,7 +84,8 @@ impl CaseError {
         Self::Failed(RuleViolation { rpc: Some(rpc.to_owned()), ..violation })
     }
 
-    /// Returns a violation for a loss of data, which fails the run whatever the rule's severity is.
+    /// Returns the error that says that a volume has lost data. This error fails the driver even if
+    /// the rule is only a recommendation.
     #[track_caller]
     pub(super) fn lost_data(text: String) -> Self {
         let violation = RuleViolation::new(text, ViolationCause::Check(Location::caller()));
@@ -114,7 +117,8 @@ impl CaseError {
         matches!(self, Self::Failed(RuleViolation { is_data_loss: true, .. }))
     }
 
-    /// Discards the error, unless the error says that the user has stopped the run.
+    /// Returns `Ok(())` to ignore the error, unless the error says that the user has stopped the
+    /// run.
     pub(super) fn unless_interrupted(self) -> CaseResult {
         if let Self::Interrupted = self { Err(self) } else { Ok(()) }
     }
@@ -124,8 +128,8 @@ impl CaseError {
         matches!(self, Self::NotTested(_) | Self::NoCapacity(_)).then(|| self.to_string())
     }
 
-    /// Adds the situation, such as "on a retry", to the message of a violation. A failed call
-    /// becomes a violation first, so it is not retried afterwards.
+    /// Adds the situation, such as "on a retry", to the message of a rule violation. A failed gRPC
+    /// call is first converted into a rule violation, so it is not retried afterwards.
     pub(super) fn in_situation(self, situation: &str) -> Self {
         match self.into_final() {
             Self::Failed(violation) => {
@@ -136,8 +140,8 @@ impl CaseError {
         }
     }
 
-    /// Converts a failed call that will not be retried into the result of its rule.
-    /// RESOURCE_EXHAUSTED becomes [`Self::NoCapacity`], and any other failure becomes a violation.
+    /// Converts the error of a gRPC call that will not be retried any more. RESOURCE_EXHAUSTED
+    /// becomes [`Self::NoCapacity`], and any other failure becomes a violation of the rule.
     pub(super) fn into_final(self) -> Self {
         match self {
             Self::CallFailed { code: Some(Code::ResourceExhausted), text, .. } => {
@@ -193,8 +197,8 @@ impl fmt::Display for CaseError {
     }
 }
 
-/// Converts an I/O error that a pod gets from its volume. A full volume skips the case, and any
-/// other error is a violation.
+/// Converts an I/O error that a pod gets from its volume. A full volume skips the test case, and
+/// any other error is a violation.
 impl From<io::Error> for CaseError {
     fn from(error: io::Error) -> Self {
         let text = format!("a pod gets this error from its volume: {error}");
@@ -205,8 +209,8 @@ impl From<io::Error> for CaseError {
     }
 }
 
-/// Returns a violation from the calling function unless the condition is true. The remaining
-/// arguments are the message, in the syntax of `format!`.
+/// Makes the calling function return a rule violation as its error, unless the condition is true.
+/// The remaining arguments are the message, in the syntax of `format!`.
 macro_rules! ensure {
     ($condition:expr, $($message:tt)+) => {
         if !$condition {
@@ -217,7 +221,7 @@ macro_rules! ensure {
 }
 pub(super) use ensure;
 
-/// Returns the error that skips a case for this reason.
+/// Returns the error that skips a test case for this reason.
 pub(super) fn not_tested<T>(reason: impl Into<String>) -> CaseResult<T> {
     Err(CaseError::NotTested(reason.into()))
 }

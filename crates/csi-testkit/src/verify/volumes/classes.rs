@@ -1,4 +1,7 @@
 //! Reads the user's StorageClasses, VolumeSnapshotClasses, parameters and secrets.
+//!
+//! A class is a StorageClass or a VolumeSnapshotClass. A plain file has only keys and values, and
+//! no Kubernetes objects.
 
 mod key_value_files;
 mod redaction;
@@ -43,8 +46,9 @@ struct Secret {
     /// The name of the Secret. It is empty for a file of plain keys and values.
     name: String,
     namespace: String,
-    /// Whether the user has explicitly given this Secret for the driver. Otherwise the Secret was
-    /// only found among other objects, and may belong to other software.
+    /// Whether the user has given this Secret in a separate secrets file, so that it is surely
+    /// meant for the driver. If false, the Secret was only found among other objects, and may
+    /// belong to other software.
     is_explicit: bool,
     /// Whether the Secret's type shows that Kubernetes or Helm uses it for something else, such as
     /// a certificate.
@@ -54,7 +58,8 @@ struct Secret {
     values: Result<StringMap, String>,
 }
 
-/// The meaning of the entries in a file of plain keys and values.
+/// Whether a file of plain keys and values contains secrets, volume parameters or snapshot
+/// parameters.
 #[derive(Clone, Copy, PartialEq)]
 enum FilePurpose {
     Secrets,

@@ -22,7 +22,8 @@ use crate::launcher::{Isolation, Launcher, has_no_server};
 /// never terminate.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The driver from `--command`, running in its own namespaces as in a container.
+/// The driver process that the user's `--command` starts. It runs in its own PID and mount
+/// namespaces, as in a container.
 pub(super) struct DriverContainer {
     launcher: Launcher,
     /// How often the container has been started.

@@ -33,11 +33,12 @@ use crate::observation::{Failure, call_once};
 /// `--retry-interval-start`. The backoff doubles after each failure.
 pub(super) const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The number of characters that a report keeps from the start of a long text of the driver.
+/// The number of characters that are kept from the start when a long error message or log line of
+/// the driver is shortened for a report.
 const KEPT_AT_START: usize = 150;
 
-/// The number of characters that a report keeps from the end of a long text of the driver. The
-/// reason for an error usually comes last.
+/// The number of characters that are kept from the end when a long error message or log line of the
+/// driver is shortened for a report. The reason for an error usually comes last.
 const KEPT_AT_END: usize = 250;
 
 /// The number of lines of the driver's log that a finding shows.
@@ -51,8 +52,8 @@ pub(super) struct TestedDriver {
     pub(super) node: NodeGetInfoResponse,
     /// The capabilities that the driver declares.
     pub(super) declared: BTreeSet<Capability>,
-    /// An invented secret that is added to each call while the field is set. A rule searches for
-    /// this secret in the driver's log and errors.
+    /// A random secret that is added to each call while the field is `Some`. A test then searches
+    /// for this secret in the driver's log and errors.
     pub(super) marker_secret: Mutex<Option<String>>,
     /// The messages of all errors that the driver has returned, without hiding secrets.
     pub(super) errors: Mutex<String>,
@@ -63,7 +64,8 @@ pub(super) struct TestedDriver {
     endpoint: Endpoint,
     /// Whether the user has stopped the run.
     is_stopped: Arc<AtomicBool>,
-    /// Whether a cleanup is running, whose calls must work even after the user has stopped the run.
+    /// Whether the volumes of a test case are being unmounted and deleted. The RPCs for this
+    /// cleanup are sent even after the user has stopped the run.
     is_cleaning_up: AtomicBool,
 }
 
@@ -214,7 +216,8 @@ impl TestedDriver {
         if may_continue { Ok(()) } else { Err(CaseError::Interrupted) }
     }
 
-    /// Runs a cleanup function, whose calls work even after the user has stopped the run.
+    /// Runs the function `clean`, and lets it call the driver even if the user has stopped the run.
+    /// Outside of this function, all RPCs fail after a stop.
     pub(super) fn during_cleanup<T>(&self, clean: impl FnOnce() -> T) -> T {
         let was_cleaning = self.is_cleaning_up.swap(true, Ordering::SeqCst);
         let result = clean();
@@ -222,7 +225,7 @@ impl TestedDriver {
         result
     }
 
-    /// Whether the run can kill the driver, which needs `--command` or `--restart-command`.
+    /// Whether the test run can kill the driver, which needs `--command` or `--restart-command`.
     pub(super) fn can_be_killed(&self) -> bool {
         self.container.is_some() || self.options.restart_command.is_some()
     }
@@ -287,7 +290,8 @@ impl TestedDriver {
         self.container.as_ref().is_none_or(|container| container.lock().is_running())
     }
 
-    /// Whether this run has killed the driver's container, and has not started a new container yet.
+    /// Whether this test run has killed the driver's container, and has not started a new container
+    /// yet.
     pub(super) fn was_killed(&self) -> bool {
         self.container.as_ref().is_some_and(|container| container.lock().was_killed)
     }
@@ -321,17 +325,17 @@ impl TestedDriver {
         format!("; it wrote: {}", self.text_for_report(&output))
     }
 
-    /// Returns a path through which this process sees `path` as the driver's mount namespace has
-    /// it. The two views can differ, because a mount propagates to other namespaces, but a later
-    /// change of its flags does not.
+    /// Returns a path under `/proc` that leads to `path` in the driver's mount namespace. The mount
+    /// flags there can differ from those in this process, because a mount propagates to other
+    /// namespaces, but a later change of its flags does not.
     pub(super) fn path_in_driver_namespace(&self, path: &Path) -> Option<PathBuf> {
         let root = super::linux::root_of_server(self.endpoint.path())?;
         let inside = PathBuf::from(format!("{root}{}", path.display()));
         inside.exists().then_some(inside)
     }
 
-    /// Prepares a text of the driver for a report: hides its secrets, puts it on one line, and
-    /// shortens it.
+    /// Prepares an error message or log line of the driver for a report: hides its secrets, puts it
+    /// on one line, and shortens it.
     pub(super) fn text_for_report(&self, text: &str) -> String {
         let text = self.options.classes.hide_secrets(&without_colors(text));
         let text: Vec<char> =
@@ -414,7 +418,8 @@ impl TestedDriver {
     }
 }
 
-/// Converts an error from before the first case into the error with which the whole run fails.
+/// Converts an error during the setup, before any test case has run, into the `io::Error` with
+/// which the whole run fails.
 pub(super) fn to_io_error(error: CaseError) -> io::Error {
     match error {
         CaseError::Interrupted => io::ErrorKind::Interrupted.into(),

@@ -15,10 +15,11 @@ use crate::verify::{Rule, Severity};
 pub(super) struct CaseRecord {
     pub(super) rule: &'static Rule,
     pub(super) case: TestCase,
-    /// Whether the rule has other cases too.
+    /// Whether the rule has other test cases too.
     pub(super) is_one_of_several: bool,
-    /// Whether the user has selected this case. An unselected case runs only as a precaution, and
-    /// is reported only if it fails.
+    /// Whether the user's `--only` and `--skip` select this test case. The basic volume test and
+    /// the search for leaks can run without being selected, and are then reported only if they
+    /// fail.
     pub(super) is_selected: bool,
     pub(super) result: CaseResult,
     /// The ID of an earlier rule that has already failed with the same cause.
@@ -26,25 +27,28 @@ pub(super) struct CaseRecord {
     pub(super) evidence: CaseEvidence,
 }
 
-/// The information that a case collects while it runs, about capabilities and the driver's log.
+/// The information that a test case collects while it runs: which capabilities it tests, which of
+/// them have worked, and lines from the driver's log.
 #[derive(Default)]
 pub(super) struct CaseEvidence {
-    /// The capabilities that the case tests. If the case fails, the failure counts against them.
+    /// The driver's capabilities that the test case tests. If the test case fails, the report can
+    /// show these capabilities as failed.
     pub(super) subjects: BTreeSet<Capability>,
-    /// The result of trying to prove each capability: `Ok` if its effect was observed, or the
-    /// reason why it was not.
+    /// Whether each tested capability had a visible effect, such as data in a clone. The error is
+    /// the reason why no effect was seen.
     pub(super) effects: BTreeMap<Capability, Result<(), String>>,
     /// The last lines of the driver's log before the failure.
     pub(super) log: Vec<String>,
 }
 
 impl CaseRecord {
-    /// Returns how the driver has broken the rule, or `None` if the case has not failed.
+    /// Returns how the driver has broken the rule, or `None` if the test case has not failed.
     pub(super) fn violation(&self) -> Option<&RuleViolation> {
         if let Err(CaseError::Failed(violation)) = &self.result { Some(violation) } else { None }
     }
 
-    /// Whether the case fails the run even without `--strict`.
+    /// Whether the test case has failed in a way that fails the driver even without `--strict`: a
+    /// pod has lost data, or the rule is more than a recommendation.
     pub(super) fn fails_run(&self) -> bool {
         let violation = self.violation();
         violation.is_some_and(|violation| {
@@ -52,9 +56,9 @@ impl CaseRecord {
         })
     }
 
-    /// Whether the failure of this case is blamed on the capability `subject`. A failure is not
-    /// blamed on it if the failed RPC belongs to another tested capability, or if an earlier rule
-    /// has the same failure.
+    /// Whether the report shows the capability `subject` as failed because this test case has
+    /// failed. Returns false if the failed RPC belongs to another tested capability, or if an
+    /// earlier rule has found the same bug.
     pub(super) fn counts_against(&self, subject: Capability) -> bool {
         let Some(violation) = self.violation() else { return false };
         if self.duplicate_of.is_some() {
@@ -74,7 +78,7 @@ impl CaseRecord {
         }
     }
 
-    /// Returns the value for `--skip` or `--only` that selects this case.
+    /// Returns the value for `--skip` or `--only` that selects this test case.
     pub(super) fn selector(&self) -> String {
         if self.is_one_of_several {
             format!("{}:{}", self.rule.id, self.case.name())

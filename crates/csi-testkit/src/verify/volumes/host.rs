@@ -25,18 +25,18 @@ const MOUNTINFO_PATH: &str = "/proc/thread-self/mountinfo";
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// The host on which the run mounts volumes. Dropping the value removes the run's mounts and its
-/// directory.
+/// The host on which the test run mounts volumes. Dropping the value removes the run's mounts and
+/// its directory.
 pub(super) struct HostNode {
-    /// The directory that acts as the kubelet's directory. The run has created it, so everything in
-    /// it belongs to the run.
+    /// The directory that acts as the kubelet's directory. The test run has created it, so
+    /// everything in it belongs to the run.
     pub(super) root: PathBuf,
-    /// Whether the run's thread and its child processes have their own mount namespace.
+    /// Whether the test run's thread and its child processes have their own mount namespace.
     has_mount_namespace: bool,
-    /// The loop devices that were already attached when the run started. The run never detaches
-    /// them.
+    /// The loop devices that were already attached when the test run started. The run never
+    /// detaches them.
     preexisting_devices: BTreeSet<LoopDevice>,
-    /// The loop devices that the run's volumes have used.
+    /// The loop devices that the test run's volumes have used.
     own_devices: Mutex<BTreeSet<LoopDevice>>,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct BlockDevice {
 }
 
 impl HostNode {
-    /// Creates the run's directory at `root`.
+    /// Creates the test run's directory at `root`.
     ///
     /// If `has_mount_namespace` is true, this also moves the calling thread into a new mount
     /// namespace. The kernel removes all mounts of that namespace when the thread and its children
@@ -84,8 +84,8 @@ impl HostNode {
         Ok(host)
     }
 
-    /// Returns the mount points at and below a path, the oldest first. The run's own directory is
-    /// left out.
+    /// Returns the mount points at and below a path, the oldest first. The simulated kubelet
+    /// directory is left out, although it can be a mount point itself.
     pub(super) fn mounts(&self, below: &Path) -> Vec<PathBuf> {
         let mounts = read_mount_table().unwrap_or_default();
         let points = mounts.iter().map(|mount| mount.point.clone());
@@ -101,7 +101,8 @@ impl HostNode {
         }
     }
 
-    /// Lazily unmounts everything below the run's directory, without calling the driver.
+    /// Lazily unmounts everything below the simulated kubelet directory, without calling the
+    /// driver.
     pub(super) fn unmount_all(&self) {
         let points = self.mounts(&self.root);
         // Propagation is stopped first. Otherwise, unmounting a bind mount could also unmount its
@@ -122,8 +123,9 @@ impl HostNode {
         LoopDevice::from_sysfs(&fs::canonicalize(linux::sysfs_directory(device)?).ok()?)
     }
 
-    /// Returns the number of the device that a target path exposes as a whole. A bind mount of a
-    /// subdirectory does not count.
+    /// Returns the device number of the block device that is published at a target path, as a
+    /// mounted filesystem or as a device file. Returns `None` for a bind mount of only a
+    /// subdirectory.
     fn device_number_at(&self, target: &Path) -> Option<u64> {
         let mounts = read_mount_table().unwrap_or_default();
         if let Some(mount) = mounts.at(target)
@@ -145,8 +147,8 @@ impl HostNode {
         BlockDevice::from_sysfs(linux::sysfs_directory(device)?)
     }
 
-    /// Records a loop device for the cleanup, unless the device was attached before the run. Call
-    /// this only for the device of a volume that the run has created.
+    /// Records a loop device for the cleanup, unless the device was attached before the test run.
+    /// Call this only for the device of a volume that the run has created.
     pub(super) fn record_own_device(&self, device: LoopDevice) {
         if !self
             .preexisting_devices
@@ -157,8 +159,8 @@ impl HostNode {
         }
     }
 
-    /// Waits up to [`DETACH_TIMEOUT`] until the run's loop devices are detached. The kernel delays
-    /// a detach while another process, such as udev, has the device open.
+    /// Waits up to [`DETACH_TIMEOUT`] until the test run's loop devices are detached. The kernel
+    /// delays a detach while another process, such as udev, has the device open.
     pub(super) fn wait_for_detach(&self) {
         let start = Instant::now();
         while self.own_devices.lock().iter().any(LoopDevice::is_still_attached)
@@ -168,8 +170,8 @@ impl HostNode {
         }
     }
 
-    /// Detaches the loop devices of the run's volumes, and returns the paths of the devices that
-    /// were still attached.
+    /// Detaches the loop devices of the test run's volumes, and returns the paths of the devices
+    /// that were still attached.
     pub(super) fn detach_devices(&self) -> Vec<String> {
         let mut own_devices = std::mem::take(&mut *self.own_devices.lock());
         own_devices.retain(LoopDevice::is_still_attached);

@@ -1,4 +1,7 @@
 //! Finds leaks by comparing what the storage system has before, during and after a run.
+//!
+//! The lists come from ListVolumes, ListSnapshots and the user's `--list-command`. The tag is a
+//! random string that is in the name of every volume and snapshot of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,15 +13,15 @@ use super::driver::TestedDriver;
 use super::lookups::ListedVolume;
 use super::user_commands;
 
-/// The source of a list of volumes or snapshots. Snapshots sort first, because they are deleted
-/// first.
+/// The way in which existing volumes or snapshots are listed: with an RPC, or with the user's
+/// command. Snapshots sort first, because they are deleted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ListSource {
-    /// The driver's ListSnapshots.
+    /// The list comes from the driver's RPC ListSnapshots.
     Snapshots,
-    /// The driver's ListVolumes.
+    /// The list comes from the driver's RPC ListVolumes.
     Volumes,
-    /// The user's `--list-command`.
+    /// The list is the output of the shell command that the user has given with `--list-command`.
     Command,
 }
 
@@ -30,31 +33,34 @@ pub(super) struct ListEntry {
     pub(super) id: String,
 }
 
-/// The information about a list entry that did not exist before the run.
+/// The information about a listed volume or snapshot that did not exist before the test run.
 #[derive(Clone, Debug)]
 pub(super) struct NewEntry {
-    /// Whether the entry contains this run's random tag, so that nobody else can have created it.
+    /// Whether the listed volume or snapshot contains the random string that is in all names of
+    /// this test run, so that nobody else can have created it.
     pub(super) is_from_this_run: bool,
-    /// The index of the test case after which the entry was first listed.
+    /// The index of the test case after which the volume or snapshot was first listed.
     pub(super) case_index: usize,
 }
 
-/// The volumes and snapshots that the storage system listed before the run, and those that have
-/// appeared since.
+/// The volumes and snapshots that the storage system listed before the test run, and those that
+/// have appeared since.
 pub(super) struct StorageInventory {
-    /// The random tag that all names of this run contain.
+    /// The random string that is in the name of every volume and snapshot of this test run.
     tag: String,
-    /// The lists that worked before the run.
+    /// The ways of listing volumes and snapshots, such as ListVolumes, that worked at the start of
+    /// the test run.
     sources: Vec<ListSource>,
-    /// The entries that existed before the run.
+    /// The volumes and snapshots that the storage system listed before the test run.
     before: BTreeSet<ListEntry>,
-    /// The entries that are in the latest lists, but did not exist before the run.
+    /// The volumes and snapshots that the storage system lists now, but did not list before the
+    /// test run.
     pub(super) new_entries: BTreeMap<ListEntry, NewEntry>,
 }
 
 impl StorageInventory {
-    /// Lists the volumes and snapshots that exist before the run. Fails if `--list-command` fails.
-    /// A list RPC that fails is only left out, because other rules report that failure.
+    /// Lists the volumes and snapshots that exist before the test run. Fails if `--list-command`
+    /// fails. A list RPC that fails is only left out, because other rules report that failure.
     pub(super) fn take(driver: &TestedDriver, tag: &str) -> CaseResult<Self> {
         let mut inventory = Self {
             tag: tag.to_owned(),
@@ -85,13 +91,15 @@ impl StorageInventory {
         Ok(inventory)
     }
 
-    /// Returns the working lists in which a new volume should appear.
+    /// Returns the ways of listing volumes that worked at the start of the test run: ListVolumes,
+    /// the user's `--list-command`, both or none.
     pub(super) fn sources_of_volumes(&self) -> BTreeSet<ListSource> {
         self.sources.iter().copied().filter(|source| *source != ListSource::Snapshots).collect()
     }
 
-    /// Reads all lists again after the case with this index, and updates the new entries. If one
-    /// list fails, the other lists are still read, and the first error is returned.
+    /// Lists the volumes and snapshots again after the test case with this index, and records which
+    /// of them are new. If one way of listing fails, the others are still used, and the first error
+    /// is returned.
     pub(super) fn update(&mut self, driver: &TestedDriver, case_index: usize) -> CaseResult {
         let mut result = Ok(());
         for source in self.sources.clone() {
@@ -109,7 +117,8 @@ impl StorageInventory {
         result
     }
 
-    /// Reads one list. Returns each entry, with true if the entry contains this run's tag.
+    /// Lists volumes or snapshots from one source, such as ListVolumes. Each entry maps to true if
+    /// it contains the random string that is in all names of this test run.
     fn list(
         &self,
         driver: &TestedDriver,
@@ -160,7 +169,7 @@ fn list_command_lines(driver: &TestedDriver) -> CaseResult<Vec<String>> {
 }
 
 impl ListEntry {
-    /// Whether the entry is about the volume or snapshot with this ID or name.
+    /// Whether this entry of a volume or snapshot list refers to the given ID or name.
     pub(super) fn mentions(&self, id: &str) -> bool {
         let is_whole = |(start, _): (usize, &str)| {
             !self.id[..start].ends_with(char::is_alphanumeric)

@@ -18,18 +18,19 @@ use super::resources::ResourceLedger;
 use super::rules::{self, BASIC_RULE, LEAK_RULE};
 use crate::verify::{self, Finding, Incomplete, Notes, Problem, Row};
 
-/// The results of a run so far. The run's thread writes them, and any thread can make a report from
-/// them.
+/// The results of a test run so far. The run's thread writes them, and any thread can make a report
+/// from them.
 pub(super) struct RunJournal {
     /// The driver's name, version and socket.
     pub(super) driver: String,
     /// The capabilities that the driver declares.
     pub(super) declared: BTreeSet<Capability>,
-    /// The record of each finished case, in the order of the plan.
+    /// The result of each finished test case, in the order in which the test cases ran.
     pub(super) records: Vec<CaseRecord>,
     pub(super) ledger: Arc<ResourceLedger>,
-    /// A description of each leak, which is a new entry in the storage system's lists that the
-    /// ledger does not have.
+    /// A description of each leaked volume or snapshot. The storage system has listed it only since
+    /// this test run began, and the run does not know it as one of its undeleted volumes or
+    /// snapshots.
     pub(super) leaked: Vec<String>,
     /// The reason why the run could not do a check that the user has requested.
     pub(super) unchecked: Option<String>,
@@ -51,7 +52,7 @@ impl RunJournal {
         }
     }
 
-    /// Builds a report from the cases that have finished so far.
+    /// Builds a report from the test cases that have finished so far.
     pub(super) fn report(&self, was_stopped: bool) -> Report {
         let mut notes = Notes::default();
         let mut rows = Vec::new();
@@ -91,7 +92,7 @@ impl RunJournal {
     }
 
     /// Returns the result of the rule with this ID, or `None` if the rule has not run. The rule
-    /// fails if one case fails, and otherwise passes if one case passes.
+    /// fails if one test case fails, and otherwise passes if one case passes.
     pub(super) fn row(&self, id: &str) -> Option<Row> {
         let records = self.records.iter().filter(|record| record.rule.id == id);
         let first = records.clone().next()?;
@@ -110,8 +111,8 @@ impl RunJournal {
         Some(Row { rule: first.rule, result })
     }
 
-    /// Returns a finding for each failed case of a rule, except for failures that an earlier rule
-    /// has already reported.
+    /// Returns a finding for each failed test case of a rule, except for failures that an earlier
+    /// rule has already reported.
     fn findings(&self, id: &str) -> Vec<Finding> {
         let records = self
             .records
@@ -134,7 +135,8 @@ impl RunJournal {
         records.filter_map(finding).collect()
     }
 
-    /// Returns the reason why the run did only part of its work, such as a full storage system.
+    /// Returns the reason why some requested checks could not be done, such as a full storage
+    /// system, or `None` if there is no such reason.
     fn why_incomplete(&self) -> Option<String> {
         let exhausted = self.records.iter().find_map(|record| match &record.result {
             Err(error @ CaseError::NoCapacity(_)) => {
@@ -145,8 +147,8 @@ impl RunJournal {
         exhausted.or_else(|| self.unchecked.clone())
     }
 
-    /// Returns the reason if the run could test no volume or none of the selected rules. Such a run
-    /// must not pass, because it says nothing about the driver.
+    /// Returns the reason if the test run could test no volume or none of the selected rules. Such
+    /// a run must not pass, because it says nothing about the driver.
     fn why_nothing_was_tested(&self) -> Option<String> {
         let reason = |record: &CaseRecord| record.result.as_ref().err()?.why_not_tested();
         let basic_record = self.records.iter().find(|record| record.rule.id == BASIC_RULE);

@@ -1,9 +1,10 @@
 //! Finds the volumes and snapshots that a run has leaked, and deletes the leaks that surely belong
 //! to the run.
 //!
-//! A leak is an entry that is new in the storage system's lists and that the ledger does not have.
-//! Somebody else may have created such an entry. A leak is therefore deleted only if a list of the
-//! driver shows this run's tag in its ID or volume context.
+//! A leak is an entry that is new in the storage system's lists, and that is not in the ledger, the
+//! run's own record of its undeleted volumes and snapshots. Somebody else may have created such an
+//! entry. A leak is therefore deleted only if a list of the driver shows the run's tag in its ID or
+//! volume context. The tag is a random string that is in all names of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +17,14 @@ use super::inventory::{ListEntry, ListSource, NewEntry, StorageInventory};
 use super::journal::RunJournal;
 use super::resources::{Testbed, VolumeSpec};
 
-/// The reason why leaks cannot be found if the run has no list of volumes.
+/// The message that explains why leaked volumes cannot be found if neither ListVolumes nor
+/// `--list-command` is available.
 pub(super) const NEEDS_LIST: &str = "the driver does not list its volumes; add --list-command";
 
-/// The list entries that have leaked, each with the case after which it appeared.
+/// The leaked volumes and snapshots, each with the test case after which it was first listed.
 type Leaks = BTreeMap<ListEntry, NewEntry>;
 
-/// The search for leaked volumes and snapshots during one run.
+/// The search for leaked volumes and snapshots during one test run.
 pub(super) struct LeakSearch<'a> {
     pub(super) testbed: &'a Testbed,
     pub(super) journal: &'a Mutex<RunJournal>,
@@ -30,8 +32,9 @@ pub(super) struct LeakSearch<'a> {
 }
 
 impl LeakSearch<'_> {
-    /// Reads all lists again, and returns the leaks. The leaks are also written to the journal, so
-    /// that a report has them even if the run is killed.
+    /// Lists the storage system's volumes and snapshots again, and returns those that have leaked.
+    /// The leaks are also stored with the results so far, so that a report has them even if the run
+    /// is killed.
     pub(super) fn update(&mut self) -> CaseResult<Leaks> {
         let case_index = self.journal.lock().records.len();
         let updated = self.inventory.update(&self.testbed.driver, case_index);
@@ -44,8 +47,9 @@ impl LeakSearch<'_> {
         updated.map(|()| leaks)
     }
 
-    /// Deletes this run's leaks at the end of the run, and returns the result of the rule about
-    /// leaks. If `precondition` is an error, this only cleans up and returns that error.
+    /// Deletes the volumes and snapshots that the test run has leaked, at the end of the run.
+    /// Returns the result of the rule that forbids leaks. If `precondition` is an error, this only
+    /// cleans up and returns that error.
     pub(super) fn finish(&mut self, precondition: CaseResult) -> CaseResult {
         let is_current = precondition.clone().and_then(|()| self.wait_for_lists());
         let leaks = self.testbed.driver.during_cleanup(|| self.find_and_delete_leaks());
@@ -94,8 +98,9 @@ impl LeakSearch<'_> {
         Err(CaseError::failed(message))
     }
 
-    /// Creates one more volume as a marker, and waits until every list shows it. A delayed list
-    /// then shows every earlier leak too, and a list that is always empty is detected.
+    /// Waits until ListVolumes and `--list-command` are up to date, by creating one more volume and
+    /// waiting until they show it. They then also show every volume that has leaked earlier. This
+    /// also detects a list that is always empty.
     fn wait_for_lists(&mut self) -> CaseResult {
         let testbed = self.testbed;
         let mut missing = self.inventory.sources_of_volumes();
@@ -130,8 +135,8 @@ impl LeakSearch<'_> {
         not_tested(reason)
     }
 
-    /// Returns all leaks of the run, and deletes the leaks that surely belong to the run.
-    /// Afterwards, the journal lists only the leaks that still exist.
+    /// Returns all leaked volumes and snapshots, and deletes those that this test run has surely
+    /// created. Afterwards, the stored results list only the leaks that still exist.
     fn find_and_delete_leaks(&mut self) -> CaseResult<Leaks> {
         let testbed = self.testbed;
         let mut found = Leaks::new();
@@ -164,7 +169,7 @@ impl LeakSearch<'_> {
     }
 }
 
-/// Returns the line about one leak for the report.
+/// Returns the report's line about one leaked volume or snapshot.
 fn describe_leak((entry, leak): (&ListEntry, &NewEntry)) -> String {
     let doubt =
         if leak.is_from_this_run { "" } else { " (new, but it may belong to somebody else)" };

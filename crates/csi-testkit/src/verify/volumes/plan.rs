@@ -11,7 +11,8 @@ use super::rules::{self, BASIC_RULE, LEAK_RULE, VolumeCheck};
 pub(super) struct PlannedCase {
     pub(super) check: &'static VolumeCheck,
     pub(super) case: TestCase,
-    /// Whether the user has selected this case. An unselected case runs only as a precaution.
+    /// Whether the user's `--only` and `--skip` select this test case. The basic volume test and
+    /// the search for leaks can run without being selected.
     pub(super) is_selected: bool,
 }
 
@@ -43,7 +44,7 @@ pub(super) fn plan(options: &Options) -> Vec<PlannedCase> {
     plan
 }
 
-/// Estimates how many volumes and snapshots the planned cases create in total.
+/// Estimates how many volumes and snapshots the planned test cases create in total.
 pub(super) fn estimate_resource_count(plan: &[PlannedCase], driver: &TestedDriver) -> u32 {
     let can_run = |PlannedCase { check, case, .. }: &&PlannedCase| {
         driver.declares(CreateDeleteVolume)

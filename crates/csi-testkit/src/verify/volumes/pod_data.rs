@@ -141,8 +141,8 @@ pub(super) fn read(target: &Path) -> io::Result<VolumeData> {
     Ok(data)
 }
 
-/// Describes the content of a volume that comes neither from this run nor from `mkfs`. Returns
-/// `None` if the volume has no such content.
+/// Describes unexpected content in a volume: data that neither this test run nor `mkfs` has
+/// written. Returns `None` if the volume has no such content.
 pub(super) fn unrelated_content(target: &Path) -> io::Result<Option<String>> {
     if is_device(target) {
         let mut blkid = Command::new("blkid");

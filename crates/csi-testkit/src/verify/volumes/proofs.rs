@@ -1,4 +1,5 @@
-//! Decides which capabilities a run has proved.
+//! Decides which capabilities a run has proved. A capability is proved if the tests have seen its
+//! effect, such as the data in a clone, and not only a response of OK.
 
 use std::collections::BTreeSet;
 
@@ -16,19 +17,20 @@ use crate::verify::Problem;
 pub struct Proof {
     /// The name of the capability, such as `Controller CLONE_VOLUME`.
     pub capability: String,
-    /// `Ok` if the capability is proved. Otherwise, the problem names the failed rules, or says why
-    /// the capability was not tested.
+    /// `Ok` if the tests have proved that the capability works. Otherwise, the problem names the
+    /// failed rules, or says why the capability was not tested.
     ///
-    /// A capability is proved if the run has observed its effect, and no MUST or BREAKS rule about
-    /// the capability has failed. A driver that only returns OK does not get this result.
+    /// A capability is proved if a test has seen its effect, and no rule about the capability with
+    /// the severity MUST or BREAKS has failed. A driver that only returns OK does not get this
+    /// result.
     pub result: Result<(), Problem>,
-    /// The cases that could not be tested, each with its reason. The capability is proved only for
-    /// the other cases.
+    /// The test cases of the capability that could not run, each with its reason. The result says
+    /// nothing about these test cases.
     pub gaps: Vec<String>,
 }
 
-/// Returns the IDs of the rules that must all observe the effect of a capability to prove it. The
-/// error is the reason why no rule can prove the capability.
+/// Returns the IDs of the rules whose tests must all see a capability work before the report calls
+/// the capability proved. The error is the reason why no rule can test the capability.
 fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'static str> {
     use Capability::{Controller as C, Node as N};
     Ok(match capability {
@@ -62,14 +64,16 @@ fn proving_rules(capability: Capability) -> Result<&'static [&'static str], &'st
     })
 }
 
-/// Returns a proof for each capability that the driver declares or that a case has tested.
+/// Returns whether each capability works, has failed or was not tested. The list has the
+/// capabilities that the driver declares or that a test case has tested.
 pub(super) fn proofs(declared: &BTreeSet<Capability>, records: &[CaseRecord]) -> Vec<Proof> {
     let subjects = records.iter().flat_map(|record| &record.evidence.subjects);
     let all: BTreeSet<_> = declared.iter().chain(subjects).collect();
     all.into_iter().map(|capability| proof(*capability, records)).collect()
 }
 
-/// Decides from the finished cases whether one capability is proved, has failed, or was not tested.
+/// Decides from the finished test cases whether one capability is proved, has failed, or was not
+/// tested.
 fn proof(capability: Capability, records: &[CaseRecord]) -> Proof {
     let effect = proving_rules(capability).map_err(str::to_owned).and_then(|rules| {
         rules.iter().try_for_each(|rule| effect_in_rule(capability, rule, records))
@@ -94,7 +98,7 @@ fn proof(capability: Capability, records: &[CaseRecord]) -> Proof {
     Proof { capability: capability.to_string(), result, gaps }
 }
 
-/// Returns the records of the cases that test a capability.
+/// Returns the records of the test cases that test a capability.
 fn records_about(
     capability: Capability,
     records: &[CaseRecord],
@@ -102,7 +106,7 @@ fn records_about(
     records.iter().filter(move |record| record.evidence.subjects.contains(&capability))
 }
 
-/// Returns a line for each case of a capability that could not be tested, with the reason.
+/// Returns a line for each test case of a capability that could not be tested, with the reason.
 fn untested_cases(capability: Capability, records: &[CaseRecord]) -> Vec<String> {
     // If the driver has no raw block volumes, only the row for raw block volumes says so.
     let has_block = records.iter().any(|record| record.case.is_block() && record.result.is_ok());
@@ -118,8 +122,8 @@ fn untested_cases(capability: Capability, records: &[CaseRecord]) -> Vec<String>
         .collect()
 }
 
-/// Succeeds if a case of the rule has passed and has observed the effect of the capability. The
-/// error is the reason why no case has.
+/// Succeeds if a test case of the rule has passed and has seen the capability work. Otherwise, the
+/// error explains why the rule has not shown that the capability works.
 fn effect_in_rule(
     capability: Capability,
     rule: &str,

@@ -18,20 +18,20 @@ use crate::verify::{self, Annotated, Notes, Problem, Verdict, printable};
 pub struct Report {
     /// The result of each rule.
     pub rules: verify::Report,
-    /// The result for each capability that the driver declares or that the run has tested.
+    /// The result for each capability that the driver declares or that the test run has tested.
     pub capabilities: Vec<Proof>,
     /// The volumes and snapshots that are left in the storage system, with their IDs.
     pub left: Vec<String>,
-    /// Whether the run was stopped before its end.
+    /// Whether the test run was stopped before its end.
     pub was_stopped: bool,
-    /// The notes that belong to [`rules`](Self::rules), with the findings and the path of the
-    /// driver's log.
+    /// The additional information for [`rules`](Self::rules), such as the findings and the path of
+    /// the driver's log.
     pub notes: Notes,
 }
 
 impl Report {
-    /// Whether the run has tested volumes, was not stopped, and has found nothing that fails the
-    /// driver.
+    /// Whether the driver has passed: volumes were tested, the run was not stopped, and no finding
+    /// fails the driver.
     pub fn passed(&self) -> bool {
         self.verdict() == Verdict::Passed
     }
@@ -88,8 +88,8 @@ impl Report {
         self.rules.with(&self.notes)
     }
 
-    /// Returns the text that follows the results of the rules: the remaining volumes, and the table
-    /// of capabilities.
+    /// Returns the last section of the report: the volumes that were not deleted, and the table of
+    /// capabilities.
     fn appendix(&self) -> String {
         let mut text = String::new();
         if !self.left.is_empty() {
@@ -122,8 +122,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// Returns the word for a capability's result in the report, and the reason if the capability is
-/// not proved.
+/// Returns the word that the report shows as the test result of a capability. If the capability has
+/// failed or was not tested, this also returns the reason.
 fn result_and_reason(proof: &Proof) -> (&'static str, Option<&str>) {
     match &proof.result {
         Ok(()) => ("proved", None),

@@ -5,9 +5,9 @@
 //! published, and the cleanup undoes these steps in reverse order. Pods are identified by small
 //! numbers, and most rules start with pod 0.
 //!
-//! Every resource is in the ledger before the first call, and a step is recorded as to be undone
-//! before its call is made. The cleanup and the report therefore miss nothing, even if a call times
-//! out or the driver is killed.
+//! The ledger is the run's record of all its volumes and snapshots. Every resource is in the ledger
+//! before the first call, and a step is recorded as to be undone before its call is made. The
+//! cleanup and the report therefore miss nothing, even if a call times out or the driver is killed.
 
 mod cleanup;
 mod controller;
@@ -42,15 +42,17 @@ pub(super) struct Testbed {
     // removed.
     pub(super) driver: TestedDriver,
     pub(super) host: HostNode,
-    /// The random tag that all names of this run contain, such as `verify-1a2b3c4d`.
+    /// The random string that is in the name of every volume and snapshot of this test run, such as
+    /// `verify-1a2b3c4d`.
     pub(super) tag: String,
     pub(super) ledger: Arc<ResourceLedger>,
-    /// The evidence about capabilities that the running case has collected.
+    /// The capabilities that the running test case has tested so far, and which of them have
+    /// worked.
     pub(super) evidence: Mutex<CaseEvidence>,
-    /// The volumes and snapshots of the running case, which the next cleanup deletes.
+    /// The volumes and snapshots of the running test case, which the next cleanup deletes.
     entries: Mutex<Vec<Arc<LedgerEntry>>>,
-    /// The result of CreateSnapshot in this run: `None` before the first call, the last error while
-    /// all calls have failed, and `Ok` once any call has succeeded.
+    /// The result of CreateSnapshot in this test run: `None` before the first call, the last error
+    /// while all calls have failed, and `Ok` once any call has succeeded.
     snapshot_result: Mutex<Option<CaseResult>>,
     /// The counter that makes the names of volumes and files, and the sizes of files, unique.
     counter: AtomicU32,
@@ -83,7 +85,7 @@ impl Testbed {
         }
     }
 
-    /// Records that the running case tests a capability. Skips the case if the driver does not
+    /// Records that the running test case tests a capability. Skips the case if the driver does not
     /// declare the capability.
     pub(super) fn require_capability(
         &self,
@@ -95,8 +97,8 @@ impl Testbed {
         not_tested(format!("{} is not declared", capability.into()))
     }
 
-    /// Records that the running case tests a capability, if the driver declares the capability.
-    /// Returns whether the driver declares it.
+    /// Records that the running test case tests a capability, if the driver declares the
+    /// capability. Returns whether the driver declares it.
     pub(super) fn mark_tested_if_declared(&self, capability: impl Into<Capability> + Copy) -> bool {
         let is_declared = self.driver.declares(capability);
         if is_declared {
@@ -105,28 +107,28 @@ impl Testbed {
         is_declared
     }
 
-    /// Records that the running case tests creating, attaching and staging, as far as the driver
-    /// declares these capabilities.
+    /// Records that the running test case tests creating, attaching and staging, as far as the
+    /// driver declares these capabilities.
     pub(super) fn mark_lifecycle_tested(&self) {
         self.mark_tested_if_declared(CreateDeleteVolume);
         self.mark_tested_if_declared(PublishUnpublishVolume);
         self.mark_tested_if_declared(StageUnstageVolume);
     }
 
-    /// Records that the running case tests a capability, whether or not the driver declares the
-    /// capability.
+    /// Records that the running test case tests a capability, whether or not the driver declares
+    /// the capability.
     pub(super) fn mark_tested(&self, capability: Capability) {
         self.evidence.lock().subjects.insert(capability);
     }
 
-    /// Records that the case has observed the effect of a capability. Call this only for an effect
-    /// that a driver cannot fake by returning OK.
+    /// Records that the test case has seen a capability work, such as data in a clone. Call this
+    /// only for an effect that a driver cannot fake by returning OK.
     pub(super) fn mark_proved(&self, capability: impl Into<Capability>) {
         self.evidence.lock().effects.insert(capability.into(), Ok(()));
     }
 
-    /// Records a capability as proved if its effect was observed. Otherwise, this records the
-    /// reason that the report shows for the capability.
+    /// Records that a capability works if `was_observed` is true. Otherwise, this records `reason`,
+    /// with which the report explains why the capability could not be confirmed.
     pub(super) fn mark_proved_if(
         &self,
         was_observed: bool,
@@ -137,8 +139,9 @@ impl Testbed {
         self.evidence.lock().effects.insert(capability.into(), effect);
     }
 
-    /// Runs a test that proves or fails one capability, if the driver declares the capability. A
-    /// later failure of the same case does not count against this capability.
+    /// Runs `test` if the driver declares the capability, and records that the capability works if
+    /// `test` succeeds. A later failure in the same test case then does not mark this capability as
+    /// failed.
     pub(super) fn prove_if_declared(
         &self,
         capability: impl Into<Capability> + Copy,
@@ -157,8 +160,9 @@ impl Testbed {
         self.add(spec, false, None)
     }
 
-    /// Creates a volume, and mounts it for pod 0. If `is_block` is true, the volume is a raw block
-    /// volume, and the case is skipped if the driver has no such volumes.
+    /// Creates a volume, and mounts it for the first pod (number 0). If `is_block` is true, the
+    /// volume is a raw block volume, and the test case is skipped if the driver has no such
+    /// volumes.
     pub(super) fn create_mounted_volume(&self, is_block: bool) -> CaseResult<StorageResource<'_>> {
         if !self.driver.declares(CreateDeleteVolume) {
             return not_tested(
@@ -197,19 +201,19 @@ impl Testbed {
         volume.write(0).map(|data| (volume, data))
     }
 
-    /// Creates a volume with a filesystem, and mounts it for pod 0.
+    /// Creates a volume with a filesystem, and mounts it for the first pod (number 0).
     pub(super) fn create_mounted_filesystem(&self) -> CaseResult<StorageResource<'_>> {
         self.create_mounted_volume(false)
     }
 
-    /// Creates a volume with a filesystem, mounts it for pod 0, and writes a few files to it.
-    /// Returns the volume and the fingerprint of its data.
+    /// Creates a volume with a filesystem, mounts it for the first pod (number 0), and writes a few
+    /// files to it. Returns the volume and the fingerprint of its data.
     pub(super) fn create_filled_filesystem(&self) -> CaseResult<(StorageResource<'_>, VolumeData)> {
         self.create_filled_volume(false)
     }
 
-    /// Skips the case if the driver has rejected every snapshot so far, and the likely reason is
-    /// that the user gave no VolumeSnapshotClass.
+    /// Skips the test case if the driver has rejected every snapshot so far, and the likely reason
+    /// is that the user gave no VolumeSnapshotClass.
     pub(super) fn skip_if_snapshot_class_is_missing(&self) -> CaseResult {
         let settings = &self.driver.settings;
         let Some(Err(error)) = &*self.snapshot_result.lock() else { return Ok(()) };
@@ -229,7 +233,8 @@ impl Testbed {
         format!("pvc-{}-0", self.tag)
     }
 
-    /// Adds a volume or snapshot with a unique name to the ledger and to the running case.
+    /// Registers a new volume or snapshot with a unique name, so that the running test case cleans
+    /// it up. This does not call the driver.
     ///
     /// The names have the same prefixes as in Kubernetes. That matters, because a driver may treat
     /// an ID that begins with `csi-` as an inline volume, and delete the volume with its pod.
@@ -292,8 +297,8 @@ impl<'a> StorageResource<'a> {
         self.testbed.add(spec, false, Some(Arc::clone(&self.entry)))
     }
 
-    /// Returns the ID from the driver's last response, or an empty string before the resource is
-    /// created. The ID of an inline volume is its name.
+    /// Returns the ID from the driver's last response, or an empty string before the volume or
+    /// snapshot is created. The ID of an inline volume is its name.
     pub(super) fn id(&self) -> String {
         let state = self.entry.state.lock();
         if self.entry.spec.is_inline {
@@ -309,9 +314,9 @@ impl<'a> StorageResource<'a> {
         &self.entry.name
     }
 
-    /// Whether the storage system may give this ID to somebody else's volume after a deletion, as
-    /// with the number of a LUN. An ID with eight hex digits in a row, such as this run's tag,
-    /// counts as unique.
+    /// Whether the ID of this volume or snapshot looks as if the storage system could reuse it
+    /// after a deletion, like the number of a LUN. An ID with eight hex digits in a row counts as
+    /// unique.
     pub(super) fn id_can_be_reused(&self) -> bool {
         !self
             .id()
@@ -319,14 +324,15 @@ impl<'a> StorageResource<'a> {
             .any(|digits| digits.len() >= 8)
     }
 
-    /// Records that the driver's deletions have no effect. The report then lists all volumes
-    /// deleted so far as left, or all snapshots if this resource is a snapshot.
+    /// Records that the driver's delete calls return OK but delete nothing. The report then lists
+    /// all volumes deleted so far as left in the storage system, or all snapshots if `self` is a
+    /// snapshot.
     pub(super) fn distrust_deletions(&self) {
         self.testbed.ledger.distrust_deletions(self.entry.is_snapshot);
     }
 
-    /// Returns all IDs that the driver has returned for this resource's name, except the IDs that
-    /// are deleted.
+    /// Returns the IDs that the driver has returned for this volume or snapshot, and that are not
+    /// deleted yet. A correct driver returns only one ID.
     pub(super) fn ids(&self) -> Vec<String> {
         self.entry.state.lock().ids.iter().cloned().collect()
     }
@@ -348,8 +354,8 @@ impl<'a> StorageResource<'a> {
         requested.max(self.csi_volume().capacity_bytes.max(0).cast_unsigned())
     }
 
-    /// Writes or overwrites a few files as this pod, and returns the fingerprint of the volume's
-    /// data.
+    /// Writes or overwrites a few files as the pod with the number `pod`, and returns the
+    /// fingerprint of the volume's data.
     pub(super) fn write(&self, pod: u8) -> CaseResult<VolumeData> {
         // Each write has another file size, because rsync skips a file whose size and time in
         // seconds are unchanged.
@@ -359,8 +365,8 @@ impl<'a> StorageResource<'a> {
         })
     }
 
-    /// Writes a few new files as this pod, and returns the fingerprint of the volume's data. Unlike
-    /// overwriting, this works even on an object store.
+    /// Writes a few new files as the pod with the number `pod`, and returns the fingerprint of the
+    /// volume's data. Unlike overwriting, this works even on an object store.
     pub(super) fn add_files(&self, pod: u8) -> CaseResult<VolumeData> {
         let name = format!("new-{}", self.testbed.counter.fetch_add(1, Ordering::SeqCst));
         self.testbed.access_as_pod(&self.target_path(pod), move |path| {
@@ -368,7 +374,8 @@ impl<'a> StorageResource<'a> {
         })
     }
 
-    /// Reads the volume as this pod, and reports a loss of data unless the content matches `data`.
+    /// Reads the volume as the pod with the number `pod`, and reports a loss of data unless the
+    /// content matches `data`.
     pub(super) fn expect_data(&self, pod: u8, data: &VolumeData, situation: &str) -> CaseResult {
         let found = self.read(pod).map_err(|error| error.in_situation(situation))?;
         match data.difference(&found, CONTENT) {
@@ -377,14 +384,14 @@ impl<'a> StorageResource<'a> {
         }
     }
 
-    /// Reads the volume as this pod, and returns the fingerprint of its data.
+    /// Reads the volume as the pod with the number `pod`, and returns the fingerprint of its data.
     pub(super) fn read(&self, pod: u8) -> CaseResult<VolumeData> {
         self.testbed.access_as_pod(&self.target_path(pod), pod_data::read)
     }
 
-    /// Tries once to create the volume and to mount it for pod 0. Returns the driver's error if the
-    /// error means that the driver does not support this kind of volume. Other failed calls return
-    /// `None`, because a retry will show them again.
+    /// Tests whether the driver supports this kind of volume, by trying once to create and mount
+    /// it. Returns the driver's error message if the error means "not supported". Returns `None`
+    /// after a success or any other failed call, which a later retry will show again.
     pub(super) fn find_refusal(&self) -> CaseResult<Option<String>> {
         let created = self.create();
         let is_refusal = |error: &CaseError| match error.code() {
@@ -403,7 +410,8 @@ impl<'a> StorageResource<'a> {
         }
     }
 
-    /// Returns the volume or snapshot from which this resource is made.
+    /// Returns the volume or snapshot that this clone, restore or snapshot is made from, or `None`
+    /// for an empty volume.
     fn source(&self) -> Option<StorageResource<'a>> {
         self.entry.source.clone().map(|entry| StorageResource { testbed: self.testbed, entry })
     }

@@ -23,36 +23,39 @@ use super::resources::{StorageResource, Testbed, VolumeSpec};
 use crate::verify::Profile::{Kubernetes, Nomad};
 use crate::verify::{Rule, Severity};
 
-/// The ID of the rule about the basic use of a volume. This rule runs first, and its first case is
-/// [`TestCase::Filesystem`].
+/// The ID of the rule that tests the basic use of a volume: its data is kept from one pod to the
+/// next. This rule runs first, starting with a filesystem volume.
 pub(super) const BASIC_RULE: &str = "CSI-ID-200";
-/// The ID of the rule about leaks. This rule runs last.
+/// The ID of the rule that the driver must not leak volumes or snapshots. This rule runs last.
 pub(super) const LEAK_RULE: &str = "CSI-ID-250";
 
-/// The IDs of the rules that all other rules depend on. If one of their cases fails, other rules
-/// skip every case that the failed case covers. Such a case would fail for the same reason, or
-/// would leave one more volume that cannot be deleted.
+/// The IDs of the basic rules that all other rules for volumes depend on.
+///
+/// If one of them fails, later tests that need the same feature are skipped. For example, a failure
+/// with a raw block volume skips the later tests with raw block volumes. Those tests would fail for
+/// the same reason, or would leave more volumes that cannot be deleted.
 pub(super) const PREREQUISITE_RULES: [&str; 5] =
     [BASIC_RULE, "CSI-ID-209", "CSI-ID-201", "CSI-ID-220", "CSI-ID-225"];
 
 /// The severity of a bug that breaks the driver in Kubernetes and Nomad.
 const BREAKS: Severity = Severity::Breaks(&[Kubernetes, Nomad]);
-/// The reason why a rule about growth is not tested for a volume that does not enforce its size.
+/// The "not tested" message for a rule about a larger volume size, if the volume accepts more data
+/// than its size anyway.
 const NO_SIZE_LIMIT: &str = "the volume has no size limit";
 const EXT4_MAGIC: u32 = 0xef53;
 
 /// A rule for volumes, together with its test.
 pub(super) type VolumeCheck = crate::verify::rules::RuleCheck<VolumeTest>;
 
-/// The test function of a rule, with its cases and its requirements.
+/// The test function of a rule, with its test cases and its requirements.
 pub(super) struct VolumeTest {
-    /// The function that runs one case of the rule.
+    /// The function that runs one test case of the rule.
     pub(super) run: fn(&Testbed, TestCase) -> CaseResult,
     pub(super) cases: &'static [TestCase],
     /// The IDs of the rules that have to pass before this rule, in addition to
     /// [`PREREQUISITE_RULES`].
     pub(super) relies_on: &'static [&'static str],
-    /// The approximate number of volumes and snapshots that one case creates.
+    /// The approximate number of volumes and snapshots that one test case creates.
     pub(super) creates: u32,
     /// Whether the test kills the driver, which needs `--command` or `--restart-command`.
     pub(super) kills_driver: bool,
@@ -81,8 +84,8 @@ pub(super) fn all() -> Vec<&'static VolumeCheck> {
     all
 }
 
-/// Returns the form of a rule that is reported after a loss of data. An ADVICE rule is raised to
-/// BREAKS, and other rules are unchanged.
+/// Returns the rule with the severity that applies if its test has found a loss of data. A mere
+/// recommendation (ADVICE) becomes a failure (BREAKS). Other rules are returned unchanged.
 pub(super) fn raised_for_data_loss(rule: &'static Rule) -> &'static Rule {
     static RAISED: LazyLock<Vec<Rule>> = LazyLock::new(|| {
         let advice = all().into_iter().filter(|check| check.rule.severity == Severity::Advice);
@@ -94,7 +97,8 @@ pub(super) fn raised_for_data_loss(rule: &'static Rule) -> &'static Rule {
 }
 
 impl VolumeTest {
-    /// Returns a test with the single case `filesystem`, which creates one volume.
+    /// Returns a test with the default settings: `run` is called once, with the test case
+    /// `filesystem`, and is expected to create one volume.
     const fn new(run: fn(&Testbed, TestCase) -> CaseResult) -> Self {
         Self {
             run,
@@ -122,14 +126,15 @@ impl VolumeTest {
     }
 }
 
-/// Skips the case unless the driver declares the capability that the case needs: CLONE_VOLUME for a
-/// clone, and CREATE_DELETE_SNAPSHOT otherwise.
+/// Skips the test case unless the driver declares the capability that the case needs: CLONE_VOLUME
+/// for a clone, and CREATE_DELETE_SNAPSHOT otherwise.
 fn require_clone_or_snapshot(testbed: &Testbed, case: TestCase) -> CaseResult {
     testbed.require_capability(if case.is_clone() { CloneVolume } else { CreateDeleteSnapshot })
 }
 
-/// Creates a snapshot, restore or clone while pod 0 uses the volume `source`. If the driver refuses
-/// because the volume is in use, this unmounts the volume, retries, and mounts the volume again.
+/// Creates a snapshot, restore or clone while the first pod (number 0) uses the volume `source`. If
+/// the driver refuses because the volume is in use, this unmounts the volume, retries, and mounts
+/// the volume again.
 fn create_from_source(source: &StorageResource, resource: &StorageResource) -> CaseResult {
     match resource.create() {
         Err(refusal) if refusal.code() == Some(Code::FailedPrecondition) => {
@@ -155,7 +160,8 @@ fn copy_source<'a>(
     create_from_source(volume, &snapshot).map(|()| snapshot)
 }
 
-/// Creates a restore or clone of a volume that pod 0 uses. The new volume is not mounted.
+/// Creates a restore or clone of a volume that the first pod (number 0) uses. The new volume is not
+/// mounted.
 fn create_copy<'a>(
     volume: &StorageResource<'a>,
     case: TestCase,
@@ -164,7 +170,8 @@ fn create_copy<'a>(
     create_from_source(volume, &copy).map(|()| copy)
 }
 
-/// Returns a new inline volume, without calling the driver yet. Skips the case without `--inline`.
+/// Returns a new CSI ephemeral inline volume, without calling the driver yet. Skips the test case
+/// if the user has not passed `--inline`.
 fn new_inline_volume(testbed: &Testbed) -> CaseResult<StorageResource<'_>> {
     if testbed.driver.options.inline.is_none() {
         return not_tested("needs --inline, for a driver with inline volumes");
@@ -173,14 +180,15 @@ fn new_inline_volume(testbed: &Testbed) -> CaseResult<StorageResource<'_>> {
     Ok(testbed.new_volume(VolumeSpec { is_inline: true, ..VolumeSpec::default() }))
 }
 
-/// Whether pod 0 can store 30% more than `size` bytes in the volume. A filesystem whose size was
-/// doubled has that much free space, even with its journal.
+/// Whether the mounted volume has free space for 1.3 times `size` bytes. A filesystem that has
+/// grown from `size` to twice that size has this much space, even with its journal.
 fn holds_more_than(testbed: &Testbed, volume: &StorageResource, size: u64) -> CaseResult<bool> {
     testbed.access_as_pod(&volume.target_path(0), move |path| has_space(path, size / 10 * 13))
 }
 
-/// Whether the volume enforces its size, so that additional free space would prove an expansion.
-/// Skips the case if the volume is too large to fill, or if this host cannot grow its filesystem.
+/// Whether the volume refuses to store more data than its size. Only then can a test confirm an
+/// expansion by storing more. Skips the test case if the volume is too large to fill, or if this
+/// host cannot grow its filesystem.
 fn has_size_limit(testbed: &Testbed, volume: &StorageResource, case: TestCase) -> CaseResult<bool> {
     // Such a large size may be the size of the whole pool, which the test would then fill.
     if volume.size() > (8 * testbed.driver.options.size).max(2 << 30) {

@@ -22,8 +22,8 @@ use super::plan::{PlannedCase, estimate_resource_count, plan};
 use super::resources::Testbed;
 use super::rules::{BASIC_RULE, LEAK_RULE, PREREQUISITE_RULES};
 
-/// Starts the driver, runs all planned cases, and writes their results to the journal. Fails only
-/// if the run cannot begin.
+/// Starts the driver, runs all planned test cases, and stores their results in `journal`. Fails
+/// only if the tests cannot begin.
 pub(super) fn run(
     endpoint: Endpoint,
     options: Options,
@@ -142,8 +142,8 @@ fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
     record
 }
 
-/// Skips a case that cannot run with these options, or that would only repeat the failure of an
-/// `earlier` case.
+/// Returns an error that skips the planned test case if it cannot run with the user's options, or
+/// if it would only repeat the failure of an `earlier` test case.
 fn check_preconditions(
     testbed: &Testbed,
     planned: &PlannedCase,
@@ -177,7 +177,8 @@ fn check_preconditions(
     if case.uses_snapshot() { testbed.skip_if_snapshot_class_is_missing() } else { Ok(()) }
 }
 
-/// Returns the ID of another rule that already fails the run with the same cause as the `new` case.
+/// Returns the ID of an earlier rule that has already failed the driver because of the same bug as
+/// the test case `new`, or `None` if there is no such rule.
 fn earlier_rule_with_same_cause(new: &CaseRecord, earlier: &[CaseRecord]) -> Option<&'static str> {
     let violation = new.violation()?;
     let mut reported = earlier.iter().filter(|old| old.fails_run() && old.duplicate_of.is_none());

@@ -13,7 +13,8 @@ use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
 use csi_manifests::workload::{Container, Workload};
 
-/// The flags that the upstream sidecars removed before the oldest versions in the table of flags.
+/// The flags that only very old upstream sidecars had. The table of known sidecar flags lacks them,
+/// because it starts with later versions.
 const REMOVED_FLAGS: [&str; 5] = [
     "connection-timeout",
     "csiTimeout",
@@ -81,12 +82,14 @@ fn has_hidden_part(argument: &str) -> bool {
     argument.contains(HIDDEN) || argument.contains("${")
 }
 
-/// Whether Go's flag parser rejects `value` for a flag of this kind. A hidden value is accepted.
+/// Whether Go's flag parser rejects `value` for a flag of the type `kind`. Returns false if the
+/// manifests do not show the whole value, for example because it comes from a variable.
 fn is_invalid_value(kind: &str, value: &str) -> bool {
     !has_hidden_part(value) && go::normalize(kind, value.trim_start_matches('-')).is_none()
 }
 
-/// Checks the arguments of one sidecar, in the way that fits the sidecar's image.
+/// Reports the command line arguments that one sidecar would reject. The sidecar's image decides
+/// whether the flags of csi-identity or of an upstream sidecar apply.
 fn check_arguments(
     workload: &Workload<'_>,
     container: &Container<'_>,
@@ -115,8 +118,8 @@ fn check_arguments(
     }
 }
 
-/// Checks the arguments of a container that runs csi-identity, as the agent or under a sidecar's
-/// name. The CLI's own parser checks them.
+/// Checks the arguments of a container that runs the `csi-identity` binary in place of upstream
+/// sidecars. The check uses the binary's own command line parser.
 fn check_csi_identity_arguments(
     case: &FindingCase,
     container: &Container<'_>,
@@ -183,7 +186,7 @@ fn check_upstream_arguments(
     upstream.check_feature_gates(case, findings);
 }
 
-/// A container that runs an upstream sidecar, with what its image shows about the version.
+/// A container that runs an upstream sidecar, with the version information from its image tag.
 struct UpstreamSidecar<'a> {
     container: &'a Container<'a>,
     sidecar: &'a Sidecar,
@@ -201,7 +204,8 @@ enum FlagCheck {
     Accepted,
     /// The table of known flags lacks the flag, but this build of the sidecar may have it.
     Unknown,
-    /// The sidecar rejects the flag. The text completes a sentence about the sidecar.
+    /// The sidecar rejects the flag. The text is the error message without the sidecar's name at
+    /// its start.
     Rejected(String),
 }
 

@@ -134,8 +134,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// Calls `check` for each StorageClass and VolumeSnapshotClass of each driver. If the manifests
-/// name no driver, the classes are recorded as not tested.
+/// Calls `check` for each StorageClass and VolumeSnapshotClass of each driver. If the driver's name
+/// cannot be found in the manifests, the classes are recorded as not tested.
 fn for_each_class(
     installation: &Installation<'_>,
     findings: &mut RuleFindings,
@@ -228,7 +228,8 @@ fn check_reserved_parameters(
     }
 }
 
-/// Reports a class that gives only the name or only the namespace of a Secret.
+/// Reports a StorageClass or VolumeSnapshotClass whose parameters give only the name or only the
+/// namespace of a Secret.
 fn check_secret_parameters(
     _: Driver<'_>,
     kind: &ClassKind,

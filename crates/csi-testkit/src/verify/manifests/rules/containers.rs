@@ -171,7 +171,8 @@ struct HttpListener<'a> {
 }
 
 impl HttpListener<'_> {
-    /// Returns the case of a finding about this port, located at the argument that sets the port.
+    /// Returns the `--skip` name and the YAML location for a finding about the port of this HTTP
+    /// server. The location is the container argument that sets the port.
     fn case(&self) -> FindingCase {
         let case = FindingCase::for_object(self.workload.object)
             .with_suffix(self.port)
@@ -188,8 +189,8 @@ impl HttpListener<'_> {
     }
 }
 
-/// Whether a DaemonSet with `hostNetwork` runs on every node that the pods of another workload can
-/// run on. Returns false if the other workload is a DaemonSet too. Taints are ignored.
+/// Whether `daemon_set` is a DaemonSet with `hostNetwork` that runs on every node on which the pods
+/// of `other` can run. Returns false if `other` is a DaemonSet too. Taints are ignored.
 fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
     let mut selector = daemon_set.pod["nodeSelector"].as_object().into_iter().flatten();
     other.object["kind"] != "DaemonSet"
@@ -200,8 +201,9 @@ fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
             .all(|(key, value)| *value == "linux" || other.pod["nodeSelector"][key] == *value)
 }
 
-/// Reports a Deployment whose own pods can need the same host port on one node, as during an
-/// update. The scheduler keeps two pods apart only if they declare a port or have an anti-affinity.
+/// Reports a Deployment if two of its pods can listen on the same host port of one node, for
+/// example during a rolling update. The scheduler puts such pods on different nodes only if they
+/// declare the port or have an anti-affinity.
 fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let strategy = &workload.object["spec"]["strategy"];
     let surge = &strategy["rollingUpdate"]["maxSurge"];
@@ -243,7 +245,8 @@ fn listeners_by_port<'a>(
     by_port
 }
 
-/// Returns the reason why a rule is not tested for a workload whose flags are partly hidden.
+/// Returns the "not tested" message for a workload whose flags cannot all be read from the
+/// manifests.
 fn hidden_flags_reason(workload: &Workload<'_>) -> String {
     format!("the manifests do not show all flags of {}", workload.label)
 }
@@ -357,7 +360,7 @@ fn why_probe_fails(
 }
 
 /// Finds a liveness probe that never runs or that restarts a healthy driver, or a livenessprobe
-/// sidecar that no probe calls. Returns the case and the message of the finding.
+/// sidecar that no probe calls. Returns the location and the message of the finding.
 fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> {
     let listeners = http_listeners(workload);
     for container in &workload.containers {
@@ -398,8 +401,9 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
     })
 }
 
-/// Finds a driver's probe that uses the port of the livenessprobe sidecar in another pod, instead
-/// of the port in its own pod. Returns the case and the message of the finding.
+/// Finds a driver's liveness probe with a wrong port: the port belongs to the livenessprobe sidecar
+/// of another pod, and not to the sidecar in the driver's own pod. Returns the location and the
+/// message of the finding.
 fn find_probe_with_port_of_other_pod(
     workload: &Workload<'_>,
     by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
@@ -437,8 +441,9 @@ fn find_unused_liveness_sidecar<'a>(workload: &'a Workload<'a>) -> Option<HttpLi
     })
 }
 
-/// Finds a driver container whose probe uses a port that no sidecar, argument or variable in the
-/// pod has. Returns the container and the port.
+/// Finds a driver container whose liveness probe uses an unknown port: no sidecar in the pod
+/// listens on it, and no argument or environment variable mentions it. Returns the container and
+/// the port.
 fn find_probe_with_unknown_port<'a>(
     workload: &'a Workload<'a>,
 ) -> Option<(&'a Container<'a>, u16)> {

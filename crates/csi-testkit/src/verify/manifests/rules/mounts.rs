@@ -110,8 +110,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 enum MountPropagation<'a> {
     /// The directory is mounted with `mountPropagation: Bidirectional`.
     Bidirectional,
-    /// The container's mount is not Bidirectional, but that may be intended, because the driver may
-    /// mount in the host's namespace.
+    /// The container's volumeMount is not Bidirectional. That may be intended, because the driver
+    /// may enter the host's mount namespace to mount volumes.
     MaybeIntended(&'a Container<'a>),
     /// The container's mount has no propagation, so the driver's mounts stay in the container.
     Private(&'a Container<'a>),
@@ -119,8 +119,8 @@ enum MountPropagation<'a> {
     Unknown,
 }
 
-/// Returns the case of a finding about the driver's volumeMount of `directory`, with the advice to
-/// make the mount Bidirectional.
+/// Returns the `--skip` name, the YAML location and the fix for a finding about the driver's
+/// volumeMount of `directory`. The fix is to set `mountPropagation: Bidirectional`.
 fn case_with_propagation_fix<'a>(
     workload: &Workload<'a>,
     driver: &Container<'a>,
@@ -165,7 +165,8 @@ fn check_no_nested_bidirectional_mounts<'a>(
     }
 }
 
-/// Calls `check` for each workload that has a registrar, with the kubelet's directory on the host.
+/// Calls `check` for each workload that registers a driver with the kubelet. `check` also gets the
+/// path of the kubelet's directory on the host.
 fn for_each_node_pod(
     installation: &Installation<'_>,
     findings: &mut RuleFindings,

@@ -94,8 +94,9 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
 ];
 
-/// Reports the parts of the YAML that have no effect. `wants_overrides` selects between parts that
-/// a later definition overrides, which may be intended, and all other parts.
+/// Reports the parts of the YAML that have no effect. If `wants_overrides` is true, this reports
+/// only the parts that a later definition overrides, which may be intended. If it is false, this
+/// reports all other parts without effect.
 fn report_ignored_yaml(
     installation: &Installation<'_>,
     findings: &mut RuleFindings,

@@ -1,5 +1,5 @@
 //! Rules about whether the service account of each sidecar has the RBAC permissions that the
-//! sidecar needs.
+//! sidecar needs. A gap is one permission that a sidecar lacks or may lack.
 
 use std::collections::BTreeMap;
 
@@ -73,14 +73,15 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 
 /// The reason why the RBAC permissions of a pod cannot be checked one by one.
 enum AccountError {
-    /// The pod cannot use its service account, or the account has no binding. The text is the
-    /// finding of CSI-ID-300.
+    /// The pod cannot use its service account, or no RBAC role is bound to the account. The text
+    /// describes the problem for the report.
     Misconfigured(String),
     /// The manifests do not show the pod's permissions, for the given reason.
     Unknown(String),
 }
 
-/// How bad a missing permission is. CSI-ID-301 reports `Breaks`, and CSI-ID-302 reports `Advice`.
+/// How bad a missing RBAC permission is: either the sidecar cannot work without it (`Breaks`), or
+/// the report only recommends it (`Advice`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GapSeverity {
     Advice,
@@ -191,8 +192,9 @@ fn report_missing_permissions(
     }
 }
 
-/// Returns the case of a finding about missing permissions, with the RBAC rule to paste. The case
-/// is located at the role that should grant the verbs.
+/// Returns the `--skip` name, the YAML location and the fix for a finding about missing RBAC
+/// permissions. The location is the role that should grant the verbs, and the fix is an RBAC rule
+/// to paste.
 fn case_with_fix(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -271,8 +273,8 @@ fn gaps_by_resource<'a>(
     gaps
 }
 
-/// Returns the gap if the account lacks one verb of a needed permission, or `None` if the verb is
-/// granted.
+/// Checks whether the service account has one RBAC verb that a container needs. Returns a
+/// description of the missing permission, or `None` if the verb is granted.
 fn find_gap<'a>(
     installation: &Installation<'_>,
     account: &Account<'_>,

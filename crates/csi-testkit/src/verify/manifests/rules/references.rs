@@ -57,17 +57,19 @@ struct ObjectReference<'a> {
 
 /// What the manifests show about an object that is referred to but missing.
 enum MissingTarget<'a> {
-    /// The input is an export of a cluster, so the object does not exist.
+    /// The manifests were exported from a cluster, so the missing object surely does not exist
+    /// there.
     NotInCluster,
-    /// The input has this unused object, which was probably meant instead of the missing object.
+    /// The manifests have this object that nothing refers to. The broken reference was probably
+    /// meant to point to it.
     Replaced(&'a Value),
-    /// The object may be created elsewhere.
+    /// The missing object may be created outside the manifests, so the reference may be correct.
     Unproven,
 }
 
-/// Reports references to missing objects. If `wants_certain` is true, this reports only the
-/// references that surely break something (CSI-ID-303). Otherwise it reports all others
-/// (CSI-ID-304).
+/// Reports references to objects that are not in the manifests. If `wants_certain` is true, this
+/// reports only the references that surely break something. If it is false, this reports the other
+/// references, whose object may be created elsewhere.
 fn report_broken_references(
     installation: &Installation<'_>,
     findings: &mut RuleFindings,
@@ -162,8 +164,9 @@ fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &m
     }
 }
 
-/// Decides what the manifests show about the missing object of a reference. `unused` has the
-/// objects that nothing refers to.
+/// Decides whether the missing object of a reference surely does not exist, was confused with
+/// another object, or may be created outside the manifests. `unused` has the objects that nothing
+/// refers to.
 fn explain_missing_target<'a>(
     installation: &Installation<'_>,
     missing: &ObjectReference<'_>,
@@ -177,9 +180,9 @@ fn explain_missing_target<'a>(
     replacement.map_or(MissingTarget::Unproven, |object| MissingTarget::Replaced(object))
 }
 
-/// Whether the manifests are expected to contain the objects of this kind that they refer to. Users
-/// often create ConfigMaps and Secrets themselves, so these are expected only if the manifests have
-/// an unused object of the kind.
+/// Whether the manifests should contain every object of this kind that they refer to. That is
+/// assumed if they contain at least one object of the kind. For ConfigMaps and Secrets, which users
+/// often create themselves, that object must be one that nothing refers to (in `unused`).
 fn is_expected_in_input(installation: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
     match kind {
         "ConfigMap" | "Secret" => unused.iter().any(|object| object["kind"] == kind),

@@ -180,7 +180,8 @@ fn is_node_plugin(workload: &Workload<'_>) -> bool {
     workload.object["kind"] == "DaemonSet" && has_socket_directory && is_csi_pod
 }
 
-/// Reports a node pod without a registrar, unless its driver may register itself.
+/// Reports a node plugin pod that has no node-driver-registrar or equivalent, unless the driver may
+/// register itself with the kubelet.
 fn report_unregistered(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let may_register = workload.drivers().any(|driver| {
         let has_registry = mounts(workload, driver).iter().any(|mount| match &mount.source {
@@ -348,9 +349,9 @@ fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = Place> {
     })
 }
 
-/// Whether a driver's endpoint seems to be only a pattern for several sockets. That is assumed if
-/// the sidecars use the same file name in different volumes, and no sidecar uses the endpoint
-/// itself.
+/// Whether a driver seems to listen on several sockets, so that its configured endpoint is only a
+/// template for their paths. That is assumed if the sidecars use the same socket file name in
+/// different volumes, and no sidecar uses the configured endpoint itself.
 fn serves_several_sockets<'a>(workload: &Workload<'a>, driver: &Container<'a>) -> bool {
     let sockets = workload
         .sidecars()
@@ -427,8 +428,8 @@ fn registration_paths<'a>(
     }
 }
 
-/// Locates a case at the registrar's `--kubelet-registration-path`, and adds the correct argument
-/// as its fix.
+/// Makes a finding point to the registrar's argument `--kubelet-registration-path`, and suggests
+/// the path `real` as the fix.
 fn with_registration_path_fix(
     case: FindingCase,
     registrar: &Container<'_>,

@@ -11,8 +11,9 @@ use csi_manifests::objects::invalid;
 /// The keys and values of parameters or of a secret.
 pub(super) type StringMap = HashMap<String, String>;
 
-/// Each RPC that takes secrets, with the word that a class uses for its Secret, as in
-/// `provisioner-secret-name`. csi-sanity's file instead uses the RPC's name, as in
+/// Each RPC that takes secrets, with the prefix of the StorageClass or VolumeSnapshotClass
+/// parameter that names its Secret, such as `provisioner` for `provisioner-secret-name`. The
+/// secrets file of the test suite csi-sanity instead uses the RPC's name, as in
 /// `CreateVolumeSecret`.
 pub(super) const RPCS_WITH_SECRETS: [(&str, &str); 12] = [
     ("CreateVolume", "provisioner"),
@@ -29,8 +30,8 @@ pub(super) const RPCS_WITH_SECRETS: [(&str, &str); 12] = [
     ("GetSnapshot", "snapshotter-list"),
 ];
 
-/// The RPCs for which csi-sanity's file also has secrets, although the rules do not use these
-/// secrets.
+/// The RPCs that may appear in a secrets file of the test suite csi-sanity, but whose secrets this
+/// crate does not use.
 const UNUSED_RPCS_WITH_SECRETS: [&str; 2] =
     ["ControllerValidateVolumeCapabilities", "ControllerModifyVolume"];
 
@@ -38,12 +39,12 @@ const UNUSED_RPCS_WITH_SECRETS: [&str; 2] =
 pub(super) enum KeyValueFile {
     /// One flat map of keys and values.
     Values(StringMap),
-    /// The secrets of csi-sanity's file, by RPC name.
+    /// The secrets from a secrets file of the test suite csi-sanity, by RPC name.
     ByRpc(BTreeMap<String, StringMap>),
 }
 
-/// Parses a file of `KEY=VALUE` lines. Returns `None` if the first line that is not empty or a
-/// comment has another form.
+/// Parses a file of `KEY=VALUE` lines. Returns `None` if the file has another format, judging by
+/// its first line that is neither empty nor a comment.
 pub(super) fn read_assignments(text: &str) -> io::Result<Option<StringMap>> {
     let mut values = StringMap::new();
     for (line, number) in text.lines().map(str::trim_start).zip(1..) {

@@ -37,7 +37,8 @@ pub(in super::super) struct RequestSettings {
     pub(in super::super) mount_options: Vec<String>,
     /// Whether the CSIDriver sets `podInfoOnMount`.
     pub(in super::super) has_pod_info: bool,
-    /// The progress messages that tell the user which objects are used and which are not.
+    /// The messages that tell the user which StorageClasses, VolumeSnapshotClasses and Secrets from
+    /// the input files are used, and which are not.
     pub(in super::super) remarks: Vec<String>,
     /// The secrets to send, by RPC name.
     secrets: BTreeMap<&'static str, StringMap>,
@@ -103,8 +104,9 @@ impl Classes {
         Ok(settings)
     }
 
-    /// Returns the driver's class of this kind, or `None` if the files have none. Fails if the
-    /// choice is ambiguous, or if the class seems to misspell the driver's name.
+    /// Returns the driver's StorageClass or VolumeSnapshotClass, depending on `kind`, or `None` if
+    /// the user's files have none. Fails if several classes match, or if a class seems to misspell
+    /// the driver's name.
     fn select_class(
         &self,
         kind: &str,
@@ -146,8 +148,8 @@ impl Classes {
         }
     }
 
-    /// Stores in `settings` which secrets each RPC gets. If the classes refer to no Secret at all,
-    /// each RPC gets all secrets that the user has explicitly given.
+    /// Stores in `settings` which secrets each RPC gets. If no StorageClass or VolumeSnapshotClass
+    /// refers to a Secret, each RPC gets all secrets that the user has given with `--secrets`.
     fn assign_secrets(
         &self,
         references: &[(&'static str, Option<SecretReference>)],
@@ -199,14 +201,15 @@ impl Classes {
         Ok(())
     }
 
-    /// Returns the Secrets that the user has explicitly given for the driver.
+    /// Returns the Secrets that the user has given in a separate secrets file. This leaves out
+    /// Secrets that were only found next to a StorageClass or in a file of parameters.
     fn explicit_secrets(&self) -> impl Iterator<Item = &Secret> {
         self.secrets.iter().filter(|secret| secret.is_explicit)
     }
 
-    /// Returns the Secret that a class refers to, or the only Secret that can replace it. Several
-    /// results are parts of one Secret, from files of plain keys and values or from objects with
-    /// the same name.
+    /// Finds the Secret that a StorageClass or VolumeSnapshotClass refers to. If no Secret has the
+    /// wanted name, this takes the only suitable Secret that no class refers to. The result has
+    /// several entries if the Secret's keys are spread over several files or objects.
     fn find_secrets(
         &self,
         wanted: SecretReference,
@@ -282,8 +285,9 @@ impl Secret {
     }
 }
 
-/// Returns the parameters of a class, or the plain parameters if there is no class. Fails if both
-/// are given, or if the sidecars would reject the class.
+/// Returns the parameters of a StorageClass or VolumeSnapshotClass. Without a class, this returns
+/// `plain_parameters`, which come from a file of keys and values. Fails if both are given, or if
+/// the sidecars would reject the class.
 fn class_parameters(
     class: Option<&Value>,
     plain_parameters: &Option<StringMap>,
@@ -335,8 +339,9 @@ fn mount_options(class: Option<&Value>) -> io::Result<Vec<String>> {
     Ok(options.unwrap_or_default())
 }
 
-/// Returns the Secret that a class's parameters name for one purpose, such as `node-stage`. This
-/// tries the current keys, then the deprecated keys, and then the keys of the default Secret.
+/// Returns the name and namespace of the Secret that a StorageClass's or VolumeSnapshotClass's
+/// parameters set for one purpose, such as `node-stage`. This tries the current keys, then the
+/// deprecated keys, and then the keys of the default Secret.
 fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<SecretReference<'a>> {
     let capitalized = |word: &str| word[..1].to_uppercase() + &word[1..];
     let deprecated =

@@ -32,7 +32,8 @@ stringData: {key: two}
 ---
 "#;
 
-/// The objects of other software that a chart or a cluster also contains.
+/// Kubernetes objects that do not belong to the driver, as a Helm chart or a cluster export may
+/// contain them.
 const UNRELATED_OBJECTS: &str = r#"
 kind: Deployment
 metadata: {labels: {app: a, app: b}}
@@ -59,8 +60,9 @@ fn secret_yaml(name: &str, value: &str) -> String {
     format!("kind: Secret\nmetadata: {{name: {name}}}\nstringData: {{key: {value}}}\n---\n")
 }
 
-/// Reads two files as the flags `--class` and `--secrets` do, and returns the driver's settings. An
-/// empty text stands for a missing flag.
+/// Parses two texts as if they were the files for the flags `--class` and `--secrets`. Returns the
+/// parameters and secrets for the driver's requests. An empty text means that the flag is not
+/// given.
 fn read_settings(class: &str, secrets: &str) -> Result<RequestSettings, String> {
     let mut classes = Classes::default();
     let mut read = || {

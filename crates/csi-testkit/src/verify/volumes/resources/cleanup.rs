@@ -7,8 +7,8 @@ use super::{StorageResource, Testbed};
 use crate::verify::volumes::case_error::{CaseError, CaseResult, ensure};
 
 impl Testbed {
-    /// Unmounts and deletes all volumes and snapshots of the running case. All steps run even if
-    /// one fails or the user has stopped the run, and the first error is returned.
+    /// Unmounts and deletes all volumes and snapshots of the running test case. All steps run even
+    /// if one fails or the user has stopped the run, and the first error is returned.
     ///
     /// A volume that may belong to somebody else is unmounted, but not deleted.
     pub(in super::super) fn clean_up(&self) -> CaseResult {
@@ -59,7 +59,7 @@ impl Testbed {
         Ok(())
     }
 
-    /// Fails if a mount is left in the run's directory.
+    /// Fails if a mount is left in the test run's directory.
     fn expect_no_mounts(&self) -> CaseResult {
         let mounts = self.host.mounts(&self.host.root);
         let Some(first) = mounts.first() else { return Ok(()) };
@@ -69,8 +69,8 @@ impl Testbed {
 }
 
 impl StorageResource<'_> {
-    /// Deletes the volume or snapshot. If a create call has ended without a result, this repeats
-    /// that call first.
+    /// Deletes the volume or snapshot. If its create call has ended without a result, as after a
+    /// timeout, this first repeats the create call to learn the ID.
     fn delete_even_without_id(&self) -> CaseResult {
         // Only a successful retry returns the ID that the deletion needs.
         if self.entry.state.lock().may_exist_without_id {

@@ -18,7 +18,7 @@ use crate::verify::volumes::driver::FIRST_BACKOFF;
 
 impl Testbed {
     /// Calls DeleteVolume or DeleteSnapshot. Call this only for an ID that surely belongs to this
-    /// run.
+    /// test run.
     pub(in super::super) fn delete(&self, is_snapshot: bool, id: &str) -> CaseResult {
         let driver = &self.driver;
         if is_snapshot {
@@ -61,7 +61,7 @@ impl StorageResource<'_> {
     }
 
     /// Calls CreateVolume or CreateSnapshot once, with this timeout. If the outcome of the call is
-    /// unknown, this records that the resource may exist.
+    /// unknown, this records that the volume or snapshot may exist.
     pub(in super::super) fn create_with_timeout(&self, timeout: Duration) -> CaseResult {
         self.entry.state.lock().running_creates += 1;
         let created = if self.entry.is_snapshot {
@@ -78,8 +78,9 @@ impl StorageResource<'_> {
         created
     }
 
-    /// Records that the resource cannot exist, so that the cleanup does not try to create it again.
-    /// Call this if the resource's source is deleted.
+    /// Records that the failed create call has not created this volume or snapshot. Otherwise, the
+    /// cleanup would repeat the call to learn an ID to delete. Call this if the source to copy from
+    /// was already deleted.
     pub(in super::super) fn mark_as_not_created(&self) {
         self.entry.state.lock().may_exist_without_id = false;
     }
@@ -93,7 +94,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Calls the delete RPC once for one of this resource's IDs, and records the deletion.
+    /// Calls DeleteVolume or DeleteSnapshot once for this ID, and records the deletion.
     pub(in super::super) fn delete_id(&self, id: &str) -> CaseResult {
         self.testbed.delete(self.entry.is_snapshot, id)?;
         let mut state = self.entry.state.lock();
@@ -186,7 +187,8 @@ impl StorageResource<'_> {
     /// Returns the access type and access mode for a request about this volume.
     ///
     /// `multi_writer` is the capability SINGLE_NODE_MULTI_WRITER of the service that gets the
-    /// request. As in Kubernetes, that capability decides which CSI mode stands for ReadWriteOnce.
+    /// request. As in Kubernetes, the CSI access mode for ReadWriteOnce depends on whether the
+    /// driver declares that capability.
     pub(super) fn volume_capability(&self, multi_writer: Capability) -> VolumeCapability {
         let driver = &self.testbed.driver;
         let spec = &self.entry.spec;
@@ -218,7 +220,8 @@ impl StorageResource<'_> {
     }
 
     /// Adds the parameters that the sidecars add with `--extra-create-metadata`, if the options
-    /// request them. The two kinds are `pvc` and `pv`, or their equivalents for snapshots.
+    /// request them. For a volume, `namespaced_kind` is `pvc` and `cluster_kind` is `pv`, as in the
+    /// key `csi.storage.k8s.io/pvc/name`.
     fn with_create_metadata(
         &self,
         mut parameters: HashMap<String, String>,

@@ -37,8 +37,9 @@ impl StorageResource<'_> {
         self.mount_as(pod, is_read_only)
     }
 
-    /// Makes the calls that a pod's volume still needs, with retries. Then checks that the volume
-    /// has appeared at the target path, and that it belongs to this run.
+    /// Mounts the volume for a pod, with retries, and skips the steps (attach, stage, publish) that
+    /// have already succeeded. Then checks that the volume has appeared at the target path, and
+    /// that it is not somebody else's volume.
     fn mount_as(&self, pod: u8, is_read_only: bool) -> CaseResult {
         let driver = &self.testbed.driver;
         let target = self.target_path(pod);
@@ -67,7 +68,7 @@ impl StorageResource<'_> {
         if self.entry.spec.is_inline { Ok(()) } else { self.expect_own_volume(&target) }
     }
 
-    /// Checks that the mounted volume belongs to this run, because a faulty driver can return
+    /// Checks that the mounted volume belongs to this test run, because a faulty driver can return
     /// somebody else's volume or device, which must not be changed.
     ///
     /// A new volume must have no content at its first mount, and a loop device must keep its
@@ -124,8 +125,8 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Removes the mounts of all volumes without calling the driver, and records that this volume
-    /// is no longer staged or published.
+    /// Unmounts all volumes of the test run directly, without calling the driver. Then records that
+    /// the volume in `self` is no longer staged or published.
     pub(in super::super) fn unmount_by_force(&self) {
         self.testbed.host.unmount_all();
         let mut state = self.entry.state.lock();
@@ -232,7 +233,7 @@ impl StorageResource<'_> {
         Ok(())
     }
 
-    /// Calls NodeExpandVolume once, with the target path of pod 0.
+    /// Calls NodeExpandVolume once, with the target path of the first pod (number 0).
     pub(in super::super) fn expand_on_node(&self, size: u64) -> CaseResult {
         let request = NodeExpandVolumeRequest {
             volume_id: self.id(),

@@ -10,7 +10,7 @@ use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_proto::csi::v1::{Snapshot, Volume};
 use parking_lot::Mutex;
 
-/// The list of all volumes and snapshots of a run. Entries are never removed.
+/// The list of all volumes and snapshots of a test run. Entries are never removed.
 #[derive(Default)]
 pub(in super::super) struct ResourceLedger(Mutex<Vec<Arc<LedgerEntry>>>);
 
@@ -19,21 +19,23 @@ pub(in super::super) struct ResourceLedger(Mutex<Vec<Arc<LedgerEntry>>>);
 pub(in super::super) struct VolumeSpec {
     pub(in super::super) is_block: bool,
     pub(in super::super) is_inline: bool,
-    /// The size in bytes, or `None` for the size from the run's options.
+    /// The size in bytes, or `None` for the size from the test run's options.
     pub(in super::super) size: Option<u64>,
-    /// The CSI access mode, or `None` for the run's default, which is ReadWriteOnce or
+    /// The CSI access mode, or `None` for the test run's default, which is ReadWriteOnce or
     /// ReadWriteMany.
     pub(in super::super) mode: Option<Mode>,
     /// A mount option in addition to the mount options of the StorageClass.
     pub(in super::super) mount_option: Option<&'static str>,
 }
 
-/// The record of one volume or snapshot in the ledger.
+/// One volume or snapshot that a test has requested from the driver, with its name, its properties
+/// and its current state.
 pub(super) struct LedgerEntry {
     pub(super) name: String,
     pub(super) spec: VolumeSpec,
     pub(super) is_snapshot: bool,
-    /// The volume or snapshot from which this resource is made.
+    /// The volume or snapshot that this clone, restore or snapshot is made from, or `None` for an
+    /// empty volume.
     pub(super) source: Option<Arc<LedgerEntry>>,
     pub(super) state: Mutex<ResourceState>,
 }
@@ -51,17 +53,18 @@ pub(super) struct ResourceState {
     pub(super) ids: BTreeSet<String>,
     /// The IDs for which a deletion has returned OK.
     pub(super) deleted: BTreeSet<String>,
-    /// Whether the driver's deletions are known to have no effect, so that deleted IDs count as
-    /// left.
+    /// Whether a test has found that the driver's delete calls return OK but delete nothing. The
+    /// report then lists even the deleted IDs as left in the storage system.
     pub(super) is_deletion_ineffective: bool,
-    /// The number of create calls for this resource that are running right now.
+    /// The number of create calls for this volume or snapshot that are running right now.
     pub(super) running_creates: u32,
-    /// Whether a create call may have created the resource without returning its ID, as after a
-    /// timeout.
+    /// Whether a create call may have created the volume or snapshot without returning its ID, as
+    /// after a timeout.
     pub(super) may_exist_without_id: bool,
     /// The time at which the last create call failed, or `None` if that call succeeded.
     pub(super) failed_at: Option<Instant>,
-    /// Whether the first mount of the volume has passed the check for unrelated content.
+    /// Whether the volume was already mounted once, and has passed the check that it is not
+    /// somebody else's volume.
     pub(super) was_inspected: bool,
     /// The backing file of the volume's loop device at its first mount, if the volume has a loop
     /// device.
@@ -99,8 +102,9 @@ impl ResourceLedger {
         self.0.lock().iter().flat_map(|entry| entry.state.lock().remaining_ids()).collect()
     }
 
-    /// Marks the deletions of all volumes so far as ineffective, so that the report lists these
-    /// volumes as left. If `of_snapshots` is true, this marks the snapshots instead.
+    /// Records that the driver has not really deleted any volume so far, so that the report lists
+    /// these volumes as left in the storage system. If `of_snapshots` is true, this applies to
+    /// snapshots instead.
     pub(super) fn distrust_deletions(&self, of_snapshots: bool) {
         for entry in self.0.lock().iter().filter(|entry| entry.is_snapshot == of_snapshots) {
             entry.state.lock().is_deletion_ineffective = true;
@@ -114,7 +118,8 @@ impl ResourceLedger {
 }
 
 impl LedgerEntry {
-    /// Returns the lines for the report if this resource exists or may exist.
+    /// Returns the report's lines that list this volume or snapshot as left in the storage system.
+    /// The result is empty if it surely does not exist.
     fn left(&self) -> Vec<String> {
         let state = self.state.lock();
         let kind = if self.is_snapshot { "snapshot" } else { "volume" };
@@ -130,7 +135,7 @@ impl LedgerEntry {
 }
 
 impl ResourceState {
-    /// Returns the IDs that still exist in the storage system, as far as the run knows.
+    /// Returns the IDs that still exist in the storage system, as far as the test run knows.
     fn remaining_ids(&self) -> Vec<String> {
         let mut ids: Vec<_> = self.ids.iter().cloned().collect();
         if self.is_deletion_ineffective {

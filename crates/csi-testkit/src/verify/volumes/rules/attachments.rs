@@ -102,8 +102,11 @@ fn test_detach_from_other_node(testbed: &Testbed, _: TestCase) -> CaseResult {
 }
 
 /// Invents the ID of another node in the same format as `id`, so that the driver does not reject it
-/// as malformed. Each part of the ID is changed by more than its case, because every part may
-/// identify the node and the driver may ignore case.
+/// as malformed.
+///
+/// The ID may consist of several fields with separators such as `;`. This changes the last letter
+/// or digit of every field, because any field may identify the node. The change is never only
+/// between upper and lower case, which the driver may ignore.
 fn invent_other_node_id(id: &str) -> String {
     let parts = id.split_inclusive([';', ',', '|', '#']).map(|part| {
         let Some((index, last)) =

@@ -48,8 +48,9 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// The name of the RPC that every Controller service offers to look up a volume. Many drivers only
-/// parse the ID in this RPC, so only NOT_FOUND for an unknown ID shows a real lookup.
+/// The name of the only RPC with which every Controller service can be asked whether a volume
+/// exists. Many drivers only parse the ID in this RPC, so its result counts only if the driver
+/// returns NOT_FOUND for an unknown ID.
 const VALIDATE_RPC: &str = "ValidateVolumeCapabilities";
 
 /// An RPC that can show whether the driver still has a volume or snapshot.
@@ -176,9 +177,9 @@ fn expect_deleted(
     Ok(())
 }
 
-/// Calls `has_data` with retries, and returns false if the driver says that the resource is
-/// missing. Many drivers do not return NOT_FOUND in that case, so a second final error also counts
-/// as missing.
+/// Calls `has_data` with retries, and returns its result, or false if the driver says that the
+/// volume or snapshot does not exist. Many drivers do not return NOT_FOUND for that, so this also
+/// returns false after two final gRPC errors, such as INTERNAL.
 fn false_if_missing(
     testbed: &Testbed,
     has_data: impl Fn() -> CaseResult<bool>,

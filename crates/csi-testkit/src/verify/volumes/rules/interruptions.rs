@@ -1,4 +1,5 @@
-//! Rules about timeouts, crashes, restarts of the driver's container, and reboots.
+//! Rules about timeouts, crashes, restarts of the driver's container, and reboots. In this file, a
+//! copy is a snapshot, restore or clone.
 //!
 //! Each test has a control, which is the same test without the interruption. If the control fails
 //! too, the interruption was not the cause, and the case is reported as not tested. A loss of data
@@ -100,17 +101,21 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// The times at which a copy is interrupted, as fractions of the duration of an uninterrupted copy.
+/// The times at which a test interrupts the creation of a snapshot, restore or clone, as fractions
+/// of the time that the creation normally takes.
 const INTERRUPTION_POINTS: [f64; 3] = [0.6, 0.3, 0.85];
 
-/// The number of files in the source volume. This many files make a copy slow enough to interrupt.
+/// The number of files to write to a volume before it is cloned or snapshotted. This many files
+/// make the copy slow enough to interrupt.
 const FILE_COUNT: usize = 96;
 
-/// A function that starts a copy, and interrupts it after the given time. It returns a word for the
-/// interruption, such as "killed", or `None` if the call ended before the interruption.
+/// A function that starts to create a snapshot, restore or clone, and interrupts the call after the
+/// given time. It returns a word for the report, such as "killed", or `None` if the call ended
+/// before the interruption.
 type InterruptCopy = fn(&Testbed, &StorageResource, Duration) -> CaseResult<Option<&'static str>>;
 
-/// Starts a copy with a timeout of `after`. Returns a word for the report if the call timed out.
+/// Starts to create a snapshot, restore or clone, with a timeout of `after`. Returns "timed out"
+/// for the report if the call timed out, and `None` otherwise.
 fn interrupt_with_timeout(
     _: &Testbed,
     copy: &StorageResource,
@@ -122,8 +127,8 @@ fn interrupt_with_timeout(
     Ok(copy.create_with_timeout(after).is_err_and(is_late).then_some("timed out"))
 }
 
-/// Starts a copy, and kills the driver after the time `after`. Returns a word for the report if the
-/// kill interrupted the call.
+/// Starts to create a snapshot, restore or clone, and kills the driver after the time `after`.
+/// Returns "killed" for the report if the kill interrupted the call, and `None` otherwise.
 fn interrupt_with_kill(
     testbed: &Testbed,
     copy: &StorageResource,
@@ -202,8 +207,8 @@ fn test_interrupted_copy(testbed: &Testbed, case: TestCase, kills_driver: bool) 
     Ok(())
 }
 
-/// Checks that pod 0 can still write to the source volume, because an interrupted copy may have
-/// left its filesystem frozen.
+/// Checks that the first pod (number 0) can still write to the source volume, because an
+/// interrupted copy may have left its filesystem frozen.
 fn expect_source_is_writable(volume: &StorageResource, driver_was_killed: bool) -> CaseResult {
     let Err(error) = volume.write(0) else { return Ok(()) };
     let write_in_next_pod = || {
@@ -218,8 +223,8 @@ fn expect_source_is_writable(volume: &StorageResource, driver_was_killed: bool) 
     Err(error.in_situation("in the source of an interrupted copy"))
 }
 
-/// Checks that a copy has all of `data`, and then deletes the copy. A snapshot is restored for this
-/// check.
+/// Checks that a snapshot, restore or clone has all of `data`, and then deletes it. A snapshot is
+/// restored into a volume for this check.
 fn expect_complete_copy(copy: &StorageResource, case: TestCase, data: &VolumeData) -> CaseResult {
     let volume = if case == TestCase::Snapshot { copy.new_copy(1) } else { copy.clone() };
     if case == TestCase::Snapshot {
@@ -232,8 +237,9 @@ fn expect_complete_copy(copy: &StorageResource, case: TestCase, data: &VolumeDat
     copy.delete()
 }
 
-/// Converts a failure of the control run into "not tested", because these rules are only about
-/// interruptions. A loss of data remains a failure.
+/// Converts the error of a test that was repeated without its timeout, kill or reboot. A failure
+/// becomes "not tested", because these rules are only about such interruptions. A loss of data
+/// remains a failure.
 fn failure_without_interruption(error: CaseError) -> CaseError {
     match error.into_final() {
         loss if loss.is_data_loss() => loss.in_situation("even without an interruption"),
@@ -244,8 +250,8 @@ fn failure_without_interruption(error: CaseError) -> CaseError {
     }
 }
 
-/// Runs a test with its interruption. If the test fails, this runs it again without the
-/// interruption, to find out whether the interruption was the cause.
+/// Runs a test with an interruption, such as a kill of the driver. If the test fails, this runs it
+/// again without the interruption, to find out whether the interruption was the cause.
 fn run_with_control(
     testbed: &Testbed,
     case: TestCase,
@@ -276,8 +282,8 @@ fn run_with_control(
     }
 }
 
-/// Tests that a retry and a cleanup both work after the driver was killed just as its mount
-/// appeared.
+/// Kills the driver as soon as it has mounted a volume, while the RPC is still running. Tests that
+/// both a retry of the mount and an unmount work afterwards.
 fn test_kill_during_mount(testbed: &Testbed, case: TestCase, is_interrupted: bool) -> CaseResult {
     let mut hits = 0;
     // After the kill, either the kubelet retries the mount, or the pod has been deleted.

@@ -113,8 +113,8 @@ pub(super) static RULES: &[VolumeCheck] = checks![
     },
 ];
 
-/// Returns the violation for a target path that NodeUnpublishVolume has not removed. Two rules
-/// share this function, so that the report recognizes one bug in both.
+/// Returns the error for a target path that still exists after NodeUnpublishVolume. Two rules share
+/// this function, so that the report recognizes their failures as the same bug.
 fn target_path_remains_error() -> CaseError {
     CaseError::wrong_response("NodeUnpublishVolume", "OK, but the target path still exists")
 }
@@ -156,7 +156,8 @@ fn test_unpublish_removes_target(testbed: &Testbed, case: TestCase) -> CaseResul
     Ok(())
 }
 
-/// Tests that a read-only pod cannot write to a volume, and that the next pod can write again.
+/// Tests that a pod cannot write to a volume that is mounted read-only, and that a later pod with a
+/// normal mount can write again.
 fn test_read_only_mount(testbed: &Testbed, _: TestCase) -> CaseResult {
     let (volume, _) = testbed.create_filled_filesystem()?;
     volume.unmount()?;
@@ -337,8 +338,8 @@ struct ControllerExpansion {
     needs_node: bool,
 }
 
-/// Expands a volume that pod 0 uses, as external-resizer does. If the driver cannot expand a volume
-/// that is in use, the volume is unmounted during the call.
+/// Expands a volume that the first pod (number 0) uses, as external-resizer does. If the driver
+/// cannot expand a volume that is in use, the volume is unmounted during the call.
 fn expand_like_resizer(
     testbed: &Testbed,
     volume: &StorageResource,
@@ -362,7 +363,8 @@ fn expand_like_resizer(
     Ok(ControllerExpansion { was_online: is_online, needs_node })
 }
 
-/// Tests that an inline volume is mounted and removed, and that both calls are idempotent.
+/// Tests that a CSI ephemeral inline volume can be published and unpublished, and that both calls
+/// are idempotent.
 fn test_inline_volume(testbed: &Testbed, _: TestCase) -> CaseResult {
     let volume = new_inline_volume(testbed)?;
     let target = volume.target_path(0);

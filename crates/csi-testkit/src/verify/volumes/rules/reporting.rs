@@ -190,8 +190,8 @@ fn test_get_capacity(testbed: &Testbed, _: TestCase) -> CaseResult {
     Ok(())
 }
 
-/// Tests that NodeGetVolumeStats reports about the size of the volume, and checks whether its
-/// numbers change after a write.
+/// Tests that NodeGetVolumeStats reports approximately the size of the volume, and checks whether
+/// the reported usage changes after a write.
 fn test_volume_stats(testbed: &Testbed, _: TestCase) -> CaseResult {
     testbed.require_capability(NodeCapability::GetVolumeStats)?;
     let driver = &testbed.driver;
