@@ -388,14 +388,15 @@ mod tests {
     };
 
     #[test]
-    fn every_caller_works_with_a_correct_driver() {
+    fn explain_predicts_that_all_csi_clients_work_with_a_correct_driver() {
         for caller in explain(&correct_driver().plugin) {
             assert_eq!(caller.outcome, Works, "{caller:?}");
         }
     }
 
     #[test]
-    fn each_fault_of_a_driver_gives_the_expected_reaction_of_its_caller() {
+    fn explain_predicts_whether_a_sidecar_or_other_csi_client_exits_waits_or_fails_with_a_faulty_driver()
+     {
         let cases: &[(_, fn(&mut Observation), _, _)] = &[
             ("node-driver-registrar", delay_plugin_info, Exits, "takes 2.0s"),
             (
@@ -479,7 +480,8 @@ mod tests {
     }
 
     #[test]
-    fn the_provisioner_exits_if_the_only_socket_lacks_a_declared_controller_service() {
+    fn explain_predicts_that_the_provisioner_exits_if_a_declared_controller_service_is_on_no_socket()
+     {
         let mut observation = correct_driver();
         fail_calls(&mut observation.plugin.controller, Code::Unimplemented, "");
         let outcome = |callers: Vec<Caller>| callers[3].outcome;

@@ -93,8 +93,8 @@ fn event_names(events: &[Event]) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn a_driver_is_registered_survives_a_kubelet_restart_and_is_deregistered_without_its_socket()
-{
+async fn the_kubelet_registers_a_driver_again_after_a_restart_and_deregisters_it_when_the_registrar_stops()
+ {
     let node = Node::start().await.unwrap();
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
     let mut registrar = FakeRegistrar::start(&node, plugin_info(&node));
@@ -134,7 +134,8 @@ async fn a_driver_is_registered_survives_a_kubelet_restart_and_is_deregistered_w
 }
 
 #[tokio::test]
-async fn an_invalid_driver_is_refused_with_the_reason_of_a_real_kubelet() {
+async fn the_simulated_kubelet_refuses_an_invalid_driver_with_the_error_message_of_a_real_kubelet()
+{
     type ChangeInfo = fn(&mut PluginInfo);
     let unchanged: ChangeInfo = |_| {};
     let cases: [(&[Fault], ChangeInfo, &str); 10] = [
@@ -166,7 +167,7 @@ async fn an_invalid_driver_is_refused_with_the_reason_of_a_real_kubelet() {
 }
 
 #[tokio::test]
-async fn a_topology_that_contradicts_a_node_label_is_refused() {
+async fn the_kubelet_refuses_to_register_a_driver_whose_topology_contradicts_a_node_label() {
     let node = Node::start_with(|options| {
         options.node_labels = [("topology.acme.io/zone".into(), "z2".into())].into();
     });
@@ -177,7 +178,7 @@ async fn a_topology_that_contradicts_a_node_label_is_refused() {
 }
 
 #[tokio::test]
-async fn a_refused_driver_is_retried_on_the_same_socket_only_since_kubelet_1_36() {
+async fn kubelet_1_36_retries_a_failed_registration_but_kubelet_1_35_waits_for_a_new_socket() {
     for (version, retries) in [("1.35", false), ("1.36", true)] {
         let node = Node::start_with(|options| {
             options.version = version.parse().unwrap();
@@ -200,7 +201,8 @@ async fn a_refused_driver_is_retried_on_the_same_socket_only_since_kubelet_1_36(
 }
 
 #[tokio::test]
-async fn with_a_notification_fault_the_registrar_receives_no_result() {
+async fn the_simulated_kubelet_can_be_configured_to_never_send_the_registration_result_to_the_registrar()
+ {
     for (fault, last) in
         [(KubeletFault::NeverNotify, "registered"), (KubeletFault::DropConnection, "next_retry")]
     {

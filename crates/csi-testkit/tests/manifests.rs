@@ -113,7 +113,7 @@ fn expect_not_tested(edits: &[Edit], id: &str, reason: &str) {
 }
 
 #[test]
-fn correct_manifests_pass_without_findings() {
+fn verify_manifests_finds_no_problem_in_correct_manifests() {
     let report = check_text(GOOD_MANIFESTS, None);
     let passed = report.rows.iter().filter(|row| row.result.is_ok()).count();
     assert!(report.passed() && finding_cases(&report).is_empty() && passed >= 23, "{report}");
@@ -121,7 +121,7 @@ fn correct_manifests_pass_without_findings() {
 }
 
 #[test]
-fn wrong_socket_paths_and_mounts_are_reported() {
+fn verify_manifests_reports_wrong_socket_paths_and_wrong_volume_mounts() {
     expect_findings(
         None,
         &[
@@ -186,7 +186,7 @@ fn wrong_socket_paths_and_mounts_are_reported() {
 }
 
 #[test]
-fn mistakes_in_leader_election_ports_and_probes_are_reported() {
+fn verify_manifests_reports_missing_leader_election_port_conflicts_and_broken_liveness_probes() {
     let localhost = Replace("endpoint=:9809", "endpoint=localhost:9809");
     expect_findings(
         None,
@@ -225,7 +225,7 @@ fn mistakes_in_leader_election_ports_and_probes_are_reported() {
 }
 
 #[test]
-fn a_liveness_probe_that_cannot_reach_its_sidecar_is_reported() {
+fn verify_manifests_reports_a_liveness_probe_that_cannot_reach_the_http_endpoint_of_its_sidecar() {
     let election = Replace(
         ", -leader-election],",
         ", -leader-election, '--http-endpoint=:8080'], livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8080}},",
@@ -247,7 +247,7 @@ fn a_liveness_probe_that_cannot_reach_its_sidecar_is_reported() {
 }
 
 #[test]
-fn host_network_pods_that_can_use_the_same_port_on_one_node_are_reported() {
+fn verify_manifests_reports_host_network_pods_that_may_listen_on_the_same_port_of_one_node() {
     let port = Replace("election=true", "election=true, '--http-endpoint=:9808'");
     let on_host = Replace("    spec:\n", "    spec:\n      hostNetwork: true\n");
     let one_pod = Replace("replicas: 2", "strategy: {type: Recreate}");
@@ -268,7 +268,7 @@ fn host_network_pods_that_can_use_the_same_port_on_one_node_are_reported() {
 }
 
 #[test]
-fn a_flag_or_feature_gate_is_reported_if_the_sidecar_version_lacks_it() {
+fn verify_manifests_reports_a_flag_or_feature_gate_that_the_deployed_sidecar_version_lacks() {
     let gate = Replace(
         "(ADDRESS),",
         "(ADDRESS), '--feature-gates=Topology=true,HonorPVReclaimPolicy=true',",
@@ -299,7 +299,7 @@ fn a_flag_or_feature_gate_is_reported_if_the_sidecar_version_lacks_it() {
 }
 
 #[test]
-fn malformed_sidecar_arguments_are_reported_even_without_an_image_tag() {
+fn verify_manifests_reports_malformed_sidecar_arguments_even_if_the_image_has_no_version_tag() {
     for (arguments, case) in [
         ("(ADDRESS), --feature-gates=Topolgy=true,", "Topolgy"),
         ("(ADDRESS), --feature-gates=Topology,", "Topology"),
@@ -321,7 +321,8 @@ fn malformed_sidecar_arguments_are_reported_even_without_an_image_tag() {
 }
 
 #[test]
-fn a_removed_flag_is_reported_for_rebuilt_and_newer_sidecars_but_not_for_vendor_images() {
+fn verify_manifests_reports_an_obsolete_sidecar_flag_unless_the_image_name_suggests_a_vendor_fork()
+{
     let removed = Replace("(ADDRESS),", "(ADDRESS), --enable-leader-election,");
     let case = "320 Deployment/controller/provisioner/enable-leader-election";
     let vendor_snapshotter = Replace("csi-snapshotter:v8.2.0", "acme-csi-snapshotter:v1.2.0");
@@ -340,7 +341,8 @@ fn a_removed_flag_is_reported_for_rebuilt_and_newer_sidecars_but_not_for_vendor_
 }
 
 #[test]
-fn a_non_default_health_port_together_with_an_http_endpoint_is_reported() {
+fn verify_manifests_reports_a_livenessprobe_sidecar_with_both_http_endpoint_and_custom_health_port()
+{
     let both = Replace("csi/csi.sock]", "csi/csi.sock, '--http-endpoint=:9808', --health-port=1]");
     expect_findings(
         None,
@@ -352,7 +354,7 @@ fn a_non_default_health_port_together_with_an_http_endpoint_is_reported() {
 }
 
 #[test]
-fn an_old_attacher_is_reported_but_an_old_provisioner_may_use_its_old_flags() {
+fn verify_manifests_reports_attacher_v2_as_outdated_but_accepts_provisioner_v1_with_its_v1_flags() {
     let old_flag = Replace(
         "v6.4.1, args: [--csi-address=$(ADDRESS), --",
         "v1.6.0, args: [--csi-address=$(ADDRESS), --enable-",
@@ -367,7 +369,7 @@ fn an_old_attacher_is_reported_but_an_old_provisioner_may_use_its_old_flags() {
 }
 
 #[test]
-fn the_finding_for_a_probe_with_a_wrong_port_names_that_port() {
+fn verify_manifests_reports_a_liveness_probe_with_a_wrong_port_and_names_the_port_number() {
     let wrong_port = Replace("port: health}", "port: 9909}");
     assert!(
         check_text(&edited_manifests(&[wrong_port]), None)
@@ -389,7 +391,7 @@ fn the_finding_for_a_probe_with_a_wrong_port_names_that_port() {
 }
 
 #[test]
-fn a_driver_endpoint_that_is_a_pattern_for_several_sockets_is_not_tested() {
+fn verify_manifests_skips_the_socket_path_check_if_the_driver_seems_to_listen_on_several_sockets() {
     let several = [
         Replace("unix:///csi/csi.sock", "unix:///csi/each/csi.sock"),
         Replace(
@@ -409,7 +411,7 @@ fn a_driver_endpoint_that_is_a_pattern_for_several_sockets_is_not_tested() {
 }
 
 #[test]
-fn a_csi_driver_object_that_contradicts_the_other_manifests_is_reported() {
+fn verify_manifests_reports_a_csi_driver_object_that_contradicts_the_sidecars_or_storage_classes() {
     let no_policy = Replace(", fsGroupPolicy: File", "");
     let devices = [
         Replace("volumeMounts:\n", "volumeMounts:\n            - {name: dev, mountPath: /dev}\n"),
@@ -454,7 +456,8 @@ fn a_csi_driver_object_that_contradicts_the_other_manifests_is_reported() {
 }
 
 #[test]
-fn classes_with_wrong_parameters_or_missing_sidecars_are_reported() {
+fn verify_manifests_reports_storage_and_snapshot_classes_with_wrong_parameters_or_missing_sidecars()
+{
     let modify = Replace("provisioner-secret", "controller-modify-secret");
     expect_findings(
         None,
@@ -496,7 +499,7 @@ fn classes_with_wrong_parameters_or_missing_sidecars_are_reported() {
 }
 
 #[test]
-fn a_rule_is_not_tested_if_the_manifests_lack_the_information() {
+fn verify_manifests_marks_a_check_as_not_tested_if_the_input_lacks_the_information_for_it() {
     let from_config_map =
         Replace("value: /csi/controller.sock", "valueFrom: {configMapKeyRef: {name: a, key: b}}");
     expect_not_tested(&[from_config_map], "CSI-ID-310", "do not show all paths");
@@ -525,7 +528,7 @@ fn a_rule_is_not_tested_if_the_manifests_lack_the_information() {
 }
 
 #[test]
-fn a_missing_attacher_is_reported_even_if_another_driver_has_an_attacher() {
+fn verify_manifests_reports_a_driver_without_an_attacher_even_if_another_driver_has_one() {
     let other = edited_manifests(&[
         NO_ATTACHER,
         Replace("acme", "other"),
@@ -537,7 +540,7 @@ fn a_missing_attacher_is_reported_even_if_another_driver_has_an_attacher() {
 }
 
 #[test]
-fn skipping_one_case_of_a_rule_still_reports_its_other_cases() {
+fn suppressing_one_finding_in_the_manifests_keeps_the_other_findings_of_the_same_rule() {
     let mut manifests = Manifests::default();
     manifests.read(&edited_manifests(&[RemoveLines("[pods]"), RemoveLines("[leases]")])).unwrap();
     let skipping = |entries: &[&str]| {

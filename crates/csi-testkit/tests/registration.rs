@@ -78,7 +78,8 @@ async fn a_restarted_kubelet_registers_the_driver_again() {
 }
 
 #[tokio::test]
-async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_it_returns() {
+async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_the_driver_starts_again()
+{
     let (node, plugin, mut agent) = start_node_driver_and_agent(|_| {}).await;
     agent.wait_for(State::Registered).await;
     plugin.stop().await;
@@ -94,7 +95,7 @@ async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_it_re
 }
 
 #[tokio::test]
-async fn a_driver_is_registered_after_the_kubelet_has_refused_it_twice() {
+async fn registration_is_retried_and_succeeds_after_the_kubelet_has_refused_the_driver_twice() {
     // The refusals simulate an API server that is down. Kubelets before 1.36 never retry the same
     // socket.
     for version in ["1.35", "1.37", "1.38"] {
@@ -140,7 +141,8 @@ async fn a_driver_that_restarts_with_another_node_id_is_registered_with_the_new_
 }
 
 #[tokio::test]
-async fn a_second_agent_waits_and_registers_the_driver_when_the_first_agent_stops() {
+async fn a_second_registrar_for_the_same_driver_waits_and_takes_over_when_the_first_registrar_stops()
+ {
     let (node, _plugin, mut first) = start_node_driver_and_agent(|_| {}).await;
     first.wait_for(State::Registered).await;
     let mut second = RunningAgent::start(&node).await;
@@ -151,7 +153,8 @@ async fn a_second_agent_waits_and_registers_the_driver_when_the_first_agent_stop
 }
 
 #[tokio::test]
-async fn the_agent_does_not_register_a_faulty_driver_until_the_fault_is_fixed() {
+async fn a_driver_with_failing_or_invalid_responses_is_registered_with_the_kubelet_only_after_it_recovers()
+ {
     let node = Node::start().await.unwrap();
     let plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[Fault::NoIdentity]).unwrap();
     let mut agent = RunningAgent::start(&node).await;
@@ -174,7 +177,8 @@ async fn the_agent_does_not_register_a_faulty_driver_until_the_fault_is_fixed() 
 /// Checks that `/livez` asks for a restart of the container after the kubelet's registration
 /// directory was removed, while the container still has the old directory mounted.
 #[tokio::test]
-async fn livez_requests_a_restart_after_the_registration_directory_is_removed() {
+async fn the_livez_endpoint_requests_a_container_restart_if_the_kubelet_registration_directory_is_removed()
+ {
     let node = Node::start().await.unwrap();
     let mut options = node.options(PLUGIN);
     let registry = options.agent.plugin_registration_path;

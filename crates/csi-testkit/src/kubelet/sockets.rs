@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_a_socket_deregisters_its_driver_and_registers_it_again() {
+    fn replacing_a_registration_socket_makes_the_kubelet_deregister_and_then_register_the_driver() {
         let now = Instant::now();
         for is_removed_first in [true, false] {
             let mut sockets = tracker_with_registered_driver(now);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_socket_deregisters_its_driver() {
+    fn removing_a_registration_socket_makes_the_kubelet_deregister_the_driver() {
         let now = Instant::now();
         let mut sockets = tracker_with_registered_driver(now);
         assert!(sockets.remove_socket(socket()));
@@ -196,7 +196,8 @@ mod tests {
     }
 
     #[test]
-    fn the_backoff_doubles_after_each_failure_even_with_a_new_socket() {
+    fn the_kubelet_doubles_its_backoff_after_each_failed_registration_even_if_the_socket_is_recreated()
+     {
         let mut now = Instant::now();
         let mut sockets = SocketTracker::default();
         let mut backoffs = Vec::new();
@@ -215,7 +216,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_driver_that_stays_registered_is_retried_only_on_a_new_socket() {
+    fn a_kubelet_without_registration_retries_ignores_a_rejected_driver_until_its_socket_is_recreated()
+     {
         let mut now = Instant::now();
         let mut sockets = SocketTracker::default();
         sockets.add_socket(socket());

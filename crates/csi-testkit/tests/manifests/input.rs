@@ -14,7 +14,7 @@ fn parse_objects(text: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_pod_in_a_kubectl_list_does_not_repeat_the_finding_of_its_daemon_set() {
+fn verify_manifests_reports_a_mistake_once_if_the_input_has_both_a_daemon_set_and_its_pod() {
     let mut items = parse_objects(&edited_manifests(&[NO_PROPAGATION]));
     let owner = json!({"kind": "DaemonSet", "name": "node"});
     let spec = items.last().unwrap()["spec"]["template"]["spec"].clone();
@@ -24,7 +24,7 @@ fn a_pod_in_a_kubectl_list_does_not_repeat_the_finding_of_its_daemon_set() {
 }
 
 #[test]
-fn an_object_in_a_later_file_replaces_the_earlier_object_and_is_reported_as_a_duplicate() {
+fn verify_manifests_reports_an_object_defined_in_two_files_and_checks_only_the_later_definition() {
     let mut manifests = Manifests::default();
     manifests.read(&edited_manifests(&[NO_PROPAGATION])).unwrap();
     manifests.read(GOOD_MANIFESTS).unwrap();
@@ -35,7 +35,8 @@ fn an_object_in_a_later_file_replaces_the_earlier_object_and_is_reported_as_a_du
 }
 
 #[test]
-fn unusable_input_is_an_error_that_names_the_cause() {
+fn verify_manifests_returns_an_error_with_the_cause_for_input_such_as_invalid_yaml_or_helm_templates()
+ {
     let crd = "kind: CustomResourceDefinition\nspec: {}\n---\n";
     for (text, expected) in [
         ("", "got 0 other objects"),
@@ -66,7 +67,7 @@ fn unusable_input_is_an_error_that_names_the_cause() {
 }
 
 #[test]
-fn the_rules_for_manifests_are_sorted_by_id() {
+fn the_list_of_manifest_validation_rules_is_sorted_by_rule_id() {
     let ids: Vec<_> = rules().map(|rule| rule.id).collect();
     assert!(ids.is_sorted_by(|id, next| id < next) && ids[0] == "CSI-ID-300", "{ids:?}");
 }
@@ -86,7 +87,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn randomly_damaged_objects_give_a_report_or_an_error_but_no_panic(
+    fn verify_manifests_does_not_panic_on_randomly_damaged_kubernetes_objects(
         changes in prop::collection::vec((any::<Index>(), any::<Index>(), "[-$()/:=é.a0]{0,8}"), 1..40)
     ) {
         let good = Value::from(parse_objects(GOOD_MANIFESTS));

@@ -15,7 +15,7 @@ const NO_REGISTRAR: [Edit; 4] = [
 ];
 
 #[test]
-fn a_node_pod_without_a_registrar_fails() {
+fn verify_manifests_reports_a_node_plugin_pod_without_node_driver_registrar() {
     let with = |edit| [&NO_REGISTRAR[..], &[edit]].concat();
     let finding = "312 DaemonSet/node/registrar";
     expect_findings(
@@ -33,23 +33,25 @@ fn a_node_pod_without_a_registrar_fails() {
 }
 
 #[test]
-fn a_missing_registrar_is_not_reported_if_the_pod_mounts_the_plugin_registry() {
+fn verify_manifests_allows_a_missing_registrar_if_the_pod_mounts_the_kubelet_registration_directory()
+ {
     expect_not_tested(&NO_REGISTRAR[..3], "CSI-ID-312", "may register itself");
 }
 
 #[test]
-fn the_registration_rule_is_not_tested_without_a_node_pod() {
+fn verify_manifests_skips_the_kubelet_registration_check_if_the_input_has_no_node_plugin_pod() {
     expect_not_tested(&[RemoveKind("DaemonSet")], "CSI-ID-312", "no node pod of disk.acme.io");
 }
 
 #[test]
-fn a_storage_class_without_a_provisioner_fails_only_if_the_controller_pod_is_there() {
+fn verify_manifests_reports_a_missing_provisioner_sidecar_only_if_the_input_has_the_controller_pod()
+{
     expect_findings(None, &[(&[RemoveLines("csi-provisioner")], "343 StorageClass/fast")]);
     expect_not_tested(&[RemoveKind("Deployment")], "CSI-ID-343", "no controller of disk.acme.io");
 }
 
 #[test]
-fn skipping_a_wrong_registration_path_still_reports_a_wrong_mount() {
+fn suppressing_the_finding_about_a_wrong_registration_path_keeps_the_finding_about_a_wrong_mount() {
     let mut manifests = Manifests::default();
     let text = edited_manifests(&[
         Replace("path=/var/lib/kubelet", "path=/data/kubelet"),
@@ -66,7 +68,7 @@ fn skipping_a_wrong_registration_path_still_reports_a_wrong_mount() {
 }
 
 #[test]
-fn a_kustomize_file_is_refused_but_a_flux_kustomization_is_accepted() {
+fn verify_manifests_rejects_an_unrendered_kustomization_file_but_accepts_a_flux_kustomization() {
     for (text, is_refused) in [
         ("{apiVersion: kustomize.config.k8s.io/v1beta1, kind: Kustomization}", true),
         ("{apiVersion: kustomize.config.k8s.io/v1alpha1, kind: Component}", true),

@@ -16,7 +16,8 @@ const NODE_ROLE_BINDING: Edit = AddObject(
 );
 
 #[test]
-fn a_reference_to_a_missing_object_is_only_advice_unless_an_unused_object_was_meant() {
+fn a_broken_reference_in_manifests_is_a_warning_but_an_error_if_an_unused_object_looks_like_its_target()
+ {
     let good =
         [CONTROLLER_ACCOUNT, NODE_ACCOUNT, POD_USES_NODE_ACCOUNT, NODE_ROLE, NODE_ROLE_BINDING];
     let with = |edit| [&good[..], &[edit]].concat();
@@ -49,7 +50,7 @@ fn a_reference_to_a_missing_object_is_only_advice_unless_an_unused_object_was_me
 }
 
 #[test]
-fn a_missing_config_map_key_or_variable_is_reported() {
+fn verify_manifests_reports_a_reference_to_a_missing_config_map_key_or_environment_variable() {
     let uses = Replace(
         "env: [{name: CSI",
         "env: [{name: A, valueFrom: {configMapKeyRef: {name: disk-config, key: a}}}, {name: CSI",
@@ -76,7 +77,7 @@ fn a_missing_config_map_key_or_variable_is_reported() {
 }
 
 #[test]
-fn a_missing_config_map_is_only_advice_even_if_another_has_a_similar_name() {
+fn verify_manifests_only_warns_about_a_missing_config_map_unless_it_exists_in_another_namespace() {
     let mounts = Replace(
         "volumes:\n",
         "volumes:\n        - {name: a, configMap: {name: trusted-ca-bundle}}\n",
@@ -101,7 +102,8 @@ fn a_missing_config_map_is_only_advice_even_if_another_has_a_similar_name() {
 }
 
 #[test]
-fn a_binding_to_a_missing_role_fails_rbac_in_an_export_or_if_an_unbound_role_has_the_permission() {
+fn a_binding_to_a_missing_role_counts_as_missing_rbac_if_a_cluster_export_or_unbound_role_confirms_it()
+ {
     let binds_missing_role = [
         Edit::RemoveLines("[pods]"),
         AddObject(
@@ -125,7 +127,7 @@ fn a_binding_to_a_missing_role_fails_rbac_in_an_export_or_if_an_unbound_role_has
 }
 
 #[test]
-fn a_service_account_that_is_missing_in_a_cluster_export_fails() {
+fn verify_manifests_fails_if_objects_exported_from_a_cluster_lack_the_service_account_of_a_pod() {
     expect_findings(
         None,
         &[(
@@ -136,7 +138,7 @@ fn a_service_account_that_is_missing_in_a_cluster_export_fails() {
 }
 
 #[test]
-fn patches_and_unindented_secret_keys_are_reported_but_list_items_without_a_kind_are_not() {
+fn verify_manifests_reports_duplicate_objects_and_unindented_secret_keys_but_accepts_typed_lists() {
     let patch = AddObject(
         "{kind: Deployment, metadata: {name: controller, namespace: acme}, spec: {replicas: 3}}",
     );
@@ -160,7 +162,7 @@ fn patches_and_unindented_secret_keys_are_reported_but_list_items_without_a_kind
 }
 
 #[test]
-fn yaml_that_loses_an_object_or_a_field_is_reported() {
+fn verify_manifests_reports_yaml_mistakes_that_silently_drop_an_object_or_a_field() {
     expect_findings(
         None,
         &[
@@ -209,7 +211,7 @@ fn yaml_that_loses_an_object_or_a_field_is_reported() {
 }
 
 #[test]
-fn an_api_version_that_never_existed_fails() {
+fn verify_manifests_reports_an_object_whose_api_version_never_existed_in_kubernetes() {
     expect_findings(
         None,
         &[

@@ -10,7 +10,7 @@ const PODS_FINDING: &str = "301 Deployment/controller/pods";
 const CONTROLLER_SUBJECT: &str = "{kind: ServiceAccount, name: controller, namespace: acme}";
 
 #[test]
-fn the_required_rbac_permissions_depend_on_sidecar_versions_and_flags() {
+fn verify_manifests_requires_rbac_permissions_according_to_the_version_and_flags_of_each_sidecar() {
     let no_attributes = RemoveLines("[volumeattributesclasses]");
     let attributes = "302 Deployment/controller/volumeattributesclasses";
     let no_patch = Replace("create, patch, delete", "create, delete");
@@ -119,7 +119,7 @@ fn the_required_rbac_permissions_depend_on_sidecar_versions_and_flags() {
 }
 
 #[test]
-fn old_sidecar_versions_require_additional_rbac_permissions() {
+fn verify_manifests_requires_the_additional_rbac_permissions_that_old_sidecar_versions_need() {
     let no_get = Replace("[nodes], verbs: [get, ", "[nodes], verbs: [");
     let topology = Replace("(ADDRESS),", "(ADDRESS), --feature-gates=Topology=true,");
     let groups = [
@@ -145,7 +145,7 @@ fn old_sidecar_versions_require_additional_rbac_permissions() {
 }
 
 #[test]
-fn a_missing_permission_is_only_advice_unless_the_manifests_use_the_feature() {
+fn verify_manifests_only_warns_about_a_missing_rbac_permission_if_it_is_for_an_unused_feature() {
     let no_secrets = RemoveLines("[secrets]");
     let unused_attacher =
         [RemoveLines("[volumeattachments/status]"), Replace("Required: true", "Required: false")];
@@ -162,7 +162,7 @@ fn a_missing_permission_is_only_advice_unless_the_manifests_use_the_feature() {
 }
 
 #[test]
-fn rbac_is_not_tested_if_the_only_binding_grants_a_security_context_constraint() {
+fn verify_manifests_skips_the_rbac_check_if_the_only_role_binding_grants_an_openshift_scc() {
     let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(RemoveKind);
     let binding = AddObject(
         "{kind: ClusterRoleBinding, metadata: {name: admit}, roleRef: {kind: ClusterRole, name: privileged}, subjects: [{kind: ServiceAccount, name: controller, namespace: acme}]}",
@@ -179,7 +179,8 @@ fn rbac_is_not_tested_if_the_only_binding_grants_a_security_context_constraint()
 }
 
 #[test]
-fn publishing_capacity_requires_permission_to_read_the_owner_objects() {
+fn verify_manifests_requires_rbac_to_read_the_pod_or_replica_set_that_owns_csi_storage_capacities()
+{
     let capacity = [
         &WITH_CAPACITY[..],
         &[
@@ -211,7 +212,7 @@ fn publishing_capacity_requires_permission_to_read_the_owner_objects() {
 }
 
 #[test]
-fn permissions_are_resolved_through_groups_users_wildcards_and_aggregated_roles() {
+fn verify_manifests_follows_rbac_grants_through_groups_users_wildcards_and_aggregated_roles() {
     let unbound = "300 Deployment/controller";
     let aggregate = AddObject(
         "{kind: ClusterRole, metadata: {name: all}, aggregationRule: {clusterRoleSelectors: [{matchLabels: {part: csi}}]}}",
@@ -284,7 +285,7 @@ fn permissions_are_resolved_through_groups_users_wildcards_and_aggregated_roles(
 }
 
 #[test]
-fn a_missing_permission_is_also_reported_for_an_unusual_image_name_or_tag() {
+fn verify_manifests_reports_missing_rbac_even_if_the_sidecar_image_has_an_unusual_name_or_tag() {
     for image in [
         "csi-resizer@sha256:12",
         "csi-resizer:v2.99.0",
@@ -302,7 +303,8 @@ fn a_missing_permission_is_also_reported_for_an_unusual_image_name_or_tag() {
 }
 
 #[test]
-fn permissions_that_the_manifests_do_not_show_are_not_tested() {
+fn verify_manifests_skips_the_rbac_check_if_it_cannot_tell_which_permissions_are_needed_or_granted()
+{
     let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(RemoveKind);
     for (edits, reason) in [
         (&no_rbac[..], "do not contain the roles"),
@@ -339,7 +341,7 @@ fn permissions_that_the_manifests_do_not_show_are_not_tested() {
 }
 
 #[test]
-fn csi_identity_controllers_require_other_permissions_than_upstream_sidecars() {
+fn verify_manifests_requires_different_rbac_if_csi_identity_replaces_the_upstream_sidecars() {
     let stand_in = Replace("csi-resizer:v2.0.0", "csi-resizer:0.2.0");
     let agent = [
         RemoveLines("csi-attacher"),
@@ -367,7 +369,7 @@ fn csi_identity_controllers_require_other_permissions_than_upstream_sidecars() {
 }
 
 #[test]
-fn built_in_controllers_require_lease_permissions_unless_they_run_in_a_daemon_set() {
+fn a_driver_that_runs_the_sidecar_logic_in_process_needs_rbac_for_leases_except_in_a_daemon_set() {
     let built_in = [
         RemoveLines("-election"),
         RemoveLines("[leases]"),
@@ -381,7 +383,7 @@ fn built_in_controllers_require_lease_permissions_unless_they_run_in_a_daemon_se
 }
 
 #[test]
-fn the_built_in_snapshotter_on_a_node_requires_permissions_for_pvs() {
+fn a_node_plugin_that_runs_the_snapshotter_in_its_own_process_needs_rbac_for_persistent_volumes() {
     let on_node = [
         RemoveKind("Deployment"),
         RemoveKind("StorageClass"),
@@ -397,7 +399,7 @@ fn the_built_in_snapshotter_on_a_node_requires_permissions_for_pvs() {
 }
 
 #[test]
-fn an_rbac_finding_names_the_missing_verbs_the_resource_and_the_containers() {
+fn the_message_about_missing_rbac_permissions_names_the_verbs_the_resource_and_the_containers() {
     let report = check_text(&edited_manifests(&[RemoveLines("[leases]")]), None);
     let message = "Deployment/controller/leases: the service account controller lacks get, update, create on \
         leases.coordination.k8s.io in acme (for provisioner, attacher, resizer, snapshotter)";

@@ -32,7 +32,7 @@ fn all_formats(text: &str) -> [String; 5] {
 }
 
 #[test]
-fn every_report_format_shows_the_message_location_fix_and_case() {
+fn every_report_format_shows_the_message_location_fix_and_skip_flag_value_of_a_manifest_mistake() {
     let text = edited_manifests(&[
         RemoveLines("[pods]"),
         RemoveLines("[leases]"),
@@ -71,7 +71,7 @@ fn every_report_format_shows_the_message_location_fix_and_case() {
 }
 
 #[test]
-fn pasting_the_suggested_rbac_rules_removes_all_findings() {
+fn verify_manifests_finds_no_problem_after_its_suggested_rbac_rules_are_pasted_into_the_roles() {
     let mut text = edited_manifests(&[RemoveLines("apiGroups")]);
     let (report, notes) = report_and_notes(&text);
     assert!(!report.passed());
@@ -89,7 +89,7 @@ fn pasting_the_suggested_rbac_rules_removes_all_findings() {
 }
 
 #[test]
-fn no_report_format_shows_a_secret_value() {
+fn verify_manifests_shows_no_secret_value_in_any_report_format() {
     let text = edited_manifests(&[
         Replace("parameters:", "parameters:\n  pin: 31415926 # 31415926"),
         Replace("election=1", "election=1, --password=31415926, --token:31415926"),
@@ -110,7 +110,7 @@ fn no_report_format_shows_a_secret_value() {
 }
 
 #[test]
-fn markup_and_control_characters_from_manifests_are_escaped_in_each_format() {
+fn markup_and_control_characters_from_manifests_are_escaped_in_each_report_format() {
     let key = Replace(
         "csi.storage.k8s.io/fstype",
         r#""csi.storage.k8s.io/__A__[b](c)<d>```类%0A\e[31m\n::error::""#,
@@ -129,7 +129,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 30, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn a_finding_has_the_correct_line_number_in_any_file_layout(
+    fn verify_manifests_reports_the_correct_line_number_despite_comments_crlf_or_json_input(
         start in "\u{feff}?(# 类\n|\n|---\n|---\nkind: CustomResourceDefinition\n---\n|---\na: b\n\\.\\.\\.\n){0,5}",
         end in "\r?\n",
         is_list: bool,

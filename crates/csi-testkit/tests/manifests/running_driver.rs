@@ -44,7 +44,7 @@ async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
 }
 
 #[tokio::test]
-async fn a_declared_capability_without_its_sidecar_permission_or_setting_is_reported() {
+async fn verify_manifests_reports_a_driver_capability_whose_sidecar_rbac_or_setting_is_missing() {
     let unused_secret = [
         Replace("provisioner-secret", "controller-expand-secret"),
         RemoveLines("[secrets]"),
@@ -106,7 +106,8 @@ async fn a_declared_capability_without_its_sidecar_permission_or_setting_is_repo
 }
 
 #[tokio::test]
-async fn a_sidecar_or_class_that_needs_an_undeclared_capability_is_reported() {
+async fn verify_manifests_reports_a_sidecar_or_storage_class_that_needs_a_capability_the_driver_lacks()
+ {
     expect_findings(
         Some(&observe_driver(&CONTROLLER_CAPABILITIES[..3], &[]).await),
         &[(&[], "352 Deployment/controller/snapshotter")],

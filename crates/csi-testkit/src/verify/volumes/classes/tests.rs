@@ -82,7 +82,7 @@ fn string_map<const N: usize>(entries: [(&str, &str); N]) -> StringMap {
 }
 
 #[test]
-fn a_storage_class_provides_parameters_filesystem_type_and_mount_options() {
+fn verify_volumes_reads_parameters_filesystem_type_and_mount_options_from_a_storage_class() {
     let with_crlf = format!("\u{feff}{}", DRIVER_OBJECTS.replace('\n', "\r\n"));
     for text in [
         DRIVER_OBJECTS.to_owned(),
@@ -98,7 +98,7 @@ fn a_storage_class_provides_parameters_filesystem_type_and_mount_options() {
 }
 
 #[test]
-fn each_rpc_gets_the_secret_that_the_files_assign_to_it() {
+fn verify_volumes_picks_the_secret_for_each_rpc_from_the_storage_class_or_the_secrets_file() {
     let by_pvc = storage_class_yaml(
         "a",
         "~provisioner-secret-name: admin, ~node-stage-secret-name: '${pvc.name}'",
@@ -141,7 +141,7 @@ fn each_rpc_gets_the_secret_that_the_files_assign_to_it() {
 }
 
 #[test]
-fn a_plain_parameters_file_keeps_its_values_exactly_as_written() {
+fn volume_parameters_from_a_key_value_file_are_read_exactly_as_written() {
     let text = "---\nkind: Managed\nmode: 0640\nversion: 1.10\nthin: yes\nempty:\ncsi.storage.k8s.io/pvc/name: a\n";
     let settings = read_settings(text, "").unwrap();
     let expected = [
@@ -157,7 +157,7 @@ fn a_plain_parameters_file_keeps_its_values_exactly_as_written() {
 }
 
 #[test]
-fn choosing_a_class_by_name_selects_it_and_an_unknown_name_fails() {
+fn choosing_a_storage_class_by_name_uses_its_parameters_and_fails_for_an_unknown_name() {
     let mut classes = Classes::default();
     classes
         .read(&(storage_class_yaml("a", "tier: a") + &storage_class_yaml("b", "tier: b")))
@@ -170,7 +170,7 @@ fn choosing_a_class_by_name_selects_it_and_an_unknown_name_fails() {
 }
 
 #[test]
-fn a_secret_that_no_class_refers_to_is_reported_as_not_sent() {
+fn verify_volumes_tells_the_user_that_it_ignores_a_secret_that_no_storage_class_refers_to() {
     let remarks =
         read_settings(&(storage_class_yaml("a", "") + &secret_yaml("webhook", "k3y")), "")
             .unwrap()
@@ -179,7 +179,7 @@ fn a_secret_that_no_class_refers_to_is_reported_as_not_sent() {
 }
 
 #[test]
-fn secrets_are_hidden_in_each_encoding_but_ordinary_settings_stay_visible() {
+fn redaction_hides_passwords_even_if_encoded_but_keeps_harmless_values_such_as_a_region() {
     let mut classes = Classes::default();
     classes.read(r#"{password: "a&b/c", key: "first\nsecond\n", lun: "0", pin: "12"}"#).unwrap();
     let hidden =
@@ -192,7 +192,7 @@ fn secrets_are_hidden_in_each_encoding_but_ordinary_settings_stay_visible() {
 }
 
 #[test]
-fn invalid_or_ambiguous_files_are_rejected_with_the_reason() {
+fn invalid_or_ambiguous_storage_class_and_secret_files_are_rejected_with_the_reason() {
     let two_names =
         storage_class_yaml("a", "~provisioner-secret-name: admin, ~node-stage-secret-name: user");
     let by_pvc = storage_class_yaml("a", "~secret-name: '${pvc.name}'");
@@ -269,7 +269,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 128, ..Default::default() })]
 
     #[test]
-    fn any_secret_value_is_read_unchanged_from_each_file_format(value in "[^\"'\\pC]\\PC{0,40}") {
+    fn a_random_secret_value_is_read_unchanged_from_each_supported_secrets_file_format(value in "[^\"'\\pC]\\PC{0,40}") {
         for text in [
             json!({"kind": "Secret", "data": {"key": BASE64_STANDARD.encode(&value)}}).to_string(),
             json!({"key": value}).to_string(),
@@ -281,7 +281,7 @@ proptest! {
     }
 
     #[test]
-    fn any_password_is_removed_from_a_message(value in "[!-)+-~]{1,12}", before in "[ =:]", after in "[ ,]") {
+    fn a_random_password_from_the_secrets_file_is_redacted_from_a_message(value in "[!-)+-~]{1,12}", before in "[ =:]", after in "[ ,]") {
         let mut classes = Classes::default();
         classes.read(&json!({"password": value}).to_string()).unwrap();
         let hidden = classes.hide_secrets(&format!("\u{e4}{before}{value}{after}\u{e4}"));

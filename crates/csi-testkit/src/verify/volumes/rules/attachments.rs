@@ -130,7 +130,7 @@ fn invent_other_node_id(id: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn an_invented_node_id_differs_in_each_part_even_if_case_is_ignored() {
+    fn inventing_another_node_id_changes_the_last_letter_or_digit_in_each_field_of_the_real_id() {
         for (id, similar) in
             [("node-1", "node-9"), ("4F1C22BA", "4F1C22BB"), ("host9;iqn:a.", "host8;iqn:b.")]
         {
