@@ -1,5 +1,9 @@
 //! `csi-identity agent`: registers a driver, reports its health, and runs its controllers.
 //!
+//! The *agent* is the long-running process that replaces the upstream sidecars of a driver.
+//! *Checks* are the readiness checks in the configuration file, such as a TCP connection to the
+//! storage backend. The *controllers* are the provisioner, attacher, resizer and snapshotter.
+//!
 //! The agent runs concurrently with a loop that applies edits of the configuration file. An edit
 //! replaces the checks and updates the settings of the controllers. If no controller thread runs
 //! yet, the edit can start one. When the agent stops, the controllers are stopped too.
@@ -55,7 +59,8 @@ pub(crate) struct AgentCommand {
 }
 
 impl AgentCommand {
-    /// Runs the agent and its controllers until a signal or an error stops the agent.
+    /// Runs `csi-identity agent`, which registers the driver, reports its health and runs the
+    /// controllers, until a signal or an error stops the command.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { endpoint, config, options, controllers: flags, .. } = self;
         // Conflicting flags are reported before any file is read or any socket is bound.

@@ -103,7 +103,7 @@ impl IdentityRpc {
 }
 
 impl BenchCommand {
-    /// Keeps the configured number of calls in flight until the time is over, and prints the
+    /// Runs the benchmark: keeps `--concurrency` calls in flight for `--duration`, and prints the
     /// report. Calls that start during the warm-up are not counted.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let new_client = || Client::new(self.endpoint.clone(), self.timeout);
@@ -169,7 +169,8 @@ impl BenchCommand {
     }
 }
 
-/// The outcomes and latencies of any number of calls, stored in constant memory.
+/// The outcomes and latencies of the gRPC calls in a benchmark. The memory use does not grow with
+/// the number of calls.
 struct CallStats {
     /// The number of calls with each outcome, which is a gRPC code, `timed_out` or
     /// `connection_failed`.

@@ -23,13 +23,15 @@ impl CapabilitiesCommand {
     }
 }
 
-/// The parts of a plugin capability that the command prints.
+/// The kind, number and name of one CSI plugin capability, as `csi-identity capabilities` prints
+/// them.
 struct CapabilityDescription {
     /// The kind of the capability: `service` or `volume_expansion`.
     kind: &'static str,
     /// The number of the capability's type in the protobuf enum.
     number: i32,
-    /// The name of the capability's type, or `None` if our version of CSI lacks this number.
+    /// The name of the capability's type, such as `CONTROLLER_SERVICE`, or `None` if the type's
+    /// enum number is unknown to the CSI version of this binary.
     name: Option<&'static str>,
 }
 

@@ -247,17 +247,20 @@ impl FromStr for FileMode {
 }
 
 impl Settings {
-    /// Returns the names of the checks that have `on_failure: error`.
+    /// Returns the names of the readiness checks that have the setting `on_failure: error`, which
+    /// means that a restart of the driver may fix their failure.
     pub(crate) fn checks_that_ask_for_a_restart(&self) -> impl Iterator<Item = &str> {
         self.checks.iter().filter(|check| check.asks_for_restart).map(|check| check.name.as_str())
     }
 
-    /// Returns the paths of the CA files of all checks, so that the caller can read or change them.
+    /// Returns mutable references to the paths of the CA certificate files that the HTTPS readiness
+    /// checks use.
     pub(crate) fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         self.checks.iter_mut().flat_map(|named_check| named_check.check.ca_files())
     }
 
-    /// Returns whether both settings are equal apart from their lists of checks.
+    /// Returns whether `self` and `other` are equal in all settings except the list of readiness
+    /// checks.
     pub(crate) fn differs_only_in_checks(&self, other: &Self) -> bool {
         Self { checks: other.checks.clone(), ..self.clone() } == *other
     }

@@ -32,21 +32,23 @@ pub(crate) struct ControllerFlags {
     pub(crate) settings: Settings,
 }
 
-/// The controller flags after validation, in the form that `csi_controllers` takes.
+/// The validated command-line flags for the controllers (provisioner, attacher and so on), as the
+/// types of the crate `csi_controllers`.
 pub(crate) struct ControllerConfig {
     pub(crate) options: Options,
     pub(crate) settings: Settings,
 }
 
 impl ControllerFlags {
-    /// Returns whether these flags request no work: no controller, no published identity and no
-    /// startup taint.
+    /// Returns whether these flags turn on nothing: no controller runs, the driver's version and
+    /// readiness are not published in the CSINode, and no Node taint is removed.
     pub(crate) fn is_idle(&self) -> bool {
         self.options.controllers.is_empty() && self.settings.identity.is_idle()
     }
 
-    /// Adds those settings of the configuration file that apply to this container. All containers
-    /// of a driver share one file, so the other settings are only logged.
+    /// Merges the settings of the configuration file into these flags. All containers of a driver
+    /// share one file, so a setting that does not apply to this container is only logged.
+    /// `is_registrar` says whether this container registers the driver with the kubelet.
     pub(crate) fn merge_config_file(mut self, file: &config::Settings, is_registrar: bool) -> Self {
         if !self.options.controllers.is_empty() {
             self.settings.gate_on_readiness |= file.gate_on_readiness;
@@ -63,7 +65,8 @@ impl ControllerFlags {
         self
     }
 
-    /// Starts the selected controllers for the driver at `endpoint`.
+    /// Starts the controllers that the flags select, such as the provisioner, for the driver at
+    /// `endpoint`.
     pub(crate) async fn start(
         self,
         endpoint: Endpoint,
@@ -113,8 +116,8 @@ impl ControllerFlags {
     }
 }
 
-/// Parses the URL of `--master`. The error hides everything before the last `@`, which may be a
-/// password.
+/// Parses the API server URL in the flag `--master`. The error message hides everything before the
+/// last `@`, because that part may contain a password.
 fn parse_master(master: &str) -> anyhow::Result<Uri> {
     // The URI parser drops everything after `#`. For a password that contains `#`, the parser would
     // take the start of the password as the port.

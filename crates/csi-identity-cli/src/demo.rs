@@ -105,10 +105,10 @@ struct DemoPrinter<'a> {
     out: &'a mut dyn Write,
     format: OutputFormat,
     events: watch::Receiver<Vec<Event>>,
-    /// The number of kubelet events that have already been printed or skipped.
+    /// The number of events of the simulated kubelet that the demo has already printed or skipped.
     handled_events: usize,
-    /// Whether GetInfo and NodeGetInfo calls are still printed. These calls are the same for each
-    /// registration, so they are printed only for the first.
+    /// Whether the demo prints the kubelet's GetInfo and NodeGetInfo calls. This becomes `false`
+    /// after the first registration, because later registrations repeat the same calls.
     shows_calls: bool,
 }
 
@@ -125,8 +125,8 @@ impl DemoPrinter<'_> {
         Ok(self.out.flush()?)
     }
 
-    /// Calls Probe repeatedly, as the sidecars do, until the driver's state starts with `expected`.
-    /// Then prints that state.
+    /// Calls Probe repeatedly until the description of the result starts with `expected`, such as
+    /// "ready" or "not ready". Then prints that description.
     async fn probe_until(&mut self, client: &Client, expected: &str) -> anyhow::Result<()> {
         let expected_state = async {
             loop {
@@ -187,8 +187,8 @@ impl DemoPrinter<'_> {
         }
     }
 
-    /// Waits for the next event of the kubelet. `awaited` names the goal of the current step, for
-    /// the error after a timeout.
+    /// Waits for the next event of the simulated kubelet. `awaited` is used only in the timeout
+    /// error, "the driver was not `awaited` in time".
     async fn next_event(&mut self, awaited: &str) -> anyhow::Result<Event> {
         let has_new_event = self.events.wait_for(|events| events.len() > self.handled_events);
         let events = timeout(STEP_TIMEOUT, has_new_event)

@@ -1,5 +1,10 @@
 //! `csi-identity doctor`: finds out why the kubelet on this node does not find a driver.
 //!
+//! A *registrar* is the process that offers a driver to the kubelet, such as node-driver-registrar
+//! or `csi-identity agent`. It listens on a *registration socket* in the kubelet's directory
+//! `plugins_registry`. The *observations* are the collected data, and a *finding* is one problem
+//! with its fix.
+//!
 //! The command collects all data first, and only then draws conclusions. It changes nothing on the
 //! node or in the cluster.
 //!
@@ -51,7 +56,8 @@ pub(crate) struct DoctorCommand {
 }
 
 impl DoctorCommand {
-    /// Inspects the node and prints the findings. The exit code is 1 if there is a finding.
+    /// Runs `csi-identity doctor`: inspects the node and prints its problems. The exit code is 1 if
+    /// there is a problem.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let driver = self.driver.as_ref().map(PluginName::as_str);
         let root = self.root.unwrap_or_else(default_host_root);

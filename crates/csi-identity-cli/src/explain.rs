@@ -1,4 +1,7 @@
 //! `csi-identity explain`: predicts how callers react to a driver, or describes a rule of `verify`.
+//!
+//! The *callers* are the programs that call a driver: the kubelet, the upstream sidecars, Nomad and
+//! csc.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -77,7 +80,8 @@ impl ExplainCommand {
     }
 }
 
-/// Prints a rule of `verify` with its severity, reason, fix and source.
+/// Prints the description of one rule that `csi-identity verify` checks: its severity, its reason,
+/// the fix for a violation, and its source.
 fn explain_rule(rule: &Rule, format: OutputFormat, out: &mut dyn Write) -> std::io::Result<()> {
     let Rule { id, title, severity, source, reason, fix, .. } = rule;
     if format == OutputFormat::Json {

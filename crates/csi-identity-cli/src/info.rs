@@ -51,7 +51,7 @@ fn to_text(info: &GetPluginInfoResponse) -> String {
     text
 }
 
-/// Logs a warning if the driver's name or version is invalid or questionable.
+/// Logs a warning if the driver's name or version is invalid, or is valid but not recommended.
 fn log_warnings(info: &GetPluginInfoResponse) {
     let name = info.name.parse::<PluginName>();
     match name.and_then(|name| PluginInfo::new(name, &info.vendor_version)) {

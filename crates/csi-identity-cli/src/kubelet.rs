@@ -72,8 +72,8 @@ pub(crate) struct KubeletCommand {
 }
 
 impl KubeletCommand {
-    /// Runs the kubelet until a signal arrives. With `--once`, a registration, a refusal or the
-    /// timeout ends the run too.
+    /// Runs the simulated kubelet until a signal arrives. With the flag `--once`, the kubelet also
+    /// stops when it has registered or refused a driver, or when `--timeout` has passed.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -150,11 +150,12 @@ impl KubeletCommand {
     }
 }
 
-/// Decides whether an event ends the wait of `--once`, and removes a registered driver from
-/// `awaited_drivers`.
+/// Decides whether `csi-identity kubelet --once` stops after this event, and removes a newly
+/// registered driver from `awaited_drivers`.
 ///
-/// Returns `Some(true)` once all awaited drivers are registered, and `Some(false)` if an awaited
-/// driver was refused. If no driver is awaited by name, the first driver decides.
+/// Returns `Some(true)` when all awaited drivers are registered, `Some(false)` if an awaited driver
+/// was refused, and `None` to keep waiting. If the set is empty from the start, the first driver
+/// that is registered or refused decides.
 fn registration_outcome(event: &Event, awaited_drivers: &mut BTreeSet<String>) -> Option<bool> {
     let driver = event.driver.as_deref().unwrap_or_default();
     let is_expected = awaited_drivers.is_empty() || awaited_drivers.contains(driver);

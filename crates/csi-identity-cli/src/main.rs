@@ -118,8 +118,9 @@ fn main() -> ExitCode {
     })
 }
 
-/// Parses the command line, and completes the agent's settings that depend on other flags. Exits
-/// the process if the arguments are invalid, or request the help or the version.
+/// Parses the command line. For the `agent` command, also copies `--v`, `--metrics-address` and
+/// `--timeout` into the settings that they affect. Exits the process if the arguments are invalid,
+/// or request the help or the version.
 fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
     let matches = Cli::command().get_matches_from(args);
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -169,8 +170,8 @@ async fn run_command(command: Command, out: &mut dyn Write) -> anyhow::Result<Ex
     }
 }
 
-/// Converts the result of running a driver or an agent into an exit code: 1 if the kubelet refused
-/// the driver, and 130 if a signal aborted the shutdown. Other errors are returned.
+/// Converts the result of `csi-identity serve` or `csi-identity agent` into an exit code: 1 if the
+/// kubelet refused the driver, and 130 if a signal aborted the shutdown. Other errors are returned.
 fn into_exit_code(result: Result<(), csi_identity::Error>) -> anyhow::Result<ExitCode> {
     use csi_identity::Error::{Aborted, Refused};
     match result {

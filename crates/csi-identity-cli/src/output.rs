@@ -98,8 +98,8 @@ const OUTCOME_COLORS: [(&str, u8); 13] = [
     ("restarts", 31),
 ];
 
-/// Wraps long lines and colours the first outcome word of each line, if stdout is a terminal.
-/// Indented lines are details, and are not coloured.
+/// Wraps long lines, and colours the first result word of each line, such as `passed` or `failed`.
+/// Indented lines are not coloured. Returns the text unchanged if stdout is not a terminal.
 pub(crate) fn format_for_terminal(text: &str) -> Cow<'_, str> {
     let stdout = io::stdout();
     let Ok(size) = tcgetwinsize(&stdout) else { return text.into() };

@@ -27,9 +27,11 @@ pub(crate) struct ProbeCommand {
 
 /// A driver's successful response to Probe.
 struct ProbeResponse {
-    /// The field `ready` of the response. An unset field means that the driver is ready.
+    /// The field `ready` of the Probe response. `None` means that the driver is ready, as in the
+    /// CSI specification.
     ready: Option<bool>,
-    /// The storage faults that the driver reports in the metadata of the response.
+    /// The parts of the driver's storage that do not work, as text from the gRPC metadata of the
+    /// Probe response. `None` if the driver reports no failure.
     faults: Option<String>,
 }
 

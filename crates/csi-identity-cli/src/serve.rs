@@ -23,7 +23,8 @@ use crate::config::{
     Capability, ConfigFile, ConfigWatcher, FileMode, VolumeExpansion, WhileStarting,
 };
 
-/// The driver name that is used if the configuration file is a single RPC response without a name.
+/// The driver name that `csi-identity serve` uses if no name is given, and the configuration file
+/// contains only the response of one RPC, such as `{"ready": true}`.
 const PLACEHOLDER_NAME: &str = "unnamed.example.org";
 
 /// Serve the Identity service of a driver
@@ -97,13 +98,15 @@ pub(crate) struct ServeCommand {
     agent: AgentOptions,
 }
 
-/// A driver that is ready to run, with the options for its socket and its agent.
+/// A fully configured driver that has not been started yet, with the options for its socket, its
+/// kubelet registration and its health endpoints.
 struct ConfiguredDriver {
     plugin: Plugin,
     options: Options,
 }
 
-/// The driver that replaces the running driver after an edit, with the file that describes it.
+/// A driver that was built from an edited configuration file and will replace the running driver,
+/// together with that file.
 struct Replacement {
     driver: ConfiguredDriver,
     file: ConfigFile,
@@ -125,7 +128,7 @@ impl ServeCommand {
     }
 
     /// Serves the driver until `shutdown` completes, and restarts the driver whenever a setting
-    /// other than the checks changes in the configuration file.
+    /// other than the readiness checks changes in the configuration file.
     async fn serve_with_reload(
         &self,
         mut driver: ConfiguredDriver,
@@ -169,8 +172,9 @@ impl ServeCommand {
         }
     }
 
-    /// Waits for a valid edit of the configuration file that needs a restart, and returns the new
-    /// driver. Edits that change only the checks are applied to `checks` in the meantime.
+    /// Waits for a valid edit of the configuration file that needs a restart of the driver, and
+    /// returns the new driver. An edit that changes only the readiness checks needs no restart, and
+    /// is applied to `checks`.
     async fn wait_for_new_driver(
         &self,
         watcher: &mut ConfigWatcher,

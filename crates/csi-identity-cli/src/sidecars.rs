@@ -1,5 +1,7 @@
 //! Runs `csi-identity agent` when the binary is started under the name of an upstream sidecar.
 //!
+//! A `Job` says which sidecar the binary replaces, such as csi-provisioner.
+//!
 //! The sidecar's flags are translated into flags of the agent, so a Helm chart only has to change
 //! the image.
 
@@ -15,8 +17,8 @@ use csi_manifests::sidecars::{Flag, Job, Translation};
 
 use crate::{Cli, Command};
 
-/// Parses the command line of an upstream sidecar into the equivalent `agent` command. Returns
-/// `None` if the binary was not started under the name of a sidecar.
+/// Parses the command line of an upstream sidecar into the equivalent `csi-identity agent` command.
+/// Returns `None` if the binary was not started under the name of a sidecar.
 ///
 /// Exits the process if the arguments are invalid, or request the help or the version.
 pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Option<Cli> {
@@ -54,8 +56,8 @@ pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Opti
     Some(Cli { sidecar: translation, ..cli })
 }
 
-/// Returns a function that checks whether the `agent` command accepts one argument, such as
-/// `--timeout=5s`.
+/// Returns a function that checks whether `csi-identity agent` accepts a single command-line
+/// argument, such as `--timeout=5s`.
 pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> {
     let parser = RefCell::new(Cli::command().args_override_self(true));
     move |argument| {
@@ -65,8 +67,8 @@ pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> 
     }
 }
 
-/// Logs the flags of a sidecar's command line that have no effect, and the warnings about its
-/// arguments.
+/// Logs the flags of an upstream sidecar that this binary accepts but ignores, and the warnings
+/// from parsing the sidecar's command line.
 pub(crate) fn log_ignored_flags(translation: Translation) {
     if !translation.ignored.is_empty() {
         tracing::info!("flags without an effect: --{}", translation.ignored.join(" --"));
@@ -76,7 +78,8 @@ pub(crate) fn log_ignored_flags(translation: Translation) {
     }
 }
 
-/// Builds the clap command that prints the help, the version and the usage errors of one sidecar.
+/// Builds the clap command that prints the help, the version and the usage errors when this binary
+/// runs in place of the upstream sidecar `job`.
 fn help_command(job: Job) -> clap::Command {
     let cli = Cli::command();
     let flags = Flag::of(job).filter_map(|flag| {
@@ -91,8 +94,8 @@ fn help_command(job: Job) -> clap::Command {
     )
 }
 
-/// Returns the help text for a sidecar's flag, which is usually the help of the equivalent flag of
-/// `agent`. Returns `None` if the flag has no equivalent.
+/// Returns the help text for a flag of an upstream sidecar, which is usually the help of the
+/// equivalent flag of `csi-identity agent`. Returns `None` if the flag has no equivalent.
 fn flag_help(cli: &clap::Command, flag: &Flag) -> Option<String> {
     let mut agent_flags = cli.find_subcommand("agent")?.get_arguments().chain(cli.get_arguments());
     match flag.name {
@@ -122,7 +125,8 @@ mod tests {
         parse_as_sidecar(command.split(' ').map(OsString::from))
     }
 
-    /// Parses the command line of a sidecar, and returns the equivalent `agent` command.
+    /// Parses the command line of an upstream sidecar, and returns the equivalent
+    /// `csi-identity agent` command.
     fn parse_agent_command(command: &str) -> AgentCommand {
         match parse_line(command).map(|cli| cli.command) {
             Some(Command::Agent(agent)) => *agent,
@@ -204,7 +208,7 @@ mod tests {
         }
     }
 
-    /// The result of parsing the command line of a controller sidecar.
+    /// The result of parsing the command line of a controller sidecar, such as csi-provisioner.
     struct ParsedController {
         cluster: ClusterOptions,
         settings: Settings,

@@ -51,7 +51,7 @@ pub(crate) struct StatusCommand {
 #[derive(Serialize)]
 struct JsonReport<'a> {
     drivers: &'a [DriverSummary<'a>],
-    /// A message for each thing that could not be read from the cluster, with the reason.
+    /// A message for each kind of data that could not be read from the cluster, with the reason.
     unchecked: &'a [String],
 }
 

@@ -78,7 +78,8 @@ enum SwitchFormat {
 }
 
 impl SwitchCommand {
-    /// Writes the switched manifests to `out`, and the summary to stderr.
+    /// Runs `csi-identity switch`: replaces the upstream sidecars in the input manifests with the
+    /// csi-identity image. Writes the new manifests to `out`, and a summary to stderr.
     pub(crate) fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         ensure!(
             self.files != [Path::new("-")] || !io::stdin().is_terminal(),
@@ -96,7 +97,8 @@ impl SwitchCommand {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Replaces the sidecars in `documents`, and returns the lines of the summary for the user.
+    /// Replaces the upstream sidecars in `documents` with the csi-identity image, and returns the
+    /// lines of the summary for the user.
     fn apply(self, documents: &mut Documents) -> anyhow::Result<Vec<String>> {
         let mut warnings = Vec::new();
         let mut options = Options::default();
@@ -120,8 +122,9 @@ impl SwitchCommand {
     }
 }
 
-/// Reads the configuration file and the CA files next to it, as the content of a ConfigMap. A CA
-/// file with an absolute path is not read, and gets an entry in `warnings`.
+/// Reads the configuration file and the CA certificate files in its directory, which together
+/// become the content of a ConfigMap. A CA file with an absolute path is not read, and gets an
+/// entry in `warnings`.
 fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow::Result<Config> {
     let ConfigFile { mut settings, bytes, .. } = ConfigFile::read(path)?;
     let mut config = Config::default();

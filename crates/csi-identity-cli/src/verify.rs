@@ -1,5 +1,7 @@
 //! `csi-identity verify`: checks a driver or its manifests against the rules of CSI and Kubernetes.
 //!
+//! A *rule* is one conformance requirement, with an ID such as `CSI-ID-301`.
+//!
 //! A run has two phases. The *basic rules* come first: they call the driver without creating
 //! volumes, and check the manifests. With `--volumes`, the rules that create volumes follow. The
 //! results of the first phase are reported even if the second phase fails.
@@ -119,29 +121,33 @@ enum ProfileArg {
     Nomad,
 }
 
-/// The inputs of a run, which are prepared from the flags and the user's files before any rule
-/// runs.
+/// The inputs of one run of `csi-identity verify`, which are prepared from the flags and the user's
+/// files before any rule is checked.
 struct VerifyInputs {
-    /// The objects from `--manifests`, or `None` without that flag.
+    /// The Kubernetes objects in the files of `--manifests`, or `None` without that flag.
     manifests: Option<Manifests>,
-    /// The options of the rules that create volumes, or `None` without `--volumes`.
+    /// The options for the driver tests that create real volumes, or `None` without the flag
+    /// `--volumes`.
     volumes: Option<volume_rules::Options>,
     /// The settings for starting the driver with `--command`, including the file for the driver's
     /// log.
     launch: Launch,
 }
 
-/// The results of the rules that create no volumes, including the rules about manifests.
+/// The results of the first phase of `csi-identity verify`, which calls the driver without creating
+/// volumes, and checks the manifests.
 struct BasicResults {
     report: Report,
     notes: Notes,
 }
 
-/// Listeners for SIGINT, SIGTERM and SIGHUP, with which users and CI systems stop a run.
+/// Listeners for SIGINT, SIGTERM and SIGHUP, with which users and CI systems stop
+/// `csi-identity verify`.
 struct StopSignals([Signal; 3]);
 
 impl VerifyCommand {
-    /// Runs the selected rules, writes the reports, and returns the exit code for the verdict.
+    /// Runs `csi-identity verify`: checks the driver against the selected rules, and writes the
+    /// reports. The exit code is 0 if the driver passed, and 1 if it failed.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         if self.list {
             self.list_rules(out)?;
@@ -197,7 +203,7 @@ impl VerifyCommand {
         }
     }
 
-    /// Prints the selected rules for `--list`, as text or Markdown.
+    /// Prints the selected conformance rules as text or Markdown, for `csi-identity verify --list`.
     fn list_rules(&self, out: &mut dyn Write) -> anyhow::Result<()> {
         let is_supported = |output: &ReportOutput| {
             matches!(output.format, ReportFormat::Text | ReportFormat::Markdown)
@@ -252,8 +258,8 @@ impl VerifyCommand {
         Ok(VerifyInputs { manifests, volumes, launch })
     }
 
-    /// Runs all selected rules and returns their results. The results of the basic rules are also
-    /// stored in `basic`, so that a later error does not lose them.
+    /// Checks all selected conformance rules, and returns their results. The results of the rules
+    /// that create no volumes are also stored in `basic`, so that a later error does not lose them.
     async fn run_rules(
         &self,
         inputs: &VerifyInputs,
@@ -288,8 +294,8 @@ impl VerifyCommand {
         self.run_volume_rules(endpoint, options, basic, &mut signals, reports).await
     }
 
-    /// Runs the rules that create volumes, and returns their results together with the results of
-    /// the basic rules. After a signal, waits until the test volumes are deleted.
+    /// Runs the driver tests that create volumes, and returns their results merged with the earlier
+    /// results in `basic`. After a stop signal, waits until the test volumes are deleted.
     async fn run_volume_rules(
         &self,
         endpoint: Endpoint,
@@ -329,8 +335,9 @@ impl VerifyCommand {
         Ok(add_basic_results(run.report()))
     }
 
-    /// Waits for the driver or starts it, and records the driver's responses for the basic rules.
-    /// Returns `None` if the user has selected only rules that create volumes.
+    /// Waits for the driver or starts it, makes the calls that create no volumes, and returns the
+    /// driver's responses. Returns `None` without any call if the user has selected only tests that
+    /// create volumes.
     async fn observe(
         &self,
         endpoint: &Endpoint,
@@ -368,8 +375,8 @@ impl VerifyCommand {
         observe_with(endpoint, &options, &inputs.launch).await.map(Some)
     }
 
-    /// Evaluates the rules that create no volumes against the driver's responses and the manifests,
-    /// and stores the results in `basic`.
+    /// Checks the driver's recorded responses and the manifests against the conformance rules that
+    /// need no volumes, and stores the results in `basic`.
     fn evaluate_basic_rules(
         &self,
         observation: Option<&Observation>,
@@ -410,7 +417,8 @@ impl VerifyCommand {
 }
 
 impl VerifyInputs {
-    /// Replaces each secret from the user's class and secret files with `***`.
+    /// Replaces each secret value in `text` with `***`. The secrets come from the files that the
+    /// user has passed with `--class` or `--secrets`.
     fn hide_secrets(&self, text: &str) -> String {
         match &self.volumes {
             Some(options) => options.classes.hide_secrets(text),
@@ -450,7 +458,8 @@ impl From<ProfileArg> for Profile {
 }
 
 impl BasicResults {
-    /// Returns a copy of these results, as the results of the whole run.
+    /// Returns a copy of these results of the first phase as the final results of
+    /// `csi-identity verify`, for a run that creates no volumes.
     fn results(&self) -> VerifyResults {
         VerifyResults::Basic(self.report.clone(), self.notes.clone())
     }

@@ -39,8 +39,8 @@ pub(crate) struct WaitRegisteredCommand {
 }
 
 impl WaitRegisteredCommand {
-    /// Polls the agent until the driver is registered or the timeout has passed, and logs each
-    /// change of the state.
+    /// Polls `csi-identity agent` until the kubelet has registered the driver or the timeout has
+    /// passed, and logs each change of the registration state.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let mut last_result = Err(anyhow!("the agent did not answer"));
         let mut last_logged = String::new();
@@ -74,7 +74,8 @@ impl WaitRegisteredCommand {
         Ok(ExitCode::from(1))
     }
 
-    /// Gets the current state of the registration from the agent's state file or HTTP endpoint.
+    /// Gets the current state of the kubelet registration from the state file or HTTP endpoint of
+    /// `csi-identity agent`.
     async fn query_agent(&self) -> anyhow::Result<RegistrationReport> {
         if let Some(file) = &self.state_file {
             let status =
@@ -93,15 +94,15 @@ impl WaitRegisteredCommand {
     }
 }
 
-/// The agent's report on whether the kubelet has registered the driver.
+/// The response of `csi-identity agent` that says whether the kubelet has registered the driver.
 struct RegistrationReport {
     registered: bool,
-    /// The agent's description of the state, such as `waiting_for_kubelet` with the reason.
+    /// The registration state as text, such as `waiting_for_kubelet`, followed by the reason.
     text: String,
 }
 
-/// Requests `/registrationz` from the agent with a minimal HTTP/1.0 client. An address without a
-/// host, such as `:9808`, means localhost.
+/// Requests `/registrationz` from `csi-identity agent` with a minimal HTTP/1.0 client. An address
+/// without a host, such as `:9808`, means localhost.
 async fn query_over_http(address: &str) -> anyhow::Result<RegistrationReport> {
     let localhost = format!("localhost{address}");
     let address = if address.starts_with(':') { &localhost } else { address };

@@ -13,10 +13,11 @@ use std::time::Duration;
 use crate::cli_process::{CliProcess, HttpResponse, free_port, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
-/// The YAML settings that make a check run often and fail after one failure.
+/// The YAML settings that make a readiness check run often, and count as failed after one failed
+/// attempt.
 const FAST_TIMING: &str = "interval: 50ms, failure_threshold: 1";
 
-/// Replaces the node's configuration file by swapping a symlink, as the kubelet does for a
+/// Replaces the test's configuration file by swapping a symlink, as the kubelet does for a
 /// ConfigMap. Returns the path of the file.
 fn write_config(node: &TestNode, text: &str) -> String {
     let version_directory = tempfile::tempdir_in(node.path("")).unwrap().keep();

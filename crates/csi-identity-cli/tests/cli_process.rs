@@ -34,7 +34,8 @@ impl CliProcess {
         Self::start_with(args, |command| command)
     }
 
-    /// Starts the binary like [`Self::start`], but first lets `prepare` change the command.
+    /// Starts the `csi-identity` binary with arguments that are separated by spaces. `prepare` can
+    /// change the command before the start, for example to set environment variables.
     pub(crate) fn start_with(
         args: &str,
         prepare: impl FnOnce(&mut Command) -> &mut Command,

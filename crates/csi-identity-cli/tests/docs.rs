@@ -93,8 +93,8 @@ fn shell_examples_with_curl_print_what_the_docs_show() {
     run_examples(|commands| commands.contains("curl"));
 }
 
-/// Runs the selected shell examples of the READMEs and docs, and compares their output with the
-/// output that the page shows.
+/// Runs those shell examples of the READMEs and docs that `is_selected` accepts, and compares their
+/// output with the output that the page shows.
 fn run_examples(is_selected: impl Fn(&str) -> bool) {
     let readmes = ["README.md", "README.zh-CN.md", "crates/csi-identity-cli/README.md"];
     // Pages in two languages share most examples.

@@ -18,8 +18,8 @@ use crate::cli_process::{CliOutput, CliProcess, binary_path, run_cli, wait_for};
 const KUBELET_ROOT: &str = "/var/lib/kubelet";
 const DRIVER_NAME: &str = "disk.acme.io";
 
-/// A temporary directory that `doctor` treats as the filesystem of a node. Its /proc lists only the
-/// processes of the test.
+/// A temporary directory that `csi-identity doctor` treats as the filesystem of a node. Its /proc
+/// lists only the processes of the test.
 #[derive(Debug)]
 struct FakeHost {
     directory: TempDir,
@@ -83,8 +83,8 @@ impl FakeHost {
         driver
     }
 
-    /// Writes the Unix sockets inside the temporary directory to `/proc/PID/net/unix` of each fake
-    /// process.
+    /// Writes the file `net/unix` for each process in the fake /proc. The file lists the Unix
+    /// sockets that exist inside the test's temporary directory.
     fn update_socket_lists(&self) {
         let sockets = fs::read_to_string("/proc/net/unix").unwrap();
         let directory = self.path("");
@@ -96,7 +96,8 @@ impl FakeHost {
         }
     }
 
-    /// Runs `doctor` on the fake node, and asserts that the command takes less than 5 seconds.
+    /// Runs `csi-identity doctor` on the fake node, and asserts that the command takes less than 5
+    /// seconds.
     fn run_doctor(&self, args: &str) -> CliOutput {
         self.update_socket_lists();
         let directory = self.path("");
@@ -111,7 +112,8 @@ impl FakeHost {
         output
     }
 
-    /// Runs `doctor`, and asserts that it exits with 1 and prints `problem` as its first line.
+    /// Runs `csi-identity doctor`, and asserts that the command exits with 1 and prints `problem`
+    /// as its first line.
     #[track_caller]
     fn assert_first_problem(&self, args: &str, problem: &str) {
         let output = self.run_doctor(args);

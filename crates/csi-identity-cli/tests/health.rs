@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use crate::cli_process::{CliProcess, HttpResponse, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
-/// Asserts the HTTP status codes that the agent returns for `/healthz`, `/livez` and `/readyz`.
+/// Asserts the HTTP status codes that a running `csi-identity agent` returns for `/healthz`,
+/// `/livez` and `/readyz`.
 fn assert_health_statuses(agent: &CliProcess, healthz: u16, livez: u16, readyz: u16) {
     let codes = ["/healthz", "/livez", "/readyz"].map(|path| agent.http_get(path).status);
     assert_eq!(codes, [healthz, livez, readyz]);

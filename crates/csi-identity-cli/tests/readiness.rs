@@ -9,8 +9,8 @@ use std::thread;
 use crate::cli_process::{free_port, run_cli, wait_for};
 use crate::test_node::TestNode;
 
-/// Starts a driver with one check, and asserts that Probe reflects the state of the backend while
-/// `set_backend_up` brings the backend up, down and up again.
+/// Starts a driver with this readiness check. Then uses `set_backend_up` to make the check's target
+/// work, fail and work again, and asserts that Probe reports ready, not ready and ready.
 fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut set_backend_up: impl FnMut(bool)) {
     let timing = "interval: 100ms, timeout: 100ms, failure_threshold: 1";
     let _driver =

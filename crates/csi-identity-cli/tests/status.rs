@@ -18,16 +18,18 @@ use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli};
 
 const DRIVER: &str = "disk.acme.io";
 /// The `Date` header of the fake API server. This time differs greatly from the real time, so the
-/// tests fail if `status` uses the local clock.
+/// tests fail if `csi-identity status` uses the local clock.
 const DATE_HEADER: &str = "Thu, 02 Jan 2020 12:00:00 GMT";
 /// The current time according to the fake API server, as a Kubernetes timestamp.
 const NOW: &str = "2020-01-02T12:00:00Z";
-/// A timestamp two hours before [`NOW`], which is long enough for any wait to count as stuck.
+/// A timestamp two hours before [`NOW`]. A PVC or volume that has waited since then is reported as
+/// stuck.
 const EARLIER: &str = "2020-01-02T10:00:00Z";
 const PVCS: &str = "persistentvolumeclaims";
 const PVS: &str = "persistentvolumes";
 const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents";
-/// The CSINode annotation that an agent publishes for a ready and registered driver.
+/// The CSINode annotation in which `csi-identity agent` publishes that the driver is ready and
+/// registered.
 const READY_IDENTITY: &str = "\
 version: 1.2.3
 capabilities: CONTROLLER_SERVICE
@@ -58,7 +60,8 @@ impl FakeCluster {
         cluster
     }
 
-    /// Adds a Node, its CSINode, and a running driver pod that has published a ready identity.
+    /// Adds a Node, a running driver pod, and a CSINode whose annotation says that the driver is
+    /// ready.
     fn add_node(&mut self, name: &str) {
         let pod = format!("{name}-x7k2p");
         let identity = format!("{READY_IDENTITY}pod: storage/{pod}\n");
@@ -192,8 +195,9 @@ impl FakeCluster {
         *text = json!(format!("{}{line}\n", text.as_str().unwrap()));
     }
 
-    /// Returns the status of a container in the last pod. Also marks the pod as restarted, so that
-    /// `status` reads the whole pod.
+    /// Returns the status of a container in the most recently added pod. Also gives the pod a
+    /// restart count of 1, because `csi-identity status` skips the details of pods that look
+    /// healthy.
     fn container_status_mut(&mut self, index: usize) -> &mut Value {
         self.last_mut("pods")["cells"][3] = json!("1 (5m ago)");
         &mut self.last_mut("pods")["status"]["containerStatuses"][index]
@@ -234,8 +238,8 @@ impl FakeCluster {
         .wait()
     }
 
-    /// Responds to one list request. A page has only two objects unless the list is long, so that
-    /// the tests cover pagination.
+    /// Responds to one list request as an API server would. A page has two objects plus a tenth of
+    /// the list, so that even short lists test pagination.
     fn serve_request(&self, mut stream: &TcpStream) {
         let lines = BufReader::new(stream).lines().map_while(Result::ok);
         let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
@@ -424,8 +428,8 @@ fn a_leader_whose_driver_is_not_ready_is_a_problem() {
 
 #[test]
 fn a_released_lease_is_a_problem_after_a_minute_or_if_an_unready_holder_has_no_successor() {
-    /// Releases the last Lease at `time`, and sets each of these `csi-identity/` annotations on the
-    /// Lease.
+    /// Clears the holder of the most recently added Lease at `time`, and adds an annotation
+    /// `csi-identity/NAME` for each name in `annotations`.
     fn release_lease(cluster: &mut FakeCluster, time: &str, annotations: &[&str]) {
         let lease = cluster.last_mut("leases");
         lease["spec"] = json!({"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": time});
@@ -489,17 +493,18 @@ Good to know:
     assert_stdout_contains(&cluster.run_status(DRIVER), 1, expected);
 }
 
-/// A test case for [`check_cases`]: a function that changes the cluster, the expected exit code,
-/// and a text that the output must contain.
+/// One test case for `csi-identity status`: a function that changes the fake cluster, the expected
+/// exit code, and a text that the output must contain.
 type StatusCase = (fn(&mut FakeCluster), i32, &'static str);
 
-/// The line of the output that says that no PVC, volume or snapshot is waiting.
+/// The line with which `csi-identity status` says that no PVC, volume or snapshot is waiting.
 const NOTHING_WAITS: &str = "Waiting:       -\n";
 
-/// Runs `status` for the driver once for each case, and asserts the exit code and the output.
+/// Runs `csi-identity status` once for each test case, and asserts the exit code and the output
+/// that the test case expects.
 ///
-/// Each case starts with a healthy cluster that has the node `a` and the bound PVC `data`. That
-/// cluster is changed first by `prepare`, and then by the case.
+/// Each test case starts with a healthy fake cluster that has the node `a` and the bound PVC
+/// `data`. That cluster is changed first by `prepare`, and then by the test case.
 #[track_caller]
 fn check_cases(prepare: fn(&mut FakeCluster), cases: &[StatusCase]) {
     for (index, (change, code, text)) in cases.iter().enumerate() {
@@ -522,7 +527,8 @@ fn managed_fields(time: &str, fields: Value) -> Value {
 #[test]
 fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
     const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-    /// Annotates the last PVC with its selected node, as the scheduler would have done at `time`.
+    /// Annotates the most recently added PVC with its selected node, as the scheduler would have
+    /// done at `time`.
     fn select_node(cluster: &mut FakeCluster, node: &str, time: &str) {
         let metadata = &mut cluster.last_mut(PVCS)["metadata"];
         metadata["annotations"][SELECTED_NODE] = json!(node);
@@ -588,7 +594,8 @@ fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
 
 #[test]
 fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
-    /// Raises the size of the last PVC as of `time`, and sets the PVC's conditions.
+    /// Raises the requested size of the most recently added PVC, as if a user had edited the PVC at
+    /// `time`, and sets the PVC's conditions.
     fn request_expansion(cluster: &mut FakeCluster, time: &str, conditions: Value) {
         let pvc = cluster.last_mut(PVCS);
         pvc["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
@@ -670,8 +677,8 @@ fn a_pod_that_cannot_mount_its_volume_is_reported() {
     }
     const MOUNT_PROBLEM: &str = "- volume shop/data of pod shop/web on a waits for mounting since \
         2020-01-02T10:00:00Z: MountVolume.SetUp failed: rpc error: bad disk\n";
-    /// Makes the last pod look as it does after a reboot of its node: the pod has no sandbox, its
-    /// container is in `state`, and its mount fails.
+    /// Makes the most recently added pod look as it does after a reboot of its node: the pod has no
+    /// sandbox, its container is in `state`, and its mount fails.
     fn reboot_node(cluster: &mut FakeCluster, state: &str) {
         let sandbox = json!({"type": "PodReadyToStartContainers", "status": "False", "lastTransitionTime": EARLIER});
         let containers = json!([{"state": {state: {}}}]);

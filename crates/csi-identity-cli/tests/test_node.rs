@@ -8,8 +8,8 @@ use tempfile::TempDir;
 
 use crate::cli_process::{CliProcess, poll_until_some, wait_for};
 
-/// A temporary kubelet root directory, in which tests start the driver `disk.acme.io`, its agent
-/// and a simulated kubelet.
+/// A temporary kubelet root directory, in which tests start the driver `disk.acme.io`,
+/// `csi-identity agent` and a simulated kubelet.
 #[derive(Debug)]
 pub(crate) struct TestNode {
     directory: TempDir,
@@ -77,7 +77,8 @@ impl TestNode {
         self.start_driver_with_config(config)
     }
 
-    /// Starts an agent that registers the driver and serves its health over HTTP.
+    /// Starts `csi-identity agent`, which registers the test driver with the kubelet and serves the
+    /// driver's health over HTTP.
     pub(crate) fn start_agent(&self, flags: &str) -> CliProcess {
         let registration = self.registration_flags();
         let socket = self.socket();
@@ -93,7 +94,8 @@ impl TestNode {
         format!("--kubelet-registration-path={socket} --plugin-registration-path={registry}")
     }
 
-    /// Waits until the agent has created its registration socket, and then starts a kubelet.
+    /// Waits until the process `agent` has created the driver's registration socket, and then
+    /// starts a simulated kubelet.
     ///
     /// This order saves time, because a running kubelet scans for new sockets only once a second.
     pub(crate) fn start_kubelet_for(&self, agent: &CliProcess, flags: &str) -> KubeletProcess {
@@ -116,8 +118,8 @@ impl TestNode {
 pub(crate) struct KubeletProcess(pub(crate) CliProcess);
 
 impl KubeletProcess {
-    /// Waits until the kubelet has printed the named event `times` times, and returns that
-    /// occurrence.
+    /// Waits until the simulated kubelet has printed `times` events with this name, and returns the
+    /// event with the number `times`, counting from 1.
     #[track_caller]
     pub(crate) fn wait_for_event(&self, name: &str, times: usize) -> Value {
         poll_until_some(|| self.events(name).into_iter().nth(times - 1))
@@ -133,7 +135,8 @@ impl KubeletProcess {
     }
 }
 
-/// Waits until the agent's `/registrationz` reports this state, such as `registered`.
+/// Waits until the HTTP path `/registrationz` of the process `agent` reports this state of the
+/// kubelet registration, such as `registered`.
 #[track_caller]
 pub(crate) fn wait_for_registration_state(agent: &CliProcess, state: &str) {
     wait_for(|| agent.http_get("/registrationz").body.starts_with(state));

@@ -15,8 +15,8 @@ use crate::test_node::{TestNode, wait_for_registration_state};
 /// The commands that call a driver's socket, and exit with 2 if no driver responds.
 const CLIENT_COMMANDS: [&str; 5] = ["info", "capabilities", "probe", "explain", "bench"];
 
-/// Asserts that every client command fails on this socket with exit code 2, and with an error that
-/// contains each text.
+/// Asserts that the commands `info`, `capabilities`, `probe`, `explain` and `bench` all exit with 2
+/// on this socket, with an error that contains each of `texts`.
 fn assert_clients_exit_with_2(socket: &str, timeout: &str, texts: &[&str]) {
     for command in CLIENT_COMMANDS {
         run_cli(&format!("{command} -e {socket} --timeout {timeout}")).assert_exit(2, texts);

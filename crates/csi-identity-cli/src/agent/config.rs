@@ -15,14 +15,16 @@ const CONFIG_PATH_VARIABLE: &str = "CSI_IDENTITY_CONFIG";
 const DEFAULT_DIRECTORY: &str = "/etc/csi-identity";
 const DEFAULT_FILE_NAME: &str = "config.yaml";
 
-/// The top-level keys of the configuration file that the agent uses. Only `serve` reads the other
-/// keys.
+/// The top-level keys of the configuration file that `csi-identity agent` uses. The other keys
+/// affect only `csi-identity serve`.
 const AGENT_KEYS: [&str; 4] = ["checks", "gate_on_readiness", "publish_identity", "startup_taint"];
 
-/// The path of the agent's configuration file, and the file's content when the agent started.
+/// The path of the configuration file of `csi-identity agent`, and the file's content when the
+/// command started.
 pub(super) struct AgentConfig {
     path: PathBuf,
-    /// The result of reading the file, or `None` if the default file does not exist yet.
+    /// The parsed configuration file or its error, or `None` if no file exists at the default path
+    /// yet.
     file: Option<anyhow::Result<ConfigFile>>,
 }
 
@@ -36,8 +38,8 @@ impl AgentConfig {
     /// Reads the file that `$CSI_IDENTITY_CONFIG` names, or else the file at the default path.
     /// Returns `None` if the variable is not set and the default directory does not exist.
     ///
-    /// An invalid file is only reported, and does not stop the agent. A container that exits after
-    /// a bad edit would get the driver restarted or unregistered.
+    /// An invalid file is only reported, and does not stop the agent. If the agent's container
+    /// exited after a bad edit, the driver would be restarted or unregistered.
     pub(super) fn discover() -> Option<Self> {
         if let Some(path) = env::var_os(CONFIG_PATH_VARIABLE).filter(|path| !path.is_empty()) {
             let path = PathBuf::from(path);
@@ -64,8 +66,8 @@ impl AgentConfig {
         self.file.as_ref()?.as_ref().ok()
     }
 
-    /// Gives the file's checks to the agent, and starts to watch the file for changes. An invalid
-    /// file is reported as a fault.
+    /// Makes the agent run the readiness checks of the configuration file, and starts to watch the
+    /// file for changes. An invalid file is reported in the log and in the driver's health status.
     pub(super) fn apply_and_watch(
         self,
         agent: &csi_identity::Agent,
@@ -86,8 +88,8 @@ impl AgentConfig {
     }
 }
 
-/// Replaces the agent's checks with the checks in the file, and warns about each setting that has
-/// no effect in an agent.
+/// Replaces the running readiness checks with the checks in the configuration file. Logs a warning
+/// for each setting that has no effect in `csi-identity agent`.
 pub(super) fn apply_checks(file: &ConfigFile, checks: &Checks) {
     for key in file.keys.iter().filter(|key| !AGENT_KEYS.contains(&key.as_str())) {
         tracing::warn!("{key} has no effect: only `serve` reads it");

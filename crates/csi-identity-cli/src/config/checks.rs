@@ -29,7 +29,8 @@ pub(super) struct NamedCheck {
     pub(super) asks_for_restart: bool,
 }
 
-/// Declares a struct with the given fields, plus one optional field for each kind of check.
+/// Declares a struct with the given fields, plus one optional field for each kind of readiness
+/// check (`tcp`, `http`, `exec` and so on).
 ///
 /// This macro replaces serde's `flatten`, which would accept unknown keys and drop the line numbers
 /// from errors.
@@ -67,8 +68,8 @@ macro_rules! with_check_keys {
         }
 
         impl $name {
-            /// Returns a check for each of the keys `tcp`, `http`, `exec`, `path`, `mount` and
-            /// `grpc` that is set.
+            /// Returns one readiness check for each of the keys `tcp`, `http`, `exec`, `path`,
+            /// `mount` and `grpc` that the configuration file sets in this entry.
             fn configured_checks(&self) -> Vec<Check> {
                 let checks =
                     [&self.tcp, &self.http, &self.exec, &self.path, &self.mount, &self.grpc];
@@ -204,12 +205,14 @@ fn combine_alternatives(alternatives: &[Alternative]) -> anyhow::Result<Check> {
     checks.into_iter().reduce(Check::or).context("expected at least one entry in any_of")
 }
 
-/// The settings that say what a check tests. The file may give them in a short form, which is one
-/// string, or as a mapping.
+/// The target of a readiness check, such as a URL or a mount point. The configuration file gives
+/// the target as one string, or as a mapping with more options.
 trait CheckTarget: Sized {
-    /// Creates the settings from their short form, such as a URL or a path.
+    /// Creates the target of a readiness check from a single string in the configuration file, such
+    /// as a URL or a path.
     fn from_text(text: String) -> Self;
-    /// Validates the settings, expands their environment variables, and builds the check.
+    /// Builds the readiness check for this target, such as a URL or a mount point. Expands the
+    /// environment variables in the target, and fails if the target is invalid.
     fn into_check(self) -> anyhow::Result<Check>;
 }
 
@@ -343,7 +346,8 @@ fn expand_path(text: &str) -> anyhow::Result<PathBuf> {
     Ok(expand_bracketed_variables(text)?.into())
 }
 
-/// Deserializes the value of the key `path` into a check that the file exists.
+/// Deserializes the configuration key `path` into a readiness check, which passes while a file
+/// exists at that path.
 fn deserialize_path_check<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Check>, D::Error> {
@@ -362,8 +366,8 @@ enum Short<T> {
     Full(T),
 }
 
-/// Deserializes a check from a string or a mapping. The check is validated during deserialization,
-/// so that an error has the right line number.
+/// Deserializes a readiness check from a string or a mapping. The check is validated during
+/// deserialization, so that an error has the right line number.
 fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<Check>, D::Error> {
@@ -394,8 +398,8 @@ fn deserialize_check<'de, D: Deserializer<'de>, T: CheckTarget + Deserialize<'de
     target.into_check().map(Some).map_err(D::Error::custom)
 }
 
-/// Deserializes the command of an `exec` check from a list or a string. A string with shell syntax
-/// is rejected, because no shell runs the command.
+/// Deserializes a readiness check that runs a command. The command is a list or a string. A string
+/// with shell syntax is rejected, because no shell runs the command.
 fn deserialize_exec_check<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Check>, D::Error> {

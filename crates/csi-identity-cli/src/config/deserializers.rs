@@ -82,16 +82,16 @@ pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
     }
 }
 
-/// Deserializes a list, and treats a blank value as an empty list. The value is blank when all
-/// entries are commented out.
+/// Deserializes a list, and treats a YAML key without a value as an empty list. A key has no value
+/// when all its entries are commented out.
 pub(super) fn deserialize_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Deserializes the key of the startup taint. The key must be a valid label key outside of
-/// `node.kubernetes.io/`.
+/// Deserializes the key of the Node taint that is removed once the driver is ready. The key must be
+/// a valid label key, and must not start with `node.kubernetes.io/`.
 pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<String>, D::Error> {
@@ -116,8 +116,8 @@ pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
     Ok(segments)
 }
 
-/// Deserializes the IDs of the users that may connect. A blank value is an error, because it looks
-/// like "nobody" but would allow every user.
+/// Deserializes the IDs of the users that may connect to the driver's socket. A YAML key without a
+/// value is an error, because that looks like "nobody" but would allow every user.
 pub(super) fn deserialize_uids<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<u32>>, D::Error> {

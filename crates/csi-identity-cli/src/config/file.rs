@@ -17,13 +17,13 @@ const MAX_FILE_MIB: u32 = 1;
 #[derive(Clone, Debug)]
 pub(crate) struct ConfigFile {
     pub(crate) settings: Settings,
-    /// The top-level keys that the file contains. `settings` cannot show whether a value was
-    /// written in the file or is the default.
+    /// The top-level keys that are written in the configuration file. The parsed settings cannot
+    /// show whether a value comes from the file or is a default.
     pub(crate) keys: BTreeSet<String>,
-    /// Whether the file contains only the response of one Identity RPC, such as `{"ready": true}`,
-    /// instead of the usual settings.
+    /// Whether the configuration file has the short form: it contains only the response that one
+    /// Identity RPC should return, such as `{"ready": true}` for Probe.
     pub(crate) is_response: bool,
-    /// The unparsed content of the file.
+    /// The unparsed content of the configuration file.
     pub(crate) bytes: Vec<u8>,
 }
 

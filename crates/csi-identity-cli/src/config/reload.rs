@@ -1,5 +1,8 @@
 //! Watches a configuration file, and parses the file again whenever it changes.
 //!
+//! A *fault* is a health problem that the driver reports without becoming unready. An invalid file
+//! can be reported as a fault.
+//!
 //! A thread reads the file every second. A new content is reported only after two reads in a row
 //! return that content, so that a half-written file is not applied. An invalid version is logged
 //! and shown in a metric, but never returned, so the previous settings stay in effect.
@@ -18,11 +21,12 @@ use tokio::sync::mpsc;
 
 use super::file::{ConfigFile, read_bytes};
 
-/// The time between two reads of the file. Polling is simpler than inotify, because Kubernetes
-/// updates a ConfigMap by swapping a symlink above the file.
+/// The time between two reads of the configuration file. Polling is simpler than inotify, because
+/// Kubernetes updates a ConfigMap by swapping the symlink of a parent directory.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The name of the fault that `csi-identity status` shows while the configuration file is invalid.
+/// The name under which an invalid configuration file appears among the driver's health problems,
+/// which `csi-identity status` shows.
 const FAULT_NAME: &str = "configuration";
 
 /// The content of the configuration file, or the error message if the file could not be read.
@@ -31,18 +35,20 @@ type ReadResult = Result<Vec<u8>, String>;
 /// Watches one configuration file, and delivers each new valid version of the file.
 pub(crate) struct ConfigWatcher {
     path: PathBuf,
-    /// Receives the result of parsing each new version of the file from the polling thread.
+    /// Receives each new version of the configuration file, or its parse error, from the thread
+    /// that polls the file.
     changes: mpsc::Receiver<anyhow::Result<ConfigFile>>,
-    /// The handle through which an invalid file is reported as a fault of the driver, if that is
-    /// wanted.
+    /// The handle that adds an invalid configuration file to the driver's health problems, or
+    /// `None` if an invalid file appears only in the log and the metrics.
     faults: Option<ReadinessHandle>,
-    /// Whether the latest version of the file could be applied. The metric shows this value.
+    /// Whether the latest version of the configuration file could be applied. The gauge
+    /// `csi_identity_config_valid` shows this value.
     is_valid: Arc<AtomicBool>,
 }
 
 impl ConfigWatcher {
-    /// Starts a thread that watches the file at `path`. `initial` is the version that the process
-    /// already uses, or `None` if the file was missing or invalid at the start.
+    /// Starts a thread that watches the configuration file at `path`. `initial` is the version that
+    /// the process already uses, or `None` if the file was missing or invalid at the start.
     pub(crate) fn start(path: PathBuf, initial: Option<&ConfigFile>) -> io::Result<Self> {
         let (sender, changes) = mpsc::channel(1);
         // A pipe, as from `--config <(...)`, can be read only once, so it is not watched.
@@ -72,14 +78,15 @@ impl ConfigWatcher {
         });
     }
 
-    /// Makes the watcher report an invalid file as a fault of the driver, which `csi-identity
-    /// status` shows.
+    /// Makes the watcher report an invalid configuration file as a health problem of the driver,
+    /// which `csi-identity status` shows.
     pub(crate) fn report_faults_to(self, faults: ReadinessHandle) -> Self {
         Self { faults: Some(faults), ..self }
     }
 
-    /// Waits for the next valid version of the file, and reports invalid versions in the meantime.
-    /// Never returns if the file is not watched.
+    /// Waits until the configuration file changes and is valid, and returns the new version.
+    /// Invalid versions are logged and skipped. Never returns if the file is a pipe, which cannot
+    /// change.
     pub(crate) async fn next_valid_file(&mut self) -> ConfigFile {
         while let Some(result) = self.changes.recv().await {
             match result {
@@ -95,8 +102,8 @@ impl ConfigWatcher {
         pending().await
     }
 
-    /// Records whether the latest version of the file could be applied: updates the metric and the
-    /// fault, and logs an error.
+    /// Records whether the latest version of the configuration file could be applied: updates the
+    /// metric and the driver's health status, and logs the error, if any.
     pub(crate) fn record_result(&self, result: anyhow::Result<()>) {
         self.is_valid.store(result.is_ok(), Ordering::Relaxed);
         let fault = result.err().map(|error| {
@@ -111,8 +118,8 @@ impl ConfigWatcher {
     }
 }
 
-/// Reads the file periodically and sends each new version to `changes`, until the receiver is
-/// dropped.
+/// Reads the configuration file periodically and sends each new version to `changes`, until the
+/// receiver is dropped.
 fn poll_for_changes(
     path: &Path,
     mut last_reported: ReadResult,
@@ -135,8 +142,8 @@ fn read_content(path: &Path) -> ReadResult {
     read_bytes(path).map_err(|error| format!("{error:#}"))
 }
 
-/// Parses a new version of the file. An empty file is an error, so that an accident does not remove
-/// all checks.
+/// Parses a new version of the configuration file. An empty file is an error, so that an accidental
+/// truncation does not remove all readiness checks.
 fn parse_content(path: &Path, content: ReadResult) -> anyhow::Result<ConfigFile> {
     let bytes = content.map_err(|error| anyhow!(error))?;
     let file = ConfigFile::parse(path, bytes)?;

@@ -35,8 +35,8 @@ fn decode_utf8(bytes: Vec<u8>) -> anyhow::Result<String> {
 
 /// Replaces each line that starts with `//` by an empty line, if the text is a JSON object.
 ///
-/// Guides print JSON with these comments. Other text is returned unchanged, because a line that
-/// starts with `//` can be part of a YAML value.
+/// Users copy JSON with `//` comments from tutorials. Other text is returned unchanged, because a
+/// line that starts with `//` can be part of a YAML value.
 pub(super) fn without_json_comments(text: String) -> String {
     let lines =
         text.lines().map(|line| if line.trim_start().starts_with("//") { "" } else { line });

@@ -18,23 +18,27 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::observations::{ClusterState, DriverReference, MissingPod};
 
-/// The timeout for the login and all list requests together. The requests run concurrently.
+/// The total time allowed for logging in to the API server and for all list requests, which run
+/// concurrently.
 const API_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The extra time after [`API_TIMEOUT`] in which the query thread can hand over its partial result.
+/// The extra time to wait after [`API_TIMEOUT`], so that the thread that queries the API server can
+/// return the objects that it has listed so far.
 const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The maximum number of objects of each kind that `doctor` lists.
+/// The maximum number of objects of each kind that `csi-identity doctor` reads from the API server.
 const MAX_OBJECTS: u32 = 500;
 
 /// The waiting reasons that a healthy container has while its pod starts.
 const NORMAL_WAITING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
-/// An API client that lists objects before a common deadline, and records each list that fails.
+/// A Kubernetes client for list requests that all share one deadline. The client records each
+/// request that fails.
 struct ObjectLister {
     client: Client,
     deadline: Instant,
-    /// A message for each list that failed or was incomplete, with the reason.
+    /// A message for each list request to the API server that failed or was incomplete, with the
+    /// reason.
     unchecked: RefCell<Vec<String>>,
 }
 
@@ -154,8 +158,8 @@ fn kubelet_version(node: &DynamicObject) -> Option<Version> {
     format!("{major}.{minor}").parse().ok()
 }
 
-/// Records which drivers are registered on this node and on other nodes, and whether this node's
-/// CSINode is stale.
+/// Stores in `cluster` which drivers the CSINodes of this node and of other nodes list, and whether
+/// this node's CSINode belongs to a deleted Node.
 fn record_csi_nodes(
     cluster: &mut ClusterState,
     csi_nodes: Vec<DynamicObject>,
@@ -202,10 +206,11 @@ fn driver_references(
     references
 }
 
-/// Returns why a driver's DaemonSet has no running pod among the pods of this node.
+/// Returns why the DaemonSet of a CSI driver has no running pod on this node. `pods` are the pods
+/// of this node.
 ///
-/// Returns `None` if the pod runs or starts normally, or if the DaemonSet does not mention
-/// `plugins_registry` and so belongs to no driver.
+/// Returns `None` if the DaemonSet's pod runs or starts normally. Also returns `None` for a
+/// DaemonSet that does not mention `plugins_registry`, because it is not a CSI driver.
 fn missing_pod(daemon_set: &DynamicObject, pods: &[DynamicObject]) -> Option<MissingPod> {
     let template = daemon_set.data["spec"]["template"].to_string();
     if !template.contains("plugins_registry") {

@@ -13,11 +13,11 @@ use serde::Serialize;
 use self::driver::DriverDiagnosis;
 use super::observations::{InotifyLimit, KubeletState, NodeObservations};
 
-/// The advice for a finding in which a driver's pod does not run on the node.
+/// The fix that `csi-identity doctor` suggests if a driver's pod does not run on the node.
 const MISSING_POD_FIX: &str = "Check the driver's DaemonSet. A pod is usually missing because of a taint, a node selector, \
      or an image that cannot be pulled.";
 
-/// A problem that `doctor` has found, with its fix and the evidence.
+/// A problem that `csi-identity doctor` has found on a node, with the fix and the evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     pub(super) cause: Cause,
@@ -27,35 +27,39 @@ pub(super) struct Finding {
     pub(super) problem: String,
     /// A sentence that tells the user how to fix the problem.
     pub(super) fix: String,
-    /// The observations that support the finding, the strongest first.
+    /// The facts that show that the problem exists, as sentences. The strongest evidence comes
+    /// first.
     pub(super) evidence: Vec<String>,
 }
 
-/// The category of a problem that `doctor` has found.
+/// The category of a problem that `csi-identity doctor` has found on a node.
 ///
-/// Findings are sorted in the order of these variants, because an earlier cause often explains the
-/// later causes.
+/// The report lists problems in the order of these variants, because an earlier cause often
+/// explains the later causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Cause {
     /// The kubelet has no inotify watch on its `plugins_registry` directory.
     KubeletDoesNotWatch,
-    /// The driver registers in a directory outside the kubelet's root directory.
+    /// The driver's registration socket is outside the kubelet's root directory, so the kubelet
+    /// does not find the socket.
     OtherRootDirectory,
     /// The driver's pod does not run on this node.
     NotOnThisNode,
-    /// The driver does not respond on its socket, or responds too slowly for registrars.
+    /// The driver does not respond on its CSI socket, or responds more slowly than the timeout of
+    /// node-driver-registrar.
     DriverUnreachable,
     /// The driver's Probe fails, or reports that the driver is not ready.
     DriverNotReady,
     /// The driver runs, but has no registration socket.
     NoRegistrar,
-    /// The registrar still runs, but its socket file was deleted.
+    /// The process that registers the driver still runs, but the file of its registration socket
+    /// was deleted.
     RegistrationSocketLost,
     /// The registration socket exists, but does not respond to GetInfo.
     RegistrationSocketDead,
-    /// The driver, its registrar and the objects that need the driver disagree about the driver's
-    /// name.
+    /// The driver's name differs between GetPluginInfo, the kubelet registration, and the
+    /// StorageClasses or PVs that need the driver.
     OtherName,
     /// The registrar gives the kubelet a path that does not lead to the driver's socket.
     WrongEndpoint,
@@ -65,7 +69,8 @@ pub(super) enum Cause {
     KubeletRefuses,
     /// The node has reached an inotify limit, or the kubelet's disk is full.
     LimitReached,
-    /// The kubelet's root directory is not on a shared mount.
+    /// The kubelet's root directory is not on a mount with shared propagation, which most driver
+    /// pods need to start.
     NoMountPropagation,
 }
 
@@ -130,15 +135,15 @@ impl NodeObservations {
         names
     }
 
-    /// Returns whether the kubelet is so old that it sends the driver's socket path as the
-    /// `:authority` header, or `None` if the kubelet's version is unknown.
+    /// Returns whether the kubelet is older than 1.26, and so sends the driver's socket path as the
+    /// HTTP/2 `:authority` header. Returns `None` if the kubelet's version is unknown.
     fn has_old_kubelet(&self) -> Option<bool> {
         let version = self.cluster.as_ref()?.kubelet_version?;
         Some(version.plugin_authority() != Authority::Localhost)
     }
 
-    /// Returns a note for each driver that cannot work with kubelets before 1.26. There are no
-    /// notes if the kubelet's version is known, because a real conflict is then a finding.
+    /// Returns a note for each driver that cannot work with kubelets before 1.26. Returns no notes
+    /// if the kubelet's version is known, because a real conflict is then reported as a problem.
     pub(super) fn compatibility_notes(&self) -> Vec<String> {
         if self.has_old_kubelet().is_some() {
             return Vec::new();
@@ -157,7 +162,7 @@ impl NodeObservations {
         notes
     }
 
-    /// Returns a line of evidence that names the kubelet's PID and root directory.
+    /// Returns a sentence for the report that names the kubelet's PID and root directory.
     pub(super) fn kubelet_evidence(&self) -> String {
         let KubeletState { pid, root, root_evidence, .. } = &self.kubelet;
         let root = root.display();
@@ -166,7 +171,7 @@ impl NodeObservations {
 }
 
 impl InotifyLimit {
-    /// Returns the name of the limited resource, for messages.
+    /// Returns "inotify instances" or "inotify watches", for messages about this kernel limit.
     fn resource_name(self) -> &'static str {
         match self {
             Self::Instances => "inotify instances",
@@ -174,7 +179,7 @@ impl InotifyLimit {
         }
     }
 
-    /// Returns the name of the sysctl setting that raises this limit.
+    /// Returns the name of the sysctl setting that raises this inotify limit.
     fn sysctl_name(self) -> &'static str {
         match self {
             Self::Instances => "fs.inotify.max_user_instances",

@@ -13,7 +13,8 @@ use rustix::io::Errno;
 
 use super::procfs::{self, FileId};
 
-/// The flags that open a file only as a reference, without reading it. This also works for sockets.
+/// The `open` flags that give a file descriptor without read or write access (`O_PATH`). Unlike a
+/// normal `open`, this also works for sockets.
 const OPEN_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The filesystem as another process sees it: the root directory and the mount table of that
@@ -36,7 +37,8 @@ pub(super) struct FileHandle {
 
 /// A file in a directory listing.
 pub(super) struct DirectoryEntry {
-    /// The absolute path of the file, in the mount namespace of the other process.
+    /// The absolute path of the file, in the mount namespace of the inspected process, such as the
+    /// kubelet.
     pub(super) path: PathBuf,
     file_type: fs::FileType,
 }
@@ -55,8 +57,8 @@ impl FilesystemView {
         Ok(Self { root, mounts })
     }
 
-    /// Opens a handle to the file at an absolute path. Symlinks are resolved inside the other
-    /// process's root directory.
+    /// Opens a handle to the file that the inspected process sees at this absolute path. Symlinks
+    /// are resolved inside the root directory of that process.
     pub(super) fn find(&self, path: &Path) -> io::Result<FileHandle> {
         let file = match openat2(&self.root, path, OPEN_FLAGS, Mode::empty(), ResolveFlags::IN_ROOT)
         {
@@ -79,8 +81,9 @@ impl FilesystemView {
         })
     }
 
-    /// Translates the path of a directory from the view `other` into this view. `id` identifies the
-    /// directory, so that a path that leads to another file is rejected.
+    /// Returns the path, in this mount namespace, of the directory that has `path` in the mount
+    /// namespace `other`. `id` is the directory's device and inode. Returns `None` if no path here
+    /// leads to that directory.
     pub(super) fn translate(&self, other: &Self, path: &Path, id: FileId) -> Option<PathBuf> {
         let candidates = procfs::translate_path(path, &other.mounts, &self.mounts);
         candidates.into_iter().find(|path| self.find(path).is_ok_and(|handle| handle.id == id))
@@ -143,8 +146,9 @@ impl FilesystemView {
         self.mounts.above(path).is_none_or(|mount| mount.is_shared)
     }
 
-    /// Returns the device number of a file as inotify and the mount table report it. On Btrfs,
-    /// `stat` reports another number, so `stat_device` is only the fallback.
+    /// Returns the device number of a file as inotify and the mount table report it. `stat_device`
+    /// is the number from `stat`, which differs on Btrfs, and is returned only if the file's mount
+    /// is unknown.
     fn mount_device(&self, file: &OwnedFd, stat_device: u64) -> u64 {
         let fdinfo = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
         let mount_id: Option<u64> =

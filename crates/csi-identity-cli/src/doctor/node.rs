@@ -40,10 +40,12 @@ const KNOWN_KUBELET_ROOTS: [&str; 6] = [
 /// sockets.
 const REGISTRY_DIRECTORY: &str = "plugins_registry";
 
-/// The result of inspecting a node's processes and files, before any socket is called.
+/// What `csi-identity doctor` learns about a node from its processes and files alone, before any
+/// gRPC call.
 #[derive(Debug)]
 pub(super) struct InspectedNode {
-    /// The probable name of the Node object.
+    /// The name of the Node object, as guessed from `$NODE_NAME`, the kubelet's flags or the host
+    /// name.
     pub(super) name: String,
     pub(super) kubelet: KubeletState,
     pub(super) registration_sockets: Vec<FoundRegistrationSocket>,
@@ -52,14 +54,15 @@ pub(super) struct InspectedNode {
     pub(super) plugin_directories: Vec<PluginDirectory>,
     /// The names of the drivers whose volumes are used by pods on this node.
     pub(super) drivers_in_use: BTreeSet<String>,
-    /// A message for each check that `doctor` had to skip, with the reason.
+    /// A message for each check that `csi-identity doctor` had to skip, with the reason.
     pub(super) unchecked: Vec<String>,
     registrars: Vec<Registrar>,
     /// The filesystem as the kubelet sees it.
     kubelet_view: FilesystemView,
 }
 
-/// A registration socket that was found on the node, but has not been called yet.
+/// A kubelet plugin registration socket that was found in the node's filesystem, before any gRPC
+/// call on the socket.
 #[derive(Debug)]
 pub(super) struct FoundRegistrationSocket {
     pub(super) path: PathBuf,
@@ -80,14 +83,16 @@ struct Registrar {
 /// The directory in which a registrar has created its socket.
 #[derive(Debug)]
 enum RegistrarDirectory {
-    /// The directory exists, and has this path in the kubelet's mount namespace.
+    /// The directory of the registration socket exists, and has this path in the kubelet's mount
+    /// namespace.
     At(PathBuf),
-    /// The directory was deleted, although the registrar's container still has it mounted.
+    /// The directory of the registration socket was deleted on the node, although the registrar's
+    /// container still has the directory mounted.
     Deleted,
 }
 
-/// Inspects the processes and files of the node whose filesystem is at `root`. This calls no
-/// socket and changes nothing.
+/// Inspects the processes and files of the node whose filesystem is at `root`. This makes no gRPC
+/// call and changes nothing.
 pub(super) fn inspect_node(root: &Path) -> anyhow::Result<InspectedNode> {
     let proc = root.join("proc");
     let processes =
@@ -249,8 +254,9 @@ fn inspect_kubelet(
     }
 }
 
-/// Finds the registration sockets in the kubelet's `plugins_registry`, in the registries of all
-/// well-known root directories, and in the directories that running registrars use.
+/// Finds the registration sockets in the running kubelet's `plugins_registry`, in the
+/// `plugins_registry` of other common kubelet root directories, and in the directories that running
+/// registrars use.
 fn find_registration_sockets(
     registry: &Path,
     registrar_directories: &[Option<RegistrarDirectory>],

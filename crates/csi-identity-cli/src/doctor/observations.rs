@@ -10,7 +10,8 @@ use csi_identity::proto::pluginregistration::v1::PluginInfo;
 use csi_identity::{CallError, PluginName};
 use csi_testkit::kubelet::Version;
 
-/// All data that `doctor` has collected about the kubelet, the drivers and the cluster.
+/// All data that `csi-identity doctor` has collected about the kubelet, the drivers and the
+/// cluster.
 ///
 /// This is the only input of [`diagnose`](super::diagnosis::diagnose). All paths are valid in the
 /// kubelet's mount namespace.
@@ -23,7 +24,7 @@ pub(super) struct NodeObservations {
     pub(super) plugin_directories: Vec<PluginDirectory>,
     /// The names of the drivers whose volumes are used by pods on this node.
     pub(super) drivers_in_use: BTreeSet<String>,
-    /// A message for each check that `doctor` had to skip, with the reason.
+    /// A message for each check that `csi-identity doctor` had to skip, with the reason.
     pub(super) unchecked: Vec<String>,
     /// The data from the API server, or `None` if the API server could not be queried.
     pub(super) cluster: Option<ClusterState>,
@@ -35,18 +36,18 @@ pub(super) struct KubeletState {
     pub(super) pid: u32,
     /// The kubelet's root directory, such as `/var/lib/kubelet`.
     pub(super) root: PathBuf,
-    /// A phrase for the report that says how the root directory was determined, such as "has this
-    /// --root-dir".
+    /// The end of a sentence in the report that says how the kubelet's root directory was
+    /// determined. For example, the kubelet "has this --root-dir".
     pub(super) root_evidence: String,
-    /// Whether the kubelet has an inotify watch on `plugins_registry`, or `None` if `doctor` may
-    /// not read the kubelet's watches.
+    /// Whether the kubelet has an inotify watch on `plugins_registry`, or `None` if this process
+    /// lacks the permission to read the kubelet's watches.
     pub(super) watches_registry: Option<bool>,
     /// The inotify limit that the kubelet's user has reached, if any.
     pub(super) exhausted_limit: Option<InotifyLimit>,
-    /// Whether the filesystem of the root directory has no free blocks or no free inodes.
+    /// Whether the filesystem of the kubelet's root directory has no free blocks or no free inodes.
     pub(super) is_disk_full: bool,
-    /// Whether the root directory is on a shared mount, so that mounts propagate from containers
-    /// to the node.
+    /// Whether the kubelet's root directory is on a shared mount, so that mounts propagate from
+    /// containers to the node.
     pub(super) is_root_shared: bool,
 }
 
@@ -67,8 +68,8 @@ pub(super) struct RegistrationSocket {
     pub(super) is_older_than_boot: bool,
     /// The result of calling GetInfo on the socket.
     pub(super) response: Result<PluginInfo, SocketError>,
-    /// The error of GetInfo with the `:authority` header that kubelets send, if the same call
-    /// succeeds with `localhost`.
+    /// The error with which the registrar rejects GetInfo because of the HTTP/2 `:authority` header
+    /// that kubelets send. `None` if that call succeeds, or if it also fails with `localhost`.
     pub(super) authority_error: Option<String>,
 }
 
@@ -94,7 +95,8 @@ pub(super) enum LostReason {
 pub(super) struct PluginDirectory {
     /// The name of the directory, which is usually the name of the driver.
     pub(super) name: String,
-    /// The time since a file was last created or deleted in the directory.
+    /// The time since a file was last created or deleted in the driver's directory below the
+    /// kubelet's `plugins`.
     pub(super) age: Duration,
 }
 
@@ -102,7 +104,7 @@ pub(super) struct PluginDirectory {
 #[derive(Clone, Debug)]
 pub(super) struct DriverSocket {
     pub(super) path: PathBuf,
-    /// The driver's responses, or the reason why no driver could be called at the path.
+    /// The driver's gRPC responses, or the reason why the connection to the driver's socket failed.
     pub(super) responses: Result<DriverResponses, SocketError>,
 }
 
@@ -124,7 +126,8 @@ pub(super) struct DriverResponses {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterState {
     pub(super) node_name: String,
-    /// The version of the kubelet, or `None` if the version is unreadable or not supported.
+    /// The version of the kubelet, or `None` if the Node cannot be read or has a version that this
+    /// binary does not know.
     pub(super) kubelet_version: Option<Version>,
     /// The drivers that this node's CSINode lists, or `None` if CSINodes cannot be read.
     pub(super) registered_drivers: Option<BTreeSet<String>>,
@@ -216,8 +219,9 @@ impl RegistrationSocket {
         self.response.as_ref().ok().filter(|info| info.r#type == "CSIPlugin")
     }
 
-    /// Returns the path of the driver's socket, as the registrar reports it. An empty endpoint
-    /// means that the registration socket also serves the driver.
+    /// Returns the path of the driver's CSI socket, as the registrar reports it in GetInfo. If the
+    /// reported path is empty, returns the path of the registration socket, which then serves CSI
+    /// too.
     pub(super) fn endpoint(&self) -> Option<&Path> {
         let endpoint = &self.csi_plugin_info()?.endpoint;
         Some(if endpoint.is_empty() { &self.path } else { Path::new(endpoint) })

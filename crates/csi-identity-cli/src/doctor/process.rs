@@ -28,10 +28,11 @@ pub(super) struct Process {
 /// A listening Unix socket, with the processes that have the socket open.
 #[derive(Debug)]
 pub(super) struct Listener<'a> {
-    /// The path to which the socket was bound, in the mount namespace of its process.
+    /// The path to which the Unix socket was bound, in the mount namespace of the listening
+    /// process.
     pub(super) path: PathBuf,
-    /// The processes that have the socket open. A fork gives several owners, and the list is empty
-    /// if `doctor` may not inspect the owners.
+    /// The processes that have the listening socket open. There are several after a fork, and none
+    /// if the permission to inspect them is missing.
     pub(super) owners: Vec<&'a Process>,
 }
 

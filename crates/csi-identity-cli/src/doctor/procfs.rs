@@ -75,8 +75,9 @@ pub(super) fn kubelet_flag<'a>(cmdline: &'a str, name: &str) -> Option<&'a str> 
     last_value.filter(|value| !value.is_empty())
 }
 
-/// Translates a path from one mount namespace into another, and returns all candidates, the
-/// shortest first. The caller must verify a candidate, because another mount may hide it.
+/// Returns all paths in the mount namespace `to` that may lead to the file that has `path` in the
+/// namespace `from`, the shortest first. A returned path can still be wrong, if another mount
+/// covers it.
 pub(super) fn translate_path(path: &Path, from: &Mounts, to: &Mounts) -> Vec<PathBuf> {
     let Some(source_mount) = from.above(path) else { return Vec::new() };
     let below_mount_point = path.strip_prefix(&source_mount.point).unwrap_or(path);

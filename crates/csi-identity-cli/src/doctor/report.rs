@@ -8,7 +8,8 @@ use super::diagnosis::Finding;
 use super::observations::NodeObservations;
 use crate::output::{OutputFormat, printable, write_json};
 
-/// Writes the findings of `doctor` as text or JSON. `driver` is the driver that the user named.
+/// Writes the problems that `csi-identity doctor` has found, as text or JSON. `driver` is the
+/// driver name from the command line, or `None` if all drivers were checked.
 pub(super) fn write_report(
     out: &mut dyn Write,
     format: OutputFormat,

@@ -22,15 +22,16 @@ const GET_INFO_TIMEOUT: Duration = Duration::from_secs(1);
 /// too long for an interactive command.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A registration socket that has been called, with the process that listens on the socket.
+/// A registration socket with the result of its GetInfo call, and the PID of the process that
+/// listens on the socket.
 struct QueriedRegistrar {
     socket: RegistrationSocket,
     /// The PID of the listening process, or `None` if the process could not be identified.
     pid: Option<u32>,
 }
 
-/// Calls all registration sockets and driver sockets of the node, and returns the observations.
-/// The registrars are called first, because their responses name the drivers' sockets.
+/// Makes gRPC calls on all registration sockets and CSI sockets of the node, and returns the
+/// results. The registration sockets come first, because their responses name the CSI sockets.
 pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
     let queries = node.registration_sockets.iter().map(|socket| query_registrar(node, socket));
     let registrars = join_all(queries).await;

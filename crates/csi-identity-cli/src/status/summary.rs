@@ -1,4 +1,9 @@
 //! Summarizes the state of a driver, with one sentence for all nodes or objects that share a cause.
+//!
+//! A *problem* makes the command exit with 1, and a *note* does not. A driver's *identity* is the
+//! version, capabilities and readiness that `csi-identity agent` publishes in a CSINode annotation.
+//! A *pause* means that a controller replica has stopped because its driver is not ready, and an
+//! *outage* means that a CSI method keeps failing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,19 +13,20 @@ use csi_controllers::status::{
 };
 use serde::Serialize;
 
-/// The maximum number of nodes or objects that one sentence names as examples.
+/// The maximum number of nodes or Kubernetes objects that one sentence of the status report names
+/// as examples.
 const MAX_NAMES: usize = 3;
 
-/// The maximum number of sentences for one node state or operation. Without this limit, a reason
-/// that differs on each node would give one sentence for each node.
+/// The maximum number of different reasons that the report lists for one kind of failure, such as
+/// "not ready". Without this limit, the report could have one sentence for each node.
 const MAX_REASONS: usize = 3;
 
 /// The state of one driver, with sentences that describe its problems. The field names are the keys
 /// of the JSON output.
 #[derive(Serialize)]
 pub(super) struct DriverSummary<'a> {
-    /// The number of nodes on which the driver is ready, or `None` if no node is known to be ready
-    /// but some nodes may be ready.
+    /// The number of nodes on which the driver is ready. This is `None` if the CSINodes cannot be
+    /// read, or if the count would be 0 while the readiness on some nodes is unknown.
     pub(super) ready: Option<usize>,
     /// The number of nodes that run each version of the driver.
     versions: BTreeMap<&'a str, usize>,
@@ -28,7 +34,8 @@ pub(super) struct DriverSummary<'a> {
     pub(super) problems: Vec<String>,
     /// Sentences about harmless observations, such as mixed versions or a PVC that waits briefly.
     pub(super) notes: Vec<String>,
-    /// Sentences about features that do not work in this cluster, but that may be unused.
+    /// Sentences about features that the controllers cannot provide, because the cluster has only
+    /// an older API. These are only warnings, because the features may be unused.
     pub(super) warnings: Vec<String>,
     /// Sentences about the nodes on which the driver's readiness is unknown, with the reason.
     pub(super) unknown: Vec<String>,
@@ -36,7 +43,8 @@ pub(super) struct DriverSummary<'a> {
     pub(super) driver: &'a Driver,
 }
 
-/// Selects whether a function describes the problems of a driver, or its harmless observations.
+/// Whether a sentence in the status report describes a problem, which gives exit code 1, or is a
+/// harmless note.
 #[derive(Clone, Copy, PartialEq)]
 enum Severity {
     Problem,
@@ -55,11 +63,13 @@ pub(super) struct Group<K, T> {
     pub(super) items: Vec<T>,
 }
 
-/// The waiting objects of one kind, such as all PVCs of a driver that wait.
+/// A driver's Kubernetes objects of one kind that wait for a storage operation, such as all PVCs
+/// that wait for provisioning or expansion.
 pub(super) struct WaitingObjects<'a> {
-    /// The name of the kind in the singular, such as `PVC`.
+    /// The word for this kind of Kubernetes object in the report, in the singular, such as `PVC`.
     pub(super) noun: &'static str,
-    /// The objects that wait, or `None` if this kind of object could not be read.
+    /// The Kubernetes objects that wait for a storage operation, or `None` if this kind of object
+    /// could not be read from the API server.
     pub(super) objects: Option<&'a [Waiting]>,
 }
 
@@ -112,7 +122,8 @@ impl<'a> DriverSummary<'a> {
     }
 }
 
-/// Returns the driver's waiting PVCs, attachments, mounts, PVs and snapshots.
+/// Returns the driver's PVCs, attachments, mounts, PVs and snapshots that wait for a storage
+/// operation, with one entry for each of these five kinds.
 pub(super) fn waiting_by_kind(driver: &Driver) -> [WaitingObjects<'_>; 5] {
     [
         WaitingObjects { noun: "PVC", objects: driver.claims.as_deref() },
@@ -169,8 +180,8 @@ pub(super) fn list_examples(names: impl ExactSizeIterator<Item = impl ToString>)
     if omitted == 0 { examples } else { format!("{examples} and {omitted} more") }
 }
 
-/// Groups the nodes by a value from the identity that the driver publishes on each node. Nodes
-/// without that value are left out.
+/// Groups the nodes by one value that the driver publishes in each CSINode, such as its version.
+/// Nodes without that value are left out.
 fn group_nodes_by_identity<'a, K: Ord>(
     driver: &'a Driver,
     key: impl Fn(&'a Identity) -> Option<K>,
@@ -182,7 +193,8 @@ fn group_nodes_by_identity<'a, K: Ord>(
         .collect()
 }
 
-/// Groups items by the text of their reason, and merges the rare reasons into one last group.
+/// Groups items by the text that `reason` returns, which says why the item fails or waits. If there
+/// are too many groups, the smallest groups are merged into one last group.
 fn group_by_reason<'a, T>(
     items: impl IntoIterator<Item = &'a T>,
     reason: impl Fn(&'a T) -> &'a str,
@@ -207,8 +219,8 @@ fn merge_rare_reasons<T>(mut groups: Vec<Group<String, T>>) -> Vec<Group<String,
 
 /// Groups the failing mounts whose errors differ only in paths, IDs and numbers.
 ///
-/// If that leaves too many groups, the mounts are grouped by the kubelet's step and the gRPC code,
-/// which precede the driver's message.
+/// If that gives more than [`MAX_REASONS`] groups, the mounts are grouped only by the start of the
+/// error, which names the kubelet's operation and the gRPC code.
 fn group_by_mount_error(mounts: Vec<&Waiting>) -> Vec<Group<String, &Waiting>> {
     let is_in_path_or_number = |character: char| character == '/' || character.is_ascii_digit();
     let mut groups = group_by(mounts.clone(), |mount| {
@@ -233,12 +245,14 @@ fn list_node_names(nodes: &[&Node]) -> String {
     list_examples(nodes.iter().map(|node| &node.name))
 }
 
-/// Returns the storage faults that the driver has published on this node, if any.
+/// Returns the driver's description of the parts of its storage that do not work on this node, or
+/// `None` if the driver has reported no failure.
 fn reported_faults(node: &Node) -> Option<&str> {
     node.identity.as_ref()?.faults.as_deref()
 }
 
-/// Returns a sentence for each common reason why the driver's readiness is unknown on some nodes.
+/// Returns sentences about the nodes on which the driver's readiness is unknown, with one sentence
+/// for each of the most frequent reasons.
 fn describe_unknown_nodes(driver: &Driver) -> Vec<String> {
     let nodes = driver.nodes.iter().filter(|node| node.state == NodeState::Unknown);
     let groups = group_by(nodes, |node| (node.identity.is_some(), &node.reason));
@@ -252,8 +266,9 @@ fn describe_unknown_nodes(driver: &Driver) -> Vec<String> {
     sentences
 }
 
-/// Returns sentences about the nodes on which the driver does not work. A node is only a note
-/// during a rolling update of its pod, and otherwise a problem.
+/// Returns sentences about the nodes on which the driver does not work. `Severity::Note` selects
+/// the nodes whose driver pod is in a rolling update, and `Severity::Problem` selects the other
+/// nodes.
 fn describe_node_states(driver: &Driver, severity: Severity) -> Vec<String> {
     let mut sentences = Vec::new();
     for (state, label) in [
@@ -280,7 +295,8 @@ fn describe_node_states(driver: &Driver, severity: Severity) -> Vec<String> {
     sentences
 }
 
-/// Returns a sentence for each storage fault that the driver has published on some nodes.
+/// Returns a sentence for each storage failure that the driver's Probe has reported, with the
+/// affected nodes.
 fn describe_storage_faults(driver: &Driver) -> Vec<String> {
     let faulty_nodes = driver.nodes.iter().filter(|node| reported_faults(node).is_some());
     let groups = group_by_reason(faulty_nodes, |node| reported_faults(node).unwrap_or_default());
@@ -303,8 +319,9 @@ fn describe_workload_failure(failure: &WorkloadFailure) -> String {
     format!("{workload}: pod {name}{others} does not run: {reason}{}", advice.unwrap_or_default())
 }
 
-/// Returns one sentence for each CSI method that keeps failing. The reports of all controller
-/// instances are merged, because with local volumes many nodes may report the same outage.
+/// Returns one sentence for each CSI method that keeps failing. The failures that different
+/// controller pods report are merged, because a driver for local volumes has controllers on every
+/// node.
 fn describe_outages(driver: &Driver) -> Vec<String> {
     let mut sentences = Vec::new();
     for group in group_by(driver.outages.iter().flatten(), |outage| &outage.method) {
@@ -322,8 +339,9 @@ fn describe_outages(driver: &Driver) -> Vec<String> {
     sentences
 }
 
-/// Returns sentences about the controllers that are paused because their driver is not ready. A
-/// pause is a problem if it stops the work, and otherwise a note.
+/// Returns sentences about the controllers that are paused because their driver is not ready.
+/// `Severity::Note` selects the harmless pauses, where another replica leads or a rolling update
+/// runs. `Severity::Problem` selects the other pauses.
 fn describe_pauses(driver: &Driver, severity: Severity) -> Vec<String> {
     let pauses = driver.pauses.iter().flatten();
     let pauses =
@@ -341,8 +359,9 @@ fn describe_pauses(driver: &Driver, severity: Severity) -> Vec<String> {
     sentences
 }
 
-/// Returns whether a paused replica leaves the work of some controller undone. A pause is harmless
-/// while another ready replica is the leader, or during a rolling update.
+/// Returns whether a controller, such as the provisioner, runs nowhere because this replica has
+/// paused while its driver is not ready. Returns `false` if another ready replica is the leader, or
+/// during a rolling update.
 pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
     let mut working_controllers = Vec::new();
     for leader in driver.leaders.iter().flatten() {
@@ -357,8 +376,8 @@ pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
 
 /// Returns a sentence for each provisioner or attacher whose Lease has no holder.
 ///
-/// The resizer and the snapshotter are not reported, because they are often turned off, and their
-/// Leases then stay behind.
+/// The resizer and the snapshotter are not reported, because users often turn them off, which
+/// leaves their Leases without a holder.
 fn describe_missing_leaders(driver: &Driver) -> Vec<String> {
     let mut sentences = Vec::new();
     for leader in driver.leaders.iter().flatten() {
@@ -374,8 +393,9 @@ fn describe_missing_leaders(driver: &Driver) -> Vec<String> {
     sentences
 }
 
-/// Returns a sentence for each leader replica whose driver is not ready. A leader is only a note
-/// during a rolling update of its pod, and otherwise a problem.
+/// Returns a sentence for each controller pod that holds a leader Lease while its driver is not
+/// ready. `Severity::Note` selects the pods that are in a rolling update, and `Severity::Problem`
+/// selects the other pods.
 fn describe_unready_leaders(driver: &Driver, severity: Severity) -> Vec<String> {
     let leaders = driver.leaders.iter().flatten();
     let unready = leaders
@@ -399,8 +419,9 @@ pub(super) fn list_controllers(leaders: &[&Leader]) -> String {
     controllers.join(", ")
 }
 
-/// Returns sentences about the waiting PVCs, volumes and snapshots, grouped by operation and
-/// reason. An object is a problem if it is stuck, and otherwise a note.
+/// Returns sentences about the PVCs, volumes and snapshots that wait for a storage operation,
+/// grouped by operation and reason. `Severity::Problem` selects the objects that have an error or
+/// have waited too long, and `Severity::Note` selects the other objects.
 fn describe_waiting_objects(driver: &Driver, severity: Severity) -> Vec<String> {
     let objects = waiting_by_kind(driver)
         .into_iter()
@@ -419,7 +440,8 @@ fn describe_waiting_objects(driver: &Driver, severity: Severity) -> Vec<String> 
     sentences
 }
 
-/// Returns one sentence about objects that wait for the same operation and for the same reason.
+/// Returns one sentence that says that these PVCs, volumes or snapshots wait for `operation`, such
+/// as an attachment, because of `reason`.
 fn describe_wait(operation: Operation, objects: &[&Waiting], reason: &str) -> String {
     let (noun, goal) = match operation {
         Operation::Schedule => ("PVC", "a node"),
@@ -447,8 +469,8 @@ fn describe_wait(operation: Operation, objects: &[&Waiting], reason: &str) -> St
     format!("{noun}{plural} {names} {state}{since}: {reason}")
 }
 
-/// Returns the name of a waiting object with its pod and node, such as `shop/data of pod shop/web
-/// on node-1`.
+/// Returns the name of a waiting PVC, volume or snapshot with its pod and node, such as
+/// `shop/data of pod shop/web on node-1`.
 fn name_with_pod_and_node(waiting: &Waiting) -> String {
     let pod = waiting.pod.as_ref().map(|pod| format!(" of pod {pod}")).unwrap_or_default();
     let node = waiting.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();

@@ -11,14 +11,15 @@ use super::summary::{
 };
 use crate::output::printable;
 
-/// The placeholder for a value that could not be read from the cluster.
+/// The placeholder in the status report for a value that could not be read from the cluster.
 const UNKNOWN: &str = "?";
 
-/// The number of problems that are listed below the table, for all drivers together.
+/// The number of problems that `csi-identity status` lists below its table of drivers. This number
+/// is divided among the drivers that have problems.
 const MAX_PROBLEMS: usize = 10;
 
-/// The maximum length of a sentence below the table. The limit is generous, because the reason is
-/// at the end of the sentence.
+/// The maximum number of characters in one problem or warning that `csi-identity status` prints
+/// below its table. The limit is high, because the cause is at the end of each sentence.
 const MAX_LINE_CHARS: usize = 480;
 
 /// Writes a table with one row for each driver, followed by the problems and warnings of all
@@ -101,7 +102,8 @@ pub(super) fn write_details(
     write_debug_command(out, driver, kubectl_flags)
 }
 
-/// Writes the `kubectl debug` command that runs `doctor` on the node with the worst state.
+/// Prints a `kubectl debug` command with which the user can run `csi-identity doctor` on the node
+/// where the driver is least healthy.
 fn write_debug_command(
     out: &mut dyn Write,
     driver: &Driver,
@@ -124,8 +126,8 @@ fn is_shell_safe(image: &str) -> bool {
     image.chars().all(|character| character.is_ascii_alphanumeric() || "._-/:@".contains(character))
 }
 
-/// Chooses the node for the debug command: the node with the worst driver state that can still
-/// start a pod. Among equal nodes, a node with a stuck mount is preferred.
+/// Chooses the node for the `kubectl debug` command that the report suggests: the node where the
+/// driver is least healthy, unless that node is down. A node with a stuck mount wins a tie.
 fn node_to_examine(driver: &Driver) -> Option<&str> {
     let stuck_mounts = driver.mounts.iter().flatten().filter(|mount| mount.stuck);
     let nodes_with_stuck_mounts: BTreeSet<_> =
@@ -166,8 +168,8 @@ fn version_list(driver: &Driver) -> String {
     }
 }
 
-/// Formats the table cell for the leader: the replica that holds the most Leases, and the number of
-/// other replicas that hold a Lease, such as `ctl-0 +1`.
+/// Formats the column LEADER of the status table: the controller pod that holds the most Leases,
+/// and the number of other pods that hold a Lease, such as `ctl-0 +1`.
 fn main_leader(driver: &Driver) -> String {
     let Some(leaders) = &driver.leaders else { return UNKNOWN.to_owned() };
     if leaders.is_empty() {
@@ -181,8 +183,8 @@ fn main_leader(driver: &Driver) -> String {
     }
 }
 
-/// Formats each leader replica with its controllers, such as `ctl-0 (provisioner), none
-/// (attacher)`.
+/// Formats each pod that holds leader Leases, followed by the controllers that the pod leads, such
+/// as `ctl-0 (provisioner), none (attacher)`.
 fn leader_list(driver: &Driver) -> String {
     let leaders = driver.leaders.as_deref().unwrap_or_default();
     if leaders.is_empty() {

@@ -1,5 +1,8 @@
 //! Tests `switch` on generated manifests.
 //!
+//! A sidecar is *switched* if the command has replaced its upstream image with the csi-identity
+//! image.
+//!
 //! These are unit tests, because they check the result with the argument parser of our sidecar
 //! images.
 
@@ -16,7 +19,8 @@ use serde_json::{Value, json};
 use super::Documents;
 use crate::{Cli, Command};
 
-/// The value of `--image` in the tests. The name does not reveal that the image is csi-identity.
+/// The image that replaces the upstream sidecars in the tests. The name avoids the word
+/// csi-identity, because users may give the image any name.
 const IMAGE: &str = "example.org/tools:v7.0.0";
 const PROVISIONER: &str = "csi-provisioner:v6.4.1";
 const ATTACHER: &str = "csi-attacher:v4.13.1";
@@ -42,22 +46,22 @@ subjects: [{kind: ServiceAccount, name: acme, namespace: storage}]
 
 const CSI_DRIVER: &str = "kind: CSIDriver\nmetadata: {name: disk.acme.io}\n---\n";
 
-/// The manifests and the summary that one run of `switch` has produced.
+/// The manifests and the summary that one run of `csi-identity switch` has produced.
 struct SwitchOutput {
-    /// The switched manifests as YAML text.
+    /// The manifests that `csi-identity switch` has printed, as YAML text.
     text: String,
     summary: String,
-    /// The switched manifests as parsed objects.
+    /// The manifests that `csi-identity switch` has printed, as parsed objects.
     objects: Vec<Value>,
 }
 
 impl SwitchOutput {
-    /// Returns the last object of this kind in the switched manifests.
+    /// Returns the last object of this Kubernetes kind in the output of `csi-identity switch`.
     fn object(&self, kind: &str) -> &Value {
         self.objects.iter().rfind(|object| object["kind"] == kind).expect(kind)
     }
 
-    /// Returns the containers of the last Deployment in the switched manifests.
+    /// Returns the containers of the last Deployment in the output of `csi-identity switch`.
     fn containers(&self) -> &[Value] {
         self.object("Deployment")["spec"]["template"]["spec"]["containers"].as_array().unwrap()
     }
@@ -68,8 +72,8 @@ impl SwitchOutput {
     }
 }
 
-/// Runs `switch` with these flags on the manifests in `input`, and returns its output or its error
-/// message.
+/// Runs `csi-identity switch` with these flags on the manifests in `input`, and returns the
+/// command's output or its error message.
 fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
     let line = format!("csi-identity switch --image={IMAGE} {flags}");
     let cli = Cli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
@@ -81,7 +85,8 @@ fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
     Ok(SwitchOutput { objects: serde_saphyr::from_multiple(&text).unwrap(), text, summary })
 }
 
-/// Runs `switch` and expects success. Also asserts that a second run on the output changes nothing.
+/// Runs `csi-identity switch` on the manifests in `input`, and expects success. Also asserts that a
+/// second run on the output changes nothing.
 #[track_caller]
 fn switch(input: &str, flags: &str) -> SwitchOutput {
     let output = try_switch(input, flags).unwrap();
@@ -90,7 +95,8 @@ fn switch(input: &str, flags: &str) -> SwitchOutput {
 }
 
 /// Returns the manifests of a driver: RBAC objects, a CSIDriver, and a Deployment with one
-/// container for each entry of `sidecars`. An entry has the form `IMAGE FLAGS | YAML FIELDS`.
+/// container for each entry of `sidecars`. An entry has the image and its flags, and optionally
+/// more YAML fields after a `|`, as in `csi-attacher:v4.0.0 --v=5 | env: []`.
 fn chart(sidecars: &[impl AsRef<str>]) -> String {
     let containers =
         sidecars.iter().enumerate().map(|(index, sidecar)| container(index, sidecar.as_ref()));
@@ -101,7 +107,8 @@ fn chart(sidecars: &[impl AsRef<str>]) -> String {
     )
 }
 
-/// Builds the container `c<index>` from a description of the form `IMAGE FLAGS | YAML FIELDS`.
+/// Builds the JSON of a container named `c<index>`. `description` has the image and its flags, and
+/// optionally more YAML fields after a `|`, as in `csi-attacher:v4.0.0 --v=5 | env: []`.
 fn container(index: usize, description: &str) -> Value {
     let (image_and_flags, fields) = description.split_once('|').unwrap_or((description, ""));
     let mut args: Vec<_> = image_and_flags.split_whitespace().collect();
@@ -168,8 +175,8 @@ fn container_args_override_the_old_defaults_that_switch_adds_to_the_command() {
     assert_eq!(agent.controllers.resolve_mode().unwrap().settings.default_fstype, "xfs");
 }
 
-/// A container as release fb71e54 wrote it, which merged a provisioner and an attacher into one
-/// agent.
+/// The description of one container that runs both the provisioner and the attacher. An earlier
+/// release (commit fb71e54) of `csi-identity switch` merged sidecars into containers like this.
 const MERGED_CONTAINER: &str = "old/tools:1 | name: csi-identity, command: [/csi-identity], \
     args: [agent, '--controllers=provisioner,attacher', --single-replica, --endpoint=/csi/csi.sock], \
     env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
@@ -416,8 +423,8 @@ fn concatenated_json_objects_give_the_same_containers_as_yaml() {
     }
 }
 
-/// Generates a provisioner, an attacher, a resizer and a snapshotter with random versions and
-/// flags, as input for [`chart`].
+/// Generates the images and flags of four sidecar containers: a provisioner, an attacher, a resizer
+/// and a snapshotter, each with a random version and random flags.
 fn random_controller_sidecars() -> impl Strategy<Value = Vec<String>> {
     let random_flags = |flags: &'static str, max_count| {
         subsequence(Vec::from_iter(flags.split(' ')), 0..=max_count)

@@ -38,8 +38,9 @@ impl ManifestFlags {
     }
 }
 
-/// Checks whether this binary would accept the arguments of a container. The relations between
-/// flags are checked only if the manifests show all arguments.
+/// Checks whether this binary would accept the arguments of a container in a manifest. Conflicts
+/// between flags are checked only if `has_all_arguments` says that the manifest shows every
+/// argument.
 pub(super) fn validate_agent_arguments(
     arguments: &[String],
     has_all_arguments: bool,

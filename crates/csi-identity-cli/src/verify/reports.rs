@@ -29,21 +29,23 @@ pub(super) struct ReportOutput {
     path: Option<PathBuf>,
 }
 
-/// The results of a run of `verify`, from which each report format is rendered.
+/// The results of one run of `csi-identity verify`, from which each report format is rendered.
 pub(super) enum VerifyResults {
-    /// The results of a run in which only the rules without volumes ran.
+    /// The results of a run of `csi-identity verify` that has created no test volumes.
     Basic(Report, Notes),
-    /// The results of a run with `--volumes`, which include the results of the basic rules.
+    /// The results of `csi-identity verify --volumes`, both of the tests that create volumes and of
+    /// all other tests.
     WithVolumes(volumes::Report),
 }
 
-/// Writes the report of a run to all outputs that the user has requested.
+/// Writes the report of `csi-identity verify` to stdout and to files, as the user has requested
+/// with `--format`.
 pub(super) struct ReportWriter<'a> {
     outputs: Vec<OpenOutput<'a>>,
     stdout: &'a mut dyn Write,
 }
 
-/// A requested output of the report, with its open file.
+/// One destination of the report, as requested with `--format`, together with its open file.
 struct OpenOutput<'a> {
     output: &'a ReportOutput,
     /// The file for the report, or `None` if the report goes to standard output.
@@ -51,8 +53,8 @@ struct OpenOutput<'a> {
 }
 
 impl<'a> ReportWriter<'a> {
-    /// Creates or truncates all report files. This happens before the run, so that a wrong path
-    /// fails early and no report of an earlier run remains.
+    /// Creates or truncates all report files. This happens before the driver is tested, so that a
+    /// wrong path fails early and no report of an earlier run remains.
     pub(super) fn open(
         outputs: &'a [ReportOutput],
         stdout: &'a mut dyn Write,
@@ -90,8 +92,8 @@ impl<'a> ReportWriter<'a> {
         first_error
     }
 
-    /// Writes the report only to the outputs that are regular files, because only there can a
-    /// later report replace this report.
+    /// Writes the report to the outputs that are regular files, and skips stdout and pipes. This is
+    /// safe for a preliminary report, because the final report can overwrite a regular file.
     pub(super) fn write_regular_files(&mut self, results: &VerifyResults) {
         for OpenOutput { output, file } in &mut self.outputs {
             if let Some(file) = file

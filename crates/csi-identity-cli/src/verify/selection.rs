@@ -1,10 +1,14 @@
 //! Implements `--only` and `--skip`, which select the rules and cases that `verify` tests.
+//!
+//! A *rule* is one conformance requirement, with an ID such as `CSI-ID-301`. A *case* is one
+//! situation in which a rule is tested, such as `snapshot`. The *basic rules* call the driver
+//! without creating volumes.
 
 use anyhow::bail;
 use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
 
-/// The IDs of rules that were removed. `--only` and `--skip` still accept these IDs, so that old
-/// scripts work.
+/// The IDs of rules that `csi-identity verify` no longer checks. The flags `--only` and `--skip`
+/// still accept these IDs, so that old scripts work.
 const RETIRED_RULES: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI-ID-363"];
 
 #[derive(Debug, clap::Args)]
@@ -22,15 +26,16 @@ pub(super) struct RuleSelection {
 }
 
 impl RuleSelection {
-    /// Returns whether `--only` and `--skip` select this rule as a whole. Selectors for single
-    /// cases are ignored.
+    /// Returns whether the flags `--only` and `--skip` select this conformance rule. Only plain
+    /// rule IDs count. Values of the form `RULE:CASE`, which name one test case of a rule, are
+    /// ignored.
     pub(super) fn includes(&self, rule: &Rule) -> bool {
         let is_listed_in = |list: &[String]| list.iter().any(|selector| selector == rule.id);
         (self.only.is_empty() || is_listed_in(&self.only)) && !is_listed_in(&self.skip)
     }
 
-    /// Returns the rules that `--list` shows: each rule that is selected as a whole, or of which
-    /// `--only` selects a case.
+    /// Returns the rules that `csi-identity verify --list` shows: the rules that `--only` and
+    /// `--skip` select by ID, and the rules that have a test case that `--only` names.
     pub(super) fn listing(&self) -> Listing {
         Listing::new(|rule| {
             let cases = volumes::cases(Some(rule.id));
@@ -42,13 +47,15 @@ impl RuleSelection {
         })
     }
 
-    /// Returns whether any selected rule calls the driver without creating volumes.
+    /// Returns whether `--only` and `--skip` select any conformance rule that calls the driver
+    /// without creating volumes.
     pub(super) fn includes_basic_rules(&self) -> bool {
         basic_rules().any(|rule| self.includes(rule))
     }
 
-    /// Fails if `--only` names a rule that this run cannot test, because a flag is missing.
-    /// `--skip` is not validated, so that one list works for every run.
+    /// Fails if `--only` names a rule that cannot be tested without another flag, such as
+    /// `--volumes`. The rules in `--skip` are not validated, so that one skip list works with any
+    /// flags.
     pub(super) fn validate(
         &self,
         has_driver: bool,
@@ -80,7 +87,8 @@ impl RuleSelection {
     }
 }
 
-/// Finds a rule by its ID, such as `CSI-ID-301`, or by its number, such as `301`.
+/// Finds a rule of `csi-identity verify` by its ID, such as `CSI-ID-301`, or by its number, such as
+/// `301`.
 pub(crate) fn parse_rule(id: &str) -> Result<&'static Rule, &'static str> {
     if RETIRED_RULES.iter().any(|retired| refers_to_rule(id, retired)) {
         return Err("this rule is retired");
@@ -95,13 +103,13 @@ fn refers_to_rule(text: &str, id: &str) -> bool {
     id.eq_ignore_ascii_case(text) || id.strip_prefix("CSI-ID-") == Some(text)
 }
 
-/// Returns the rules that call the driver without creating volumes.
+/// Returns the rules of `csi-identity verify` that call the driver without creating volumes.
 fn basic_rules() -> impl Iterator<Item = &'static Rule> {
     RULES.iter().flat_map(|(_, rules)| *rules)
 }
 
-/// Validates one value of `--only` or `--skip`, which is `RULE`, `RULE:CASE` or the name of a case.
-/// Returns the value with the rule's ID in its canonical spelling.
+/// Validates one value of `--only` or `--skip`: a rule ID, a test case such as `snapshot`, or both
+/// as `RULE:CASE`. Returns the value with the full rule ID, such as `CSI-ID-301` for `301`.
 fn parse_selector(text: &str) -> Result<String, String> {
     if volumes::cases(None).contains(&text) {
         return Ok(text.to_owned());

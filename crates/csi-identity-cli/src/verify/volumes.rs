@@ -10,7 +10,8 @@ use csi_testkit::verify::volumes::{Classes, Options};
 
 use crate::config::text_file::decode;
 
-/// The maximum size in MiB of each file with classes or secrets.
+/// The maximum size in MiB of each input file with StorageClasses, VolumeSnapshotClasses or
+/// secrets.
 const MAX_FILE_MIB: u32 = 16;
 const MIB: u64 = 1 << 20;
 
@@ -75,8 +76,8 @@ pub(super) struct VolumeFlags {
 }
 
 impl VolumeFlags {
-    /// Builds the options of the volume rules, and reads the files with classes and secrets.
-    /// Returns `None` if `--volumes` was not given.
+    /// Builds the options for the driver tests that create volumes, and reads the user's files with
+    /// StorageClasses and secrets. Returns `None` if `--volumes` was not given.
     pub(super) fn options(&self) -> anyhow::Result<Option<Options>> {
         if !self.volumes {
             return Ok(None);
@@ -104,7 +105,8 @@ impl VolumeFlags {
     }
 }
 
-/// Reads each file, and adds its text to `classes` with the function `add`.
+/// Reads each file, and calls `add` to parse the file's StorageClasses, snapshot classes or secrets
+/// into `classes`.
 fn read_files(
     files: &[PathBuf],
     classes: &mut Classes,

@@ -6,8 +6,9 @@ use super::{DRIVER, EARLIER, FakeCluster, NOW};
 
 const IMAGE: &str = "registry.example.org/tools:7";
 
-/// Returns a cluster with a healthy DaemonSet and a healthy controller Deployment of the driver.
-/// The Deployment runs our sidecar image, and only the driver's image links it to the DaemonSet.
+/// Returns a fake cluster with a healthy node DaemonSet and a healthy controller Deployment of the
+/// driver. The Deployment does not name the driver, but uses the same driver image as the
+/// DaemonSet.
 fn cluster_with_driver() -> FakeCluster {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     let driver = json!({"name": "driver", "image": "acme/disk:1"});

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::{DRIVER, EARLIER, FakeCluster, NOW};
 
-/// Returns a healthy cluster in which a controller has published this health report as an event at
-/// `time`.
+/// Returns a healthy fake cluster with one Kubernetes Event from `time`, in which a controller has
+/// published this JSON report about its health.
 fn cluster_with_health_report(report: &Value, time: &str) -> FakeCluster {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     let event = cluster.add_event(DRIVER, ["Warning", "ControllerHealth", ""], time);

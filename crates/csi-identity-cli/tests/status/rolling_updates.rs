@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Marks the last pod as terminating. Its deletion began 30 seconds before `deadline`.
+/// Marks the most recently added pod as terminating, with a grace period of 30 seconds that ends at
+/// `deadline`.
 fn terminate_last_pod(cluster: &mut FakeCluster, deadline: &str) {
     cluster.last_mut("pods")["cells"][1] = json!("Terminating");
     let metadata = &mut cluster.last_mut("pods")["metadata"];
@@ -12,13 +13,14 @@ fn terminate_last_pod(cluster: &mut FakeCluster, deadline: &str) {
 
 #[test]
 fn a_node_pod_that_is_being_replaced_is_a_problem_only_after_a_minute() {
-    /// Removes the driver pod of node `a`, and adds the event that the pod was killed at the time
-    /// `killed`.
+    /// Removes the driver pod of the node named `a`, and adds a Kubernetes Event that says that the
+    /// pod was killed at the time `killed`.
     fn remove_old_pod(cluster: &mut FakeCluster, killed: &str) {
         cluster.objects.get_mut("pods").unwrap().pop();
         cluster.add_event("a-x7k2p", ["Normal", "Killing", ""], killed);
     }
-    /// Removes the driver pod of node `a`, and adds a pending pod of this age on `node`.
+    /// Removes the driver pod of the node named `a`, and adds a pending replacement pod on `node`.
+    /// `age` is the age of the new pod, such as `60s`.
     fn replace_old_pod(cluster: &mut FakeCluster, age: &str, node: &str) {
         remove_old_pod(cluster, EARLIER);
         cluster.add("pods", json!({"cells": ["a-b4n9z", "Pending", "0/2", "0", age, node]}));

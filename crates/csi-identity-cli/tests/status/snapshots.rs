@@ -4,8 +4,8 @@ use super::*;
 
 const SNAPSHOTS: &str = "volumesnapshots";
 const SNAPSHOT_CLASSES: &str = "volumesnapshotclasses";
-/// The problem that `status` reports for a VolumeSnapshot that the snapshot-controller has not
-/// processed.
+/// The message that `csi-identity status` prints for a VolumeSnapshot that the snapshot-controller
+/// has not processed.
 const UNPROCESSED_SNAPSHOT: &str = "snapshot shop/monday waits for completion since 2020-01-02T10:00:00Z: the \
     snapshot-controller has not processed it";
 

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Marks the last PVC as deleted at `time`, with a finalizer that blocks the deletion.
+/// Marks the most recently added PVC as deleted at `time`, with a finalizer that blocks the
+/// deletion.
 fn mark_pvc_deleted(cluster: &mut FakeCluster, time: &str, finalizer: &str) {
     cluster.last_mut(PVCS)["metadata"]["deletionTimestamp"] = json!(time);
     cluster.last_mut(PVCS)["metadata"]["finalizers"] = json!([finalizer]);

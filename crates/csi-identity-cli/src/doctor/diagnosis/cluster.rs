@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Cause, Finding, shorten_message};
 use crate::doctor::observations::{ClusterState, NodeObservations};
 
-/// The maximum number of objects that the evidence of one finding lists.
+/// The maximum number of Kubernetes objects that the report lists as evidence for one problem.
 const MAX_LISTED_OBJECTS: usize = 3;
 
-/// Returns the problems that the CSINode and the drivers' pods reveal, in addition to the problems
-/// already found on the node.
+/// Returns the problems that the CSINode and the drivers' pods reveal. `node_findings` are the
+/// problems that were found without the API server, and are not reported again.
 pub(super) fn check_cluster(
     observations: &NodeObservations,
     cluster: &ClusterState,
@@ -44,8 +44,8 @@ pub(super) fn cluster_evidence(cluster: &ClusterState, driver: &str) -> Vec<Stri
     evidence
 }
 
-/// Reports a stale CSINode, or else each driver that looks healthy on the node but is missing from
-/// the CSINode.
+/// Returns a problem if the CSINode belongs to a deleted Node. Otherwise returns a problem for each
+/// driver that looks healthy on the node but is missing from the CSINode.
 fn check_csinode(
     observations: &NodeObservations,
     cluster: &ClusterState,
@@ -91,7 +91,8 @@ fn check_csinode(
     findings
 }
 
-/// Reports each driver pod on this node that cannot start, unless its driver already has a finding.
+/// Returns a problem for each driver pod on this node that cannot start, unless `node_findings`
+/// already has a problem of that pod's driver.
 fn check_waiting_pods(cluster: &ClusterState, node_findings: &[Finding]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for pod in &cluster.missing_pods {
@@ -114,8 +115,8 @@ fn check_waiting_pods(cluster: &ClusterState, node_findings: &[Finding]) -> Vec<
     findings
 }
 
-/// Reports each driver that a StorageClass or PV needs, but that is registered on no node. Drivers
-/// that were already checked on this node are skipped.
+/// Returns a problem for each driver that a StorageClass or PV needs, but that is not registered on
+/// any node. The drivers in `checked_drivers` are skipped.
 pub(super) fn check_driver_references(
     cluster: &ClusterState,
     checked_drivers: &BTreeSet<&str>,

@@ -27,14 +27,16 @@ const REGISTRAR_TIMEOUT: Duration = Duration::from_secs(1);
 /// The similarity, from 0 to 1, at which one driver name is suspected to be a typo of another name.
 const MIN_NAME_SIMILARITY: f64 = 0.6;
 
-/// The name of the driver to diagnose, together with the observations of its node.
+/// The input for diagnosing one driver: the driver's name, and all data that was collected on the
+/// node.
 pub(super) struct DriverDiagnosis<'a> {
     pub(super) name: &'a str,
     pub(super) observations: &'a NodeObservations,
 }
 
 impl<'a> DriverDiagnosis<'a> {
-    /// Creates a finding for this driver, with the evidence from the cluster and the kubelet.
+    /// Creates the description of one problem of this driver, and adds evidence about the cluster
+    /// and the kubelet.
     fn new_finding(&self, cause: Cause, problem: String, fix: String) -> Finding {
         let mut evidence = match &self.observations.cluster {
             Some(cluster) => cluster::cluster_evidence(cluster, self.name),
@@ -72,8 +74,8 @@ impl<'a> DriverDiagnosis<'a> {
             .or_else(|| self.check_endpoint(registration, info))
     }
 
-    /// Checks that the kubelet can call the registration socket, and accepts the driver name and
-    /// the CSI versions in the GetInfo response.
+    /// Returns a problem if the kubelet cannot call the registration socket, or would reject the
+    /// driver name or the CSI versions in the GetInfo response.
     fn check_registration(
         &self,
         socket: &RegistrationSocket,
@@ -121,7 +123,8 @@ impl<'a> DriverDiagnosis<'a> {
         None
     }
 
-    /// Checks that the endpoint in the registrar's GetInfo response leads to a working driver.
+    /// Returns a problem unless the endpoint in the registrar's GetInfo response leads to a working
+    /// driver.
     fn check_endpoint(&self, socket: &RegistrationSocket, info: &PluginInfo) -> Option<Finding> {
         let endpoint = socket.endpoint()?;
         if info.endpoint.len() > MAX_SOCKET_PATH_LEN {
@@ -141,8 +144,8 @@ impl<'a> DriverDiagnosis<'a> {
         Some(self.explain_wrong_endpoint(info, endpoint, defect))
     }
 
-    /// Creates the finding for a registrar that reports an unusable path as the driver's endpoint.
-    /// `defect` completes the sentence "the path ...", as in "is not a socket".
+    /// Describes the problem that the registrar gives the kubelet an unusable path as the driver's
+    /// socket. `defect` says what is wrong with the path, such as "is not a socket".
     fn explain_wrong_endpoint(&self, info: &PluginInfo, endpoint: &Path, defect: &str) -> Finding {
         let name = self.name;
         let root = &self.observations.kubelet.root;
@@ -168,8 +171,8 @@ impl<'a> DriverDiagnosis<'a> {
         self.new_finding(Cause::WrongEndpoint, problem, fix)
     }
 
-    /// Checks that the driver reports the expected name, that the kubelet would accept its
-    /// NodeGetInfo response, and that the driver is ready.
+    /// Returns a problem if GetPluginInfo reports another name than the name under diagnosis, if
+    /// the kubelet would reject the NodeGetInfo response, or if the driver is not ready.
     fn check_responses(&self, path: &Path, responses: &DriverResponses) -> Option<Finding> {
         let name = self.name;
         match &responses.name {
@@ -205,7 +208,8 @@ impl<'a> DriverDiagnosis<'a> {
         Some(registered.contains(self.name))
     }
 
-    /// Checks that NodeGetInfo responded in time, and that the kubelet would accept the response.
+    /// Returns a problem if NodeGetInfo timed out or failed, or if the kubelet would reject the
+    /// response.
     fn check_node_info(&self, responses: &DriverResponses) -> Option<Finding> {
         let name = self.name;
         let reason = match &responses.node_info {
@@ -234,8 +238,8 @@ impl<'a> DriverDiagnosis<'a> {
         ))
     }
 
-    /// Checks whether the registration failed because the driver's topology has a reserved label,
-    /// which the kubelet may not add to the Node. Only the API server can show this problem.
+    /// Returns a problem if the driver is not registered because its topology has a label that
+    /// Kubernetes reserves, and that the kubelet may therefore not add to the Node.
     fn check_reserved_labels(&self, responses: &DriverResponses) -> Option<Finding> {
         if self.is_listed_in_csinode() != Some(false) {
             return None;
@@ -259,7 +263,8 @@ impl<'a> DriverDiagnosis<'a> {
         ))
     }
 
-    /// Checks that the driver's Probe reports ready. A driver without Probe is considered ready.
+    /// Returns a problem unless the driver's Probe reports ready. A driver that does not implement
+    /// Probe is considered ready.
     fn check_readiness(&self, responses: &DriverResponses) -> Option<Finding> {
         let reason = match &responses.is_ready {
             Ok(true) | Err(SocketError::Unimplemented) => return None,
@@ -304,8 +309,8 @@ impl<'a> DriverDiagnosis<'a> {
         self.explain_absent_driver()
     }
 
-    /// Returns the socket whose GetPluginInfo reports this driver's name, or else an unresponsive
-    /// socket in the driver's plugin directory.
+    /// Returns this driver's CSI socket: the socket on which GetPluginInfo returns the driver's
+    /// name, or else an unresponsive socket in the kubelet's directory `plugins/DRIVER_NAME`.
     fn find_driver_socket(&self) -> Option<&'a DriverSocket> {
         let sockets = &self.observations.driver_sockets;
         if let Some(socket) = sockets.iter().find(|socket| socket.driver_name() == Some(self.name))
@@ -321,7 +326,8 @@ impl<'a> DriverDiagnosis<'a> {
         sockets.iter().find(|socket| socket.is_in_directory(self.name) && is_unresponsive(socket))
     }
 
-    /// Creates the finding for a registration socket that is outside the kubelet's root directory.
+    /// Describes the problem that the driver's registration socket is outside the kubelet's root
+    /// directory.
     fn explain_other_root(&self, socket: &Path) -> Finding {
         let name = self.name;
         let root = self.observations.kubelet.root.display();
@@ -338,7 +344,8 @@ impl<'a> DriverDiagnosis<'a> {
         finding.with_first_evidence(format!("{} responds", socket.display()))
     }
 
-    /// Creates the finding for a running registrar whose socket or directory was deleted.
+    /// Describes the problem that the registrar still runs, but its registration socket or the
+    /// directory of that socket was deleted.
     fn explain_lost_registrar(&self, registrar: &LostRegistrar) -> Finding {
         let name = self.name;
         let deletion = match registrar.reason {
@@ -355,7 +362,8 @@ impl<'a> DriverDiagnosis<'a> {
         finding.with_first_evidence(format!("process {} listens on the old socket", registrar.pid))
     }
 
-    /// Creates the finding for a registration socket that exists but does not respond to GetInfo.
+    /// Describes the problem that the driver's registration socket exists, but does not respond to
+    /// GetInfo.
     fn explain_dead_registration(&self, socket: &RegistrationSocket) -> Finding {
         let name = self.name;
         let error = socket.response.as_ref().err().map(ToString::to_string).unwrap_or_default();
@@ -421,7 +429,7 @@ impl<'a> DriverDiagnosis<'a> {
         )
     }
 
-    /// Creates the finding for a driver that does not respond on its socket.
+    /// Describes the problem that the driver does not respond on its CSI socket.
     fn explain_unreachable(&self, path: &Path, error: &SocketError) -> Finding {
         let reason = shorten_message(&error.to_string());
         self.new_finding(
@@ -431,7 +439,7 @@ impl<'a> DriverDiagnosis<'a> {
         )
     }
 
-    /// Creates the finding for a driver that has no socket at all on this node.
+    /// Describes the problem that the driver has no socket at all on this node.
     fn explain_absent_driver(&self) -> Finding {
         let name = self.name;
         let finding = self.new_finding(
@@ -450,8 +458,8 @@ impl<'a> DriverDiagnosis<'a> {
         ))
     }
 
-    /// Returns the name of the driver on this node that is most similar to this driver's name, if
-    /// the difference could be a typo.
+    /// Returns the name of an installed driver that the user probably meant, if the name under
+    /// diagnosis looks like a typo of that name.
     fn similar_driver_name(&self) -> Option<&'a str> {
         let wanted = self.name.to_lowercase();
         let similarity =

@@ -61,7 +61,8 @@ fn plugin_info_mut(observations: &mut NodeObservations) -> &mut PluginInfo {
     observations.registrations[0].response.as_mut().unwrap()
 }
 
-/// Returns the responses of the first driver, so that a test can change them.
+/// Returns the gRPC responses of the first driver on the test's node, so that a test can change
+/// them.
 fn responses_mut(observations: &mut NodeObservations) -> &mut DriverResponses {
     observations.driver_sockets[0].responses.as_mut().unwrap()
 }

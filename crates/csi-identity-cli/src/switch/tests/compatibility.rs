@@ -2,7 +2,8 @@
 
 use super::{ATTACHER, CSI_DRIVER, IMAGE, PROVISIONER, chart, switch, try_switch};
 
-/// Asserts that the first container keeps its image, and that the summary contains `reason`.
+/// Runs `csi-identity switch`, and asserts that the first container keeps its upstream image and
+/// that the summary contains `reason`.
 #[track_caller]
 fn assert_not_switched(input: &str, flags: &str, reason: &str) {
     let output = switch(input, flags);
@@ -10,7 +11,7 @@ fn assert_not_switched(input: &str, flags: &str, reason: &str) {
     output.assert_summary_contains(reason);
 }
 
-/// Asserts that the first container gets our image.
+/// Runs `csi-identity switch`, and asserts that the first container gets the csi-identity image.
 #[track_caller]
 fn assert_switched(input: &str, flags: &str) {
     let output = switch(input, flags);

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use super::{ATTACHER, LIVENESS, PROVISIONER, chart, command_line, switch};
 use crate::Command;
 
-/// Returns the first port that a container declares, and asserts that the container's command line
-/// makes our image listen on that port.
+/// Returns the first port that a container declares, and asserts that the container's arguments
+/// make csi-identity listen on that port.
 fn metrics_port(container: &Value) -> u64 {
     let port = container["ports"][0]["containerPort"].as_u64().unwrap();
     let cli =
