@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_and_empty_capabilities_are_shown() {
+    fn capabilities_command_prints_unknown_and_empty_capabilities_instead_of_dropping_them() {
         let service = |number| Some(Type::Service(Service { r#type: number }));
         let types = [
             service(1),

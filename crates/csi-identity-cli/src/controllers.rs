@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_error_for_an_invalid_master_url_hides_the_password() {
+    fn the_error_for_an_invalid_api_server_url_in_the_master_flag_hides_the_password() {
         assert_eq!(parse_master("https://host:6443").unwrap().port_u16(), Some(6443));
         for master in ["https://me:pass word@host", "https://me:pass#word@host"] {
             let expected =
@@ -150,7 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn extra_create_metadata_and_default_fstype_need_no_leader_election() {
+    fn extra_create_metadata_and_default_fstype_flags_are_accepted_without_the_leader_election_flag()
+     {
         let flags = ["agent", "--extra-create-metadata", "--default-fstype=xfs"];
         let matches = ControllerFlags::augment_args(Command::new("")).try_get_matches_from(flags);
         let ControllerConfig { options, settings } =

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_standard_input_is_an_error() {
+    fn reading_manifests_from_empty_standard_input_is_an_error() {
         assert!(read_pipe(&b"\n"[..]).unwrap_err().to_string().ends_with("got no input"));
         assert_eq!(read_pipe(&b"kind: Role"[..]).unwrap(), b"kind: Role");
     }

@@ -135,14 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn sidecar_mode_is_chosen_by_the_file_name_of_the_binary() {
+    fn the_binary_acts_as_an_upstream_sidecar_only_if_its_file_name_is_the_name_of_that_sidecar() {
         assert!(parse_line("/usr/bin/csi-identity agent").is_none());
         assert!(parse_line("/livenessprobe/csi-identity agent").is_none());
         assert!(parse_line("/bin/livenessprobe").is_some());
     }
 
     #[test]
-    fn sidecar_flags_are_parsed_with_the_syntax_of_go() {
+    fn sidecar_flags_are_parsed_with_the_syntax_of_the_go_flag_package() {
         let default = parse_agent_command("livenessprobe").options;
         assert_eq!(default.http_endpoint.as_deref(), Some(":9808"));
         for command in [
@@ -172,7 +172,8 @@ mod tests {
     }
 
     #[test]
-    fn sidecar_flags_have_the_same_types_and_defaults_as_the_agent_flags() {
+    fn each_sidecar_flag_has_the_same_type_and_default_as_the_equivalent_flag_of_the_agent_command()
+    {
         let mut cli = Cli::command();
         cli.build();
         let agent = cli.find_subcommand("agent").unwrap();
@@ -194,7 +195,8 @@ mod tests {
     }
 
     #[test]
-    fn each_controller_sidecar_accepts_exactly_the_flags_of_its_controller() {
+    fn each_sidecar_such_as_csi_attacher_accepts_its_own_controller_flags_but_not_those_of_others()
+    {
         use Controller::*;
         let settings = Settings::augment_args(clap::Command::new(""));
         let settings = ClusterFlags::<true>::augment_args(settings);
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn sidecar_flags_from_public_helm_charts_become_controller_settings() {
+    fn sidecar_flags_from_public_helm_charts_are_parsed_into_the_matching_controller_settings() {
         let ParsedController { cluster, settings, translation } = parse_controller_line(
             "csi-provisioner --timeout=60s --v=2 --feature-gates=Topology=true --feature-gates A=1 \
              --extra-create-metadata --leader-election=True --strict-topology=0 --logtostderr \
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_flags_that_an_earlier_release_ignored_only_cause_warnings() {
+    fn an_invalid_value_is_only_a_warning_for_sidecar_flags_that_earlier_releases_ignored() {
         let ParsedController { settings, translation, .. } = parse_controller_line(
             "csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m",
         );
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_provisioner_reads_flags_after_a_positional_argument() {
+    fn csi_provisioner_reads_flags_after_a_positional_argument_but_csi_attacher_ignores_them() {
         for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
             let ParsedController { settings, translation, .. } = parse_controller_line(&format!(
                 "{name} --leader-election true --default-fstype=xfs"

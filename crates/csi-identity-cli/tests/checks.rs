@@ -48,7 +48,7 @@ fn wait_for_response(process: &CliProcess, path: &str, code: u16, text: &str) {
 }
 
 #[test]
-fn a_failing_check_fails_readyz_but_not_healthz_or_livez() {
+fn a_failing_readiness_check_fails_the_readyz_endpoint_but_not_healthz_or_livez() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let port = free_port();
@@ -75,7 +75,7 @@ fn a_failing_check_fails_readyz_but_not_healthz_or_livez() {
 }
 
 #[test]
-fn readyz_fails_if_the_driver_is_not_ready_although_all_checks_pass() {
+fn readyz_endpoint_fails_if_probe_reports_not_ready_even_though_all_configured_checks_pass() {
     let node = TestNode::new();
     let _driver = node.start_unready_driver();
     let agent = start_agent_with_config(&node, "checks: [{name: root, path: /}]");
@@ -88,7 +88,7 @@ fn readyz_fails_if_the_driver_is_not_ready_although_all_checks_pass() {
 }
 
 #[test]
-fn an_any_of_check_passes_if_one_alternative_passes() {
+fn a_readiness_check_with_several_alternatives_passes_if_one_alternative_passes() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     // This server accepts connections and never responds.
@@ -115,7 +115,7 @@ fn an_any_of_check_passes_if_one_alternative_passes() {
 }
 
 #[test]
-fn a_failing_check_with_on_failure_degraded_leaves_the_driver_ready() {
+fn a_failing_readiness_check_that_is_configured_as_optional_leaves_the_driver_ready() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let pool = node.path("pool");
@@ -129,7 +129,7 @@ fn a_failing_check_with_on_failure_degraded_leaves_the_driver_ready() {
 }
 
 #[test]
-fn two_checks_with_the_same_name_both_affect_readiness() {
+fn two_readiness_checks_with_the_same_name_must_both_pass_for_the_driver_to_be_ready() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let agent = start_agent_with_config(
@@ -141,7 +141,7 @@ fn two_checks_with_the_same_name_both_affect_readiness() {
 }
 
 #[test]
-fn the_agent_reloads_a_valid_config_file_and_ignores_an_invalid_edit() {
+fn agent_command_applies_a_valid_edit_of_its_config_file_and_ignores_an_invalid_edit() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let runs = node.path("runs");
@@ -167,7 +167,7 @@ fn the_agent_reloads_a_valid_config_file_and_ignores_an_invalid_edit() {
 }
 
 #[test]
-fn serve_reloads_its_config_file_after_an_edit() {
+fn serve_command_reloads_its_config_file_after_an_edit() {
     let node = TestNode::new();
     let file = write_config(&node, "checks: [{name: pool, path: /no/pool}]");
     let _driver = node.start_driver_with(&format!("--config {file}"));
@@ -180,7 +180,7 @@ fn serve_reloads_its_config_file_after_an_edit() {
 }
 
 #[test]
-fn an_invalid_config_file_stops_the_agent_only_if_given_with_the_config_flag() {
+fn agent_command_exits_on_an_invalid_config_file_only_if_the_config_flag_names_that_file() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let file = write_config(&node, "checks: [{name: pool, pth: /}]");
@@ -197,14 +197,14 @@ fn an_invalid_config_file_stops_the_agent_only_if_given_with_the_config_flag() {
 }
 
 #[test]
-fn the_agent_warns_about_config_keys_that_only_serve_reads() {
+fn agent_command_warns_about_config_keys_that_only_the_serve_command_uses() {
     let node = TestNode::new();
     let agent = start_agent_with_config(&node, "while_starting: error\nchecks: []");
     wait_for(|| agent.stderr().contains("while_starting has no effect"));
 }
 
 #[test]
-fn config_check_rejects_an_invalid_check_and_says_what_is_expected() {
+fn config_check_command_rejects_an_invalid_readiness_check_and_says_what_is_expected() {
     let node = TestNode::new();
     for (check, expected) in [
         ("tcp: [a:1, b:1]", "any_of: [{tcp: FIRST}, {tcp: SECOND}]"),
@@ -235,7 +235,7 @@ fn config_check_rejects_an_invalid_check_and_says_what_is_expected() {
 }
 
 #[test]
-fn a_failing_check_is_reported_while_another_check_has_no_result_yet() {
+fn metrics_report_not_ready_if_one_readiness_check_fails_while_another_has_no_result_yet() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let slow = "{name: slow, path: /, interval: 1h, success_threshold: 2}";
@@ -247,7 +247,7 @@ fn a_failing_check_is_reported_while_another_check_has_no_result_yet() {
 }
 
 #[test]
-fn renaming_a_failing_check_does_not_make_the_driver_ready() {
+fn replacing_a_failing_readiness_check_keeps_the_driver_unready_until_the_new_check_has_run() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let agent = start_agent_with_config(&node, "checks: [{name: old, path: /no/pool}]");
@@ -260,14 +260,14 @@ fn renaming_a_failing_check_does_not_make_the_driver_ready() {
 }
 
 #[test]
-fn a_manifest_value_that_looks_like_a_huge_float_is_valid() {
+fn config_file_accepts_a_commit_hash_that_looks_like_a_huge_float_in_the_plugin_manifest() {
     let node = TestNode::new();
     let file = write_config(&node, "plugin_info: {manifest: {commit: 1234e567}}");
     run_cli(&format!("config check {file}")).assert_exit(0, &["is valid"]);
 }
 
 #[test]
-fn an_http_check_accepts_a_slow_redirect_and_waits_between_requests() {
+fn an_http_readiness_check_passes_on_a_slow_302_response_and_pauses_between_requests() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let array = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -308,7 +308,7 @@ fn all_health_endpoints_fail_after_the_driver_socket_is_deleted() {
 }
 
 #[test]
-fn serve_registers_without_waiting_for_readiness_after_a_config_edit() {
+fn serve_command_registers_the_driver_after_a_config_edit_even_if_the_driver_is_not_ready() {
     let node = TestNode::new();
     let file = write_config(&node, "checks: []");
     let flags = node.registration_flags();

@@ -45,7 +45,7 @@ fn usage_errors_exit_with_2_and_write_only_to_stderr() {
 }
 
 #[test]
-fn help_names_every_command_and_flag() {
+fn the_help_output_lists_the_subcommands_and_their_flags() {
     let commands = [
         "serve",
         "agent",
@@ -77,7 +77,7 @@ fn help_names_every_command_and_flag() {
 }
 
 #[test]
-fn completions_and_man_print_a_script_and_a_manual_page() {
+fn completions_command_prints_a_shell_script_and_man_command_prints_a_manual_page() {
     for shell in ["bash", "zsh", "fish"] {
         run_cli(&format!("completions {shell}"))
             .assert_exit(0, &["wait-registered", "vendor-version"]);
@@ -86,7 +86,7 @@ fn completions_and_man_print_a_script_and_a_manual_page() {
 }
 
 #[test]
-fn info_prints_the_name_version_and_manifest_of_the_driver() {
+fn info_command_prints_the_name_version_and_manifest_of_the_driver() {
     let node = TestNode::new();
     let socket = node.socket();
     run_cli(&format!("info -e {socket}")).assert_exit(2, &[&socket]);
@@ -104,7 +104,7 @@ fn info_prints_the_name_version_and_manifest_of_the_driver() {
 }
 
 #[test]
-fn capabilities_prints_the_capabilities_that_the_driver_declares() {
+fn capabilities_command_prints_the_capabilities_that_the_driver_declares() {
     let node = TestNode::new();
     let socket = node.socket();
     run_cli(&format!("capabilities -e {socket}")).assert_exit(2, &[&socket]);
@@ -120,7 +120,7 @@ fn capabilities_prints_the_capabilities_that_the_driver_declares() {
 }
 
 #[test]
-fn probe_reports_a_ready_unready_failing_or_absent_driver() {
+fn probe_command_reports_whether_the_driver_is_ready_unready_failing_or_absent() {
     let node = TestNode::new();
     let probe = format!("probe -e {}", node.socket());
     run_cli(&probe).assert_exit(2, &[&node.socket()]);
@@ -140,7 +140,7 @@ fn probe_reports_a_ready_unready_failing_or_absent_driver() {
 }
 
 #[test]
-fn probe_with_wait_retries_until_the_driver_is_ready() {
+fn probe_command_with_wait_flag_retries_until_the_driver_is_ready() {
     let node = TestNode::new();
     let wait = format!("probe --wait -e {}", node.socket());
     run_cli(&format!("{wait} --timeout 200ms")).assert_exit(2, &[&node.socket()]);
@@ -166,7 +166,7 @@ fn a_closed_stdout_pipe_does_not_change_the_exit_code() {
 }
 
 #[test]
-fn log_format_json_writes_one_json_object_per_line() {
+fn the_json_log_format_writes_one_json_object_per_line() {
     let node = TestNode::new();
     let output = node.start_driver_with("--log-format json").stop();
     assert!(output.stderr.contains(&node.socket()), "{output:#?}");
@@ -177,7 +177,7 @@ fn log_format_json_writes_one_json_object_per_line() {
 }
 
 #[test]
-fn explain_lists_the_callers_and_exits_with_1_for_a_failing_driver() {
+fn explain_command_predicts_how_kubelet_and_sidecars_react_and_exits_with_1_if_probe_fails() {
     let node = TestNode::new();
     let explain = format!("explain -e {}", node.socket());
     run_cli(&explain).assert_exit(2, &[&node.socket()]);
@@ -192,7 +192,7 @@ fn explain_lists_the_callers_and_exits_with_1_for_a_failing_driver() {
 }
 
 #[test]
-fn verify_passes_a_healthy_driver_and_fails_a_failing_driver() {
+fn verify_command_exits_with_0_for_a_healthy_driver_and_with_1_if_probe_returns_an_error() {
     let node = TestNode::new();
     let verify = format!("verify -e {}", node.socket());
     run_cli(&verify).assert_exit(2, &[&node.socket()]);
@@ -223,7 +223,7 @@ fn verify_passes_a_healthy_driver_and_fails_a_failing_driver() {
 }
 
 #[test]
-fn verify_with_command_starts_the_driver_and_reports_a_failed_start() {
+fn verify_command_starts_the_driver_from_a_shell_command_and_reports_a_failed_start() {
     let verify = |name: &str| {
         let driver = format!("{} serve --name {name} --vendor-version 1", binary_path().display());
         CliProcess::start_with("verify --command", |command| command.arg(driver)).wait()
@@ -237,7 +237,7 @@ fn verify_with_command_starts_the_driver_and_reports_a_failed_start() {
 }
 
 #[test]
-fn verify_with_one_socket_reports_a_declared_service_that_is_missing() {
+fn verify_command_with_one_socket_flag_reports_a_service_that_is_declared_but_not_served() {
     let driver = "serve --name disk.acme.io --vendor-version 1 --capability CONTROLLER_SERVICE";
     let driver = format!("{} {driver}", binary_path().display());
     let verify = |options: &str| {
@@ -249,7 +249,7 @@ fn verify_with_one_socket_reports_a_declared_service_that_is_missing() {
 }
 
 #[test]
-fn verify_lists_the_rules_and_explain_describes_one_rule() {
+fn verify_command_lists_its_conformance_rules_and_explain_command_describes_one_rule() {
     let list = run_cli("verify --list");
     assert!(list.code == 0 && list.stdout.matches("CSI-ID-").count() > 50, "{list:#?}");
     assert_eq!(run_cli("verify --list --only CSI-ID-301").stdout.matches("CSI-ID-").count(), 1);
@@ -259,7 +259,7 @@ fn verify_lists_the_rules_and_explain_describes_one_rule() {
 }
 
 #[test]
-fn verify_manifests_reports_container_arguments_that_our_images_reject() {
+fn verify_command_reports_container_arguments_in_manifests_that_this_binary_would_reject() {
     let directory = tempfile::tempdir().unwrap();
     let [pod, other] = ["pod.yaml", "other.yaml"].map(|name| directory.path().join(name));
     fs::write(&other, "kind: Namespace").unwrap();
@@ -285,7 +285,7 @@ fn verify_manifests_reports_container_arguments_that_our_images_reject() {
 }
 
 #[test]
-fn bench_measures_each_rpc_and_exits_with_1_if_calls_fail() {
+fn bench_command_measures_each_rpc_and_exits_with_1_if_calls_fail() {
     let node = TestNode::new();
     let bench = format!("bench --duration 50ms --warmup 0s -e {}", node.socket());
     run_cli(&bench).assert_exit(2, &[&node.socket()]);
@@ -302,7 +302,7 @@ fn bench_measures_each_rpc_and_exits_with_1_if_calls_fail() {
 }
 
 #[test]
-fn demo_removes_its_temporary_directory() {
+fn demo_command_removes_its_temporary_directory() {
     let directory = tempfile::tempdir().unwrap();
     // The directory does not exist yet, because a container image may lack it too.
     let temporary = directory.path().join("tmp");
@@ -313,7 +313,7 @@ fn demo_removes_its_temporary_directory() {
 }
 
 #[test]
-fn kubelet_with_once_exits_with_0_only_if_the_expected_driver_registers() {
+fn simulated_kubelet_with_once_flag_exits_with_0_only_if_the_named_driver_registers() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let _agent = node.start_agent("");
@@ -326,7 +326,7 @@ fn kubelet_with_once_exits_with_0_only_if_the_expected_driver_registers() {
 }
 
 #[test]
-fn kubelet_writes_the_node_the_csinode_and_a_call_trace_to_files() {
+fn simulated_kubelet_writes_the_node_the_csinode_and_a_trace_of_its_calls_to_files() {
     let node = TestNode::new();
     let _driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=z1");
     let _agent = node.start_agent("");
@@ -344,7 +344,7 @@ fn kubelet_writes_the_node_the_csinode_and_a_call_trace_to_files() {
 }
 
 #[test]
-fn wait_registered_succeeds_only_after_the_kubelet_registers_the_driver() {
+fn wait_registered_command_succeeds_only_after_the_kubelet_registers_the_driver() {
     let node = TestNode::new();
     let file = node.path("state.json");
     let over_http = format!("wait-registered --http-endpoint 127.0.0.1:{}", free_port());

@@ -58,7 +58,7 @@ fn config_errors_are_reported_with_line_and_column() {
 }
 
 #[test]
-fn quoted_numbers_variables_and_short_check_forms_are_accepted() {
+fn config_file_accepts_quoted_numbers_env_variables_and_readiness_checks_given_as_one_string() {
     for config in [
         "node: {node_id: $HOME}",
         "node: {node_id: a, max_volumes_per_node: \"16\"}",
@@ -77,7 +77,7 @@ fn quoted_numbers_variables_and_short_check_forms_are_accepted() {
 }
 
 #[test]
-fn blank_or_ambiguous_config_values_are_rejected_with_their_position() {
+fn blank_or_ambiguous_config_values_are_rejected_with_their_line_and_column() {
     for (config, position, message) in [
         (
             "node: {node_id: $NO_SUCH_NAME}",
@@ -110,7 +110,7 @@ fn blank_or_ambiguous_config_values_are_rejected_with_their_position() {
 }
 
 #[test]
-fn serve_does_not_start_with_a_missing_or_invalid_config_file() {
+fn serve_command_does_not_start_with_a_missing_or_invalid_config_file() {
     let node = TestNode::new();
     let file = node.path("csi.yaml");
     let serve = format!("serve --config {file} -e {}", node.socket());
@@ -150,7 +150,7 @@ fn flags_override_the_settings_of_the_config_file() {
 }
 
 #[test]
-fn an_identity_response_in_json_with_comments_works_as_a_config_file() {
+fn a_json_file_with_only_the_response_of_one_identity_rpc_is_accepted_as_a_config_file() {
     for (response, command, expected) in [
         (
             r#"{"name": "a.acme.io", "vendor_version": "2", "manifest": {"url": "https://a"}}"#,
@@ -177,7 +177,7 @@ fn an_identity_response_in_json_with_comments_works_as_a_config_file() {
 }
 
 #[test]
-fn a_misspelled_key_in_a_json_response_file_is_named_in_the_error() {
+fn a_misspelled_key_in_a_json_config_file_is_named_in_the_error() {
     check_config(r#"{"name": "a.io", "vendor_verison": "1"}"#)
         .assert_exit(2, &["`vendor_verison`"]);
 }

@@ -127,7 +127,7 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
 }
 
 #[test]
-fn readmes_show_lines_that_the_demo_prints() {
+fn the_demo_output_shown_in_the_readmes_matches_what_the_demo_command_prints() {
     let output = cli_process::run_cli("demo").stdout;
     for page in ["README.md", "README.zh-CN.md"] {
         let blocks = code_blocks(&repository_root().join(page));
@@ -155,7 +155,7 @@ fn readmes_and_guides_contain_the_exact_code_of_the_identity_example() {
 }
 
 #[test]
-fn the_driver_of_the_tutorial_has_at_most_120_lines() {
+fn the_example_driver_in_the_tutorial_has_at_most_120_lines_of_code() {
     let code = code_blocks(&repository_root().join("docs/driver.md"))
         .into_iter()
         .filter(|block| block.language == "rust");
@@ -209,7 +209,7 @@ fn the_command_reference_names_each_command_and_config_key() {
 }
 
 #[test]
-fn the_rules_page_equals_the_output_of_verify_list() {
+fn the_docs_page_of_conformance_rules_equals_the_list_that_the_verify_command_prints() {
     let command = "verify --list --format markdown";
     let page = fs::read_to_string(repository_root().join("docs/verify-rules.md")).unwrap();
     assert!(
@@ -268,7 +268,7 @@ fn readmes_of_crates_have_no_relative_links() {
 }
 
 #[test]
-fn both_readmes_link_to_each_docs_page() {
+fn the_english_and_chinese_readmes_link_to_each_docs_page() {
     for readme in ["README.md", "README.zh-CN.md"] {
         let links = link_targets(&repository_root().join(readme));
         for page in markdown_pages("docs") {

@@ -122,7 +122,7 @@ impl FakeHost {
 }
 
 #[test]
-fn doctor_finds_no_problem_on_a_healthy_node() {
+fn doctor_command_finds_no_problem_on_a_healthy_node() {
     let host = FakeHost::new(KUBELET_ROOT);
     let driver = host.start_driver(KUBELET_ROOT);
     for args in ["", DRIVER_NAME] {
@@ -138,7 +138,7 @@ fn doctor_finds_no_problem_on_a_healthy_node() {
 }
 
 #[test]
-fn doctor_reports_a_driver_that_registers_in_the_wrong_kubelet_root() {
+fn doctor_command_reports_a_registration_socket_outside_the_kubelet_root_directory() {
     for (root, other) in [("/var/lib/k0s/kubelet", KUBELET_ROOT), (KUBELET_ROOT, "/data/kubelet")] {
         let host = FakeHost::new(root);
         let _driver = host.start_driver(other);
@@ -151,7 +151,7 @@ fn doctor_reports_a_driver_that_registers_in_the_wrong_kubelet_root() {
 }
 
 #[test]
-fn doctor_accepts_a_symlink_from_the_default_root_to_the_kubelet_root() {
+fn doctor_command_finds_no_problem_if_var_lib_kubelet_is_a_symlink_to_the_real_kubelet_root() {
     let host = FakeHost::new("/data/kubelet");
     fs::create_dir_all(host.path("/var/lib")).unwrap();
     symlink("/data/kubelet", host.path(KUBELET_ROOT)).unwrap();
@@ -160,7 +160,7 @@ fn doctor_accepts_a_symlink_from_the_default_root_to_the_kubelet_root() {
 }
 
 #[test]
-fn doctor_reports_a_driver_that_does_not_respond() {
+fn doctor_command_reports_a_driver_that_does_not_respond() {
     let host = FakeHost::new(KUBELET_ROOT);
     fs::create_dir_all(host.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"))).unwrap();
     let socket = format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}/csi.sock");
@@ -170,7 +170,7 @@ fn doctor_reports_a_driver_that_does_not_respond() {
 }
 
 #[test]
-fn doctor_reports_the_stale_registration_socket_of_a_killed_driver() {
+fn doctor_command_reports_the_stale_registration_socket_of_a_killed_driver() {
     let host = FakeHost::new(KUBELET_ROOT);
     let driver = host.start_driver(KUBELET_ROOT);
     driver.signal(Signal::KILL);
@@ -181,7 +181,7 @@ fn doctor_reports_the_stale_registration_socket_of_a_killed_driver() {
 }
 
 #[test]
-fn doctor_reports_a_deleted_registration_socket() {
+fn doctor_command_reports_a_deleted_registration_socket() {
     let host = FakeHost::new(KUBELET_ROOT);
     let socket = host.path(&format!("{KUBELET_ROOT}/plugins_registry/{DRIVER_NAME}-reg.sock"));
     let _registrar = UnixListener::bind(&socket).unwrap();
@@ -193,7 +193,7 @@ fn doctor_reports_a_deleted_registration_socket() {
 }
 
 #[test]
-fn doctor_reports_an_absent_driver_and_suggests_a_similar_name() {
+fn doctor_command_reports_an_absent_driver_and_suggests_a_similar_driver_name() {
     let host = FakeHost::new(KUBELET_ROOT);
     host.assert_first_problem("", "No CSI driver runs on this node.");
     let _driver = host.start_driver(KUBELET_ROOT);
@@ -205,7 +205,7 @@ fn doctor_reports_an_absent_driver_and_suggests_a_similar_name() {
 }
 
 #[test]
-fn doctor_reports_a_registration_path_that_exists_only_in_the_container() {
+fn doctor_command_reports_a_kubelet_registration_path_that_exists_only_in_the_container() {
     let host = FakeHost::new(KUBELET_ROOT);
     let _driver = host.start_driver_with_endpoint(KUBELET_ROOT, "/csi/csi.sock");
     let output = host.run_doctor("");
@@ -216,7 +216,7 @@ fn doctor_reports_a_registration_path_that_exists_only_in_the_container() {
 }
 
 #[test]
-fn doctor_reports_a_kubelet_that_does_not_watch_a_recreated_plugins_registry() {
+fn doctor_command_reports_a_kubelet_that_does_not_watch_a_recreated_plugins_registry() {
     let host = FakeHost::new(KUBELET_ROOT);
     let registry = format!("{KUBELET_ROOT}/plugins_registry");
     fs::remove_dir(host.path(&registry)).unwrap();
@@ -227,7 +227,7 @@ fn doctor_reports_a_kubelet_that_does_not_watch_a_recreated_plugins_registry() {
 
 #[test]
 #[ignore = "needs root"]
-fn doctor_reports_that_all_inotify_instances_are_in_use() {
+fn doctor_command_reports_that_all_inotify_instances_are_in_use() {
     let host = FakeHost::new(KUBELET_ROOT);
     let _driver = host.start_driver(KUBELET_ROOT);
     host.update_socket_lists();
@@ -281,7 +281,7 @@ fn start_api_server(host: &FakeHost, driver: &'static str) {
 }
 
 #[test]
-fn doctor_reports_a_driver_that_the_csinode_does_not_list() {
+fn doctor_command_reports_a_driver_that_the_csinode_does_not_list() {
     let host = FakeHost::new(KUBELET_ROOT);
     let _driver = host.start_driver(KUBELET_ROOT);
     start_api_server(&host, DRIVER_NAME);
@@ -296,7 +296,7 @@ fn doctor_reports_a_driver_that_the_csinode_does_not_list() {
 }
 
 #[test]
-fn doctor_exits_with_2_if_no_kubelet_runs() {
+fn doctor_command_exits_with_2_if_no_kubelet_runs() {
     let directory = tempfile::tempdir().unwrap();
     fs::create_dir(directory.path().join("proc")).unwrap();
     let doctor = format!("doctor --root {}", directory.path().display());

@@ -15,7 +15,7 @@ fn assert_health_statuses(agent: &CliProcess, healthz: u16, livez: u16, readyz: 
 }
 
 #[test]
-fn health_status_codes_distinguish_ready_starting_failing_and_stopped_drivers() {
+fn http_health_endpoints_distinguish_ready_starting_failing_and_stopped_drivers_by_status_code() {
     let node = TestNode::new();
     let agent = CliProcess::start(&format!(
         "agent -e {} --http-endpoint 127.0.0.1:PORT --probe-timeout 20s",
@@ -54,7 +54,7 @@ fn health_status_codes_distinguish_ready_starting_failing_and_stopped_drivers() 
 }
 
 #[test]
-fn registrationz_returns_200_once_the_driver_is_registered() {
+fn registrationz_endpoint_returns_200_only_after_the_kubelet_has_registered_the_driver() {
     let node = TestNode::new();
     let agent = node.start_agent("");
     wait_for_registration_state(&agent, "waiting_for_plugin");
@@ -97,7 +97,7 @@ fn metrics_show_the_registration_state_and_whether_the_driver_responds() {
 }
 
 #[test]
-fn an_http_port_in_use_is_an_error_and_leaves_no_driver_socket() {
+fn agent_and_serve_commands_exit_with_2_and_leave_no_socket_if_the_http_port_is_in_use() {
     let node = TestNode::new();
     let occupied_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = occupied_port.local_addr().unwrap().to_string();

@@ -75,7 +75,7 @@ fn login_plugin(script: &str) -> Value {
 }
 
 #[test]
-fn missing_files_in_the_kubeconfig_variable_are_skipped() {
+fn missing_files_listed_in_the_kubeconfig_environment_variable_are_skipped() {
     let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, json!({"token": "mine"}));
     home.run_status(&[("KUBECONFIG", "deleted")])
@@ -86,7 +86,7 @@ fn missing_files_in_the_kubeconfig_variable_are_skipped() {
 }
 
 #[test]
-fn proxy_variables_apply_to_a_remote_api_server_but_not_to_loopback() {
+fn http_proxy_variables_apply_to_a_remote_api_server_but_not_to_a_loopback_address() {
     let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let ForbiddingServer { url: proxy, request_heads: proxied } = start_forbidding_server();
     let variables = [("HTTP_PROXY", &*proxy), ("HTTPS_PROXY", &proxy), ("NO_PROXY", ",other")];
@@ -98,7 +98,7 @@ fn proxy_variables_apply_to_a_remote_api_server_but_not_to_loopback() {
 }
 
 #[test]
-fn a_login_plugin_runs_once() {
+fn status_command_runs_the_kubeconfig_exec_plugin_only_once_for_all_requests() {
     let login = login_plugin(r#"echo >> logins; echo '{"status": {"token": "fresh"}}'"#);
     let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, login);
@@ -108,7 +108,7 @@ fn a_login_plugin_runs_once() {
 }
 
 #[test]
-fn a_login_plugin_that_hangs_fails_after_the_timeout() {
+fn status_command_times_out_if_the_kubeconfig_exec_plugin_hangs() {
     let output =
         HomeDirectory::new(&start_forbidding_server().url, login_plugin("exec /bin/sleep 600"))
             .start("status --timeout 100ms", &[])
@@ -142,7 +142,7 @@ fn kubeconfig_errors_show_the_cause_but_no_rust_types_or_secrets() {
 }
 
 #[test]
-fn a_password_in_the_server_url_is_not_printed() {
+fn a_password_in_the_api_server_url_is_not_printed() {
     let port = free_port();
     for (login, text) in [
         ("http://me:secret", "Connection refused"),
@@ -162,7 +162,7 @@ fn a_password_in_the_server_url_is_not_printed() {
 }
 
 #[test]
-fn endless_input_files_and_login_plugin_output_fail_at_the_size_limit() {
+fn reading_an_endless_input_file_or_endless_exec_plugin_output_fails_at_a_size_limit() {
     let closed_url = format!("http://127.0.0.1:{}", free_port());
     for (user, args) in [
         (json!({}), "status --kubeconfig /dev/zero"),
@@ -180,7 +180,7 @@ fn endless_input_files_and_login_plugin_output_fail_at_the_size_limit() {
 }
 
 #[test]
-fn a_kubeconfig_may_be_utf16_and_have_relative_paths() {
+fn a_kubeconfig_in_utf16_with_a_relative_token_file_path_is_accepted() {
     let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, json!({"tokenFile": "token"}));
     home.write(".kube/token", "mine");

@@ -29,7 +29,7 @@ fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut set_backend_up:
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_tcp_check_can_connect() {
+fn the_driver_is_ready_only_while_its_tcp_readiness_check_can_connect() {
     let port = free_port();
     let mut listener = None;
     assert_probe_tracks_backend(&TestNode::new(), &format!("tcp: \"127.0.0.1:{port}\""), |is_up| {
@@ -38,7 +38,7 @@ fn the_driver_is_ready_only_while_its_tcp_check_can_connect() {
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_http_check_gets_status_200() {
+fn the_driver_is_ready_only_while_its_http_readiness_check_gets_status_200() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = server.local_addr().unwrap();
     let node = TestNode::new();
@@ -63,7 +63,7 @@ fn the_driver_is_ready_only_while_its_http_check_gets_status_200() {
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_exec_or_path_check_passes() {
+fn the_driver_is_ready_only_while_its_readiness_command_succeeds_or_its_readiness_file_exists() {
     for check in ["exec: [test, -e, FILE]", "path: FILE", "path: FILE, on_failure: error"] {
         let node = TestNode::new();
         let file = node.path("ready");
@@ -74,7 +74,7 @@ fn the_driver_is_ready_only_while_its_exec_or_path_check_passes() {
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_mount_check_finds_the_filesystem() {
+fn the_driver_is_ready_only_while_its_readiness_check_finds_the_configured_filesystem_mounted() {
     let node = TestNode::new();
     let link = node.path("mounted");
     assert_probe_tracks_backend(
@@ -88,7 +88,7 @@ fn the_driver_is_ready_only_while_its_mount_check_finds_the_filesystem() {
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_grpc_backend_runs() {
+fn the_driver_is_ready_only_while_the_grpc_server_of_its_readiness_check_runs() {
     for service in ["csi", "health"] {
         let node = TestNode::new();
         let backend = TestNode::new();
@@ -105,7 +105,7 @@ fn the_driver_is_ready_only_while_its_grpc_backend_runs() {
 }
 
 #[test]
-fn the_config_decides_what_probe_returns_while_the_driver_starts() {
+fn the_config_file_decides_whether_probe_returns_not_ready_or_an_error_while_the_driver_starts() {
     const CHECK: &str = "checks: [{name: pool, path: /no/pool}]";
     for (config, response) in [
         ("probe: {ready: true}", "ready"),

@@ -56,7 +56,7 @@ fn by_default_the_registration_socket_appears_only_when_the_driver_is_ready() {
 }
 
 #[test]
-fn a_driver_with_invalid_responses_gets_no_registration_socket_until_it_is_fixed() {
+fn no_registration_socket_is_created_while_the_driver_returns_invalid_plugin_or_node_info() {
     for (fault, reason) in [
         (Fault::NoIdentity, "UNIMPLEMENTED"),
         (Fault::EmptyName, "name"),
@@ -76,7 +76,7 @@ fn a_driver_with_invalid_responses_gets_no_registration_socket_until_it_is_fixed
 }
 
 #[test]
-fn a_restarted_agent_registers_the_driver_again() {
+fn agent_command_registers_the_driver_with_the_kubelet_again_after_its_own_restart() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let agent = node.start_agent("");
@@ -129,7 +129,7 @@ fn a_deleted_registration_socket_is_created_again() {
 }
 
 #[test]
-fn the_agent_retries_a_registration_that_the_kubelet_refused() {
+fn agent_command_retries_a_registration_that_the_kubelet_refused() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let agent = node.start_agent("");
@@ -141,7 +141,7 @@ fn the_agent_retries_a_registration_that_the_kubelet_refused() {
 }
 
 #[test]
-fn a_refused_registration_is_reported_and_stops_an_agent_with_exit_on_refusal() {
+fn agent_command_with_exit_on_refusal_flag_exits_with_1_if_the_kubelet_refuses_the_driver() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let agent = node.start_agent("");
@@ -170,7 +170,7 @@ fn a_restarted_kubelet_registers_the_driver_again() {
 }
 
 #[test]
-fn a_second_agent_takes_over_when_the_first_one_exits() {
+fn a_second_agent_process_takes_over_the_kubelet_registration_when_the_first_process_exits() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let first = node.start_agent("");
@@ -198,7 +198,7 @@ fn a_directory_at_the_registration_socket_path_blocks_registration_until_removed
 }
 
 #[test]
-fn the_state_file_reports_a_problem_until_a_kubelet_registers_the_driver() {
+fn the_registration_state_file_reports_a_problem_until_a_kubelet_registers_the_driver() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let file = node.path("state.json");
@@ -220,7 +220,7 @@ fn the_state_file_reports_a_problem_until_a_kubelet_registers_the_driver() {
 }
 
 #[test]
-fn serve_with_register_registers_the_driver_without_an_agent() {
+fn serve_command_with_register_flag_registers_the_driver_without_a_separate_registrar() {
     let node = TestNode::new();
     let registration = node.registration_flags();
     let driver = node.start_driver_with(&format!(
@@ -254,7 +254,7 @@ fn a_kubelet_that_restarts_during_a_driver_outage_registers_the_driver_afterward
 }
 
 #[test]
-fn the_agent_exits_if_its_mounted_registration_directory_is_deleted() {
+fn agent_command_exits_if_its_mounted_registration_directory_is_deleted() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     // A container keeps seeing a mounted directory after its deletion. The working directory of a
@@ -275,7 +275,7 @@ fn the_agent_exits_if_its_mounted_registration_directory_is_deleted() {
 }
 
 #[test]
-fn the_kubelet_refuses_a_hostname_topology_that_differs_from_the_node_name() {
+fn simulated_kubelet_refuses_a_driver_whose_hostname_topology_label_differs_from_the_node_name() {
     let node = TestNode::new();
     let kubelet = node.start_kubelet("");
     let _driver =
@@ -286,7 +286,7 @@ fn the_kubelet_refuses_a_hostname_topology_that_differs_from_the_node_name() {
 }
 
 #[test]
-fn publish_identity_without_an_api_server_logs_only_one_warning() {
+fn agent_command_warns_only_once_if_it_cannot_reach_an_api_server_to_publish_the_driver_status() {
     let unreachable = format!("--master http://127.0.0.1:{}", crate::cli_process::free_port());
     for (server, text, attempts) in [("", "no API server", 1), (&*unreachable, "cannot publish", 3)]
     {
@@ -304,7 +304,7 @@ fn publish_identity_without_an_api_server_logs_only_one_warning() {
 }
 
 #[test]
-fn an_unready_driver_is_registered_after_30_seconds_unless_register_when_ready_is_given() {
+fn an_unready_driver_is_registered_after_30_seconds_unless_a_flag_requires_readiness() {
     let nodes = [TestNode::new(), TestNode::new()];
     let _drivers = nodes.each_ref().map(TestNode::start_unready_driver);
     let agent_with_flag = nodes[0].start_agent("--register-when=ready");

@@ -93,7 +93,7 @@ fn assert_chart_flags_work(driver: &str, registrar: &str, livenessprobe: &str) {
 }
 
 #[test]
-fn healthz_of_the_registrar_passes_once_the_registration_socket_exists() {
+fn healthz_endpoint_of_the_registrar_sidecar_returns_200_when_the_registration_socket_exists() {
     let node = TestNode::new();
     let flags = node.registration_flags();
     let flags = format!("--csi-address={} {flags} --http-endpoint=127.0.0.1:PORT", node.socket());
@@ -144,7 +144,7 @@ fn sidecars_accept_upstream_flags_that_have_no_effect() {
 }
 
 #[test]
-fn a_controller_sidecar_logs_each_ignored_flag_once() {
+fn the_attacher_sidecar_logs_each_ignored_flag_exactly_once() {
     let node = TestNode::new();
     // The API server is never contacted, because the controllers wait for a driver first.
     let flags =
@@ -169,7 +169,8 @@ fn the_registrar_sidecar_registers_a_driver_that_is_not_ready() {
 }
 
 #[test]
-fn a_driver_with_a_reserved_topology_label_registers_only_if_the_node_has_the_label() {
+fn a_driver_with_a_topology_label_reserved_by_kubernetes_registers_only_if_the_node_has_the_label()
+{
     let label = "topology.kubernetes.io/protocol.iscsi=csi.huawei.com";
     let node = TestNode::new();
     let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
@@ -184,13 +185,13 @@ fn a_driver_with_a_reserved_topology_label_registers_only_if_the_node_has_the_la
 }
 
 #[test]
-fn the_agent_accepts_boolean_flags_with_an_explicit_value() {
+fn agent_command_accepts_boolean_flags_with_an_explicit_true_or_false_value() {
     let flags = "--v=5 --leader-election=true --extra-create-metadata=true --register=false";
     run_cli(&format!("agent -e /csi.sock {flags}")).assert_exit(2, &["nothing to do"]);
 }
 
 #[test]
-fn a_boolean_flag_set_to_false_is_treated_as_absent() {
+fn agent_command_treats_a_boolean_flag_set_to_false_as_absent_when_checking_flag_conflicts() {
     let accepted = "nothing to do";
     let missing = "needs --leader-election";
     for (flags, expected) in [

@@ -64,7 +64,7 @@ impl InFlightCall {
 }
 
 #[test]
-fn sigterm_and_sigint_stop_an_idle_driver() {
+fn sigterm_and_sigint_make_a_driver_without_in_flight_calls_exit_with_0() {
     for signal in [Signal::TERM, Signal::INT] {
         let node = TestNode::new();
         let driver = node.start_driver_with("--grace 1h");
@@ -86,7 +86,7 @@ fn after_sigterm_the_driver_exits_when_its_in_flight_call_ends() {
 }
 
 #[test]
-fn in_flight_calls_are_aborted_after_the_grace_period() {
+fn after_sigterm_the_driver_aborts_in_flight_calls_when_the_grace_period_ends() {
     let node = TestNode::new();
     let driver = node.start_driver_with("--grace 100ms");
     let _call = InFlightCall::start(&node.socket());
@@ -95,7 +95,7 @@ fn in_flight_calls_are_aborted_after_the_grace_period() {
 }
 
 #[test]
-fn a_second_signal_stops_the_driver_immediately() {
+fn a_second_stop_signal_makes_the_driver_exit_without_waiting_for_in_flight_calls() {
     let node = TestNode::new();
     let driver = node.start_driver_with("--grace 1h");
     let mut call = InFlightCall::start(&node.socket());
@@ -107,7 +107,7 @@ fn a_second_signal_stops_the_driver_immediately() {
 }
 
 #[test]
-fn a_signal_stops_an_agent_that_waits_for_the_driver_or_the_kubelet() {
+fn sigterm_or_sigint_stops_the_agent_command_while_it_waits_for_the_driver_or_the_kubelet() {
     for signal in [Signal::TERM, Signal::INT] {
         let node = TestNode::new();
         let agent = node.start_agent("");
@@ -125,7 +125,7 @@ fn a_signal_stops_an_agent_that_waits_for_the_driver_or_the_kubelet() {
 }
 
 #[test]
-fn a_stopping_driver_deregisters_before_its_in_flight_calls_end() {
+fn after_sigterm_the_driver_deregisters_from_the_kubelet_before_its_in_flight_calls_end() {
     let node = TestNode::new();
     let kubelet = node.start_kubelet("");
     let driver = node.start_driver_with(&format!(
@@ -142,7 +142,7 @@ fn a_stopping_driver_deregisters_before_its_in_flight_calls_end() {
 }
 
 #[test]
-fn stopping_verify_also_stops_the_driver_that_verify_started() {
+fn stopping_the_verify_command_also_stops_the_driver_that_it_started() {
     let node = TestNode::new();
     let driver =
         format!("{} serve --name disk.acme.io --vendor-version 1", binary_path().display());
@@ -154,7 +154,7 @@ fn stopping_verify_also_stops_the_driver_that_verify_started() {
 }
 
 #[test]
-fn sigterm_makes_a_waiting_kubelet_with_once_exit_with_1() {
+fn simulated_kubelet_with_once_flag_exits_with_1_on_sigterm_before_any_driver_registers() {
     let node = TestNode::new();
     let _unresponsive_driver = UnixListener::bind(node.socket()).unwrap();
     let kubelet = CliProcess::start(&format!("kubelet --root-dir {} --once", node.path("")));

@@ -14,7 +14,7 @@ fn start_serve(socket: &str) -> CliProcess {
 }
 
 #[test]
-fn the_socket_has_mode_0600_unless_socket_mode_is_given() {
+fn the_driver_socket_has_mode_0600_unless_the_socket_mode_flag_is_given() {
     for (flag, mode) in [("", 0o600), ("--socket-mode 0660", 0o660), ("--socket-mode 666", 0o666)] {
         let node = TestNode::new();
         let _driver = node.start_driver_with(flag);
@@ -24,7 +24,7 @@ fn the_socket_has_mode_0600_unless_socket_mode_is_given() {
 }
 
 #[test]
-fn serve_replaces_the_stale_socket_of_a_killed_driver() {
+fn serve_command_replaces_the_stale_socket_of_a_killed_driver() {
     let node = TestNode::new();
     for _ in 0..3 {
         // Dropping kills the driver, so its socket file stays behind.
@@ -35,7 +35,7 @@ fn serve_replaces_the_stale_socket_of_a_killed_driver() {
 }
 
 #[test]
-fn serve_fails_if_another_process_listens_on_the_socket() {
+fn serve_command_fails_if_another_process_listens_on_the_driver_socket() {
     let node = TestNode::new();
     let _other_listener = UnixListener::bind(node.socket()).unwrap();
     start_serve(&node.socket()).wait().assert_exit(2, &[&node.socket()]);
@@ -44,7 +44,7 @@ fn serve_fails_if_another_process_listens_on_the_socket() {
 }
 
 #[test]
-fn serve_does_not_replace_a_file_that_is_not_a_stream_socket() {
+fn serve_command_fails_and_keeps_a_file_at_its_socket_path_that_is_not_a_stream_socket() {
     let node = TestNode::new();
     fs::write(node.path("file"), "data").unwrap();
     fs::create_dir(node.path("folder")).unwrap();
@@ -61,7 +61,7 @@ fn serve_does_not_replace_a_file_that_is_not_a_stream_socket() {
 }
 
 #[test]
-fn serve_fails_and_names_the_socket_directory_if_it_is_missing() {
+fn serve_command_fails_and_names_the_socket_directory_if_that_directory_is_missing() {
     let node = TestNode::new();
     let directory = node.path("missing");
     start_serve(&format!("{directory}/csi.sock")).wait().assert_exit(2, &[&directory]);
@@ -69,7 +69,7 @@ fn serve_fails_and_names_the_socket_directory_if_it_is_missing() {
 }
 
 #[test]
-fn a_stopping_driver_removes_only_its_own_socket() {
+fn a_stopping_driver_removes_its_socket_file_unless_another_process_has_replaced_that_file() {
     let node = TestNode::new();
     assert_eq!(node.start_driver().stop().code, 0);
     assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
@@ -82,7 +82,7 @@ fn a_stopping_driver_removes_only_its_own_socket() {
 }
 
 #[test]
-fn exactly_one_of_two_concurrent_drivers_binds_the_socket() {
+fn exactly_one_of_two_drivers_that_start_concurrently_on_the_same_socket_path_binds_it() {
     let node = TestNode::new();
     for _ in 0..5 {
         let mut drivers = [start_serve(&node.socket()), start_serve(&node.socket())];

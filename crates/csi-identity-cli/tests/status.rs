@@ -294,7 +294,7 @@ fn assert_stdout_contains(output: &CliOutput, code: i32, part: &str) {
 }
 
 #[test]
-fn the_status_table_has_one_row_for_each_driver() {
+fn status_command_prints_a_table_with_one_row_for_each_driver() {
     let mut cluster = FakeCluster::with_nodes(&["a", "b", "c"]);
     cluster.publish_identity_line("version: 1.3.0");
     cluster.last_mut("csinodes")["spec"]["drivers"] = json!([{"name": DRIVER}, {"name": "nfs.io"}]);
@@ -312,7 +312,7 @@ Unknown:
 }
 
 #[test]
-fn the_details_of_a_driver_name_the_affected_nodes_and_the_reasons() {
+fn status_command_for_one_driver_names_the_nodes_with_problems_and_the_reasons() {
     let mut cluster = FakeCluster::with_nodes(&["a", "b", "c"]);
     cluster.publish_identity_line(&format!("readiness: not_ready since {NOW}: array is down"));
     cluster.publish_identity_line("version: 1.3.0\ncapabilities: none");
@@ -346,14 +346,15 @@ To examine a node, with your own build of the image csi-identity:
 }
 
 #[test]
-fn the_suggested_debug_command_uses_a_node_where_the_healthy_driver_runs() {
+fn status_command_prefers_a_node_that_has_the_driver_in_its_kubectl_debug_suggestion() {
     let mut cluster = FakeCluster::with_nodes(&["b"]);
     cluster.add("csinodes", json!({"metadata": {"name": "a"}, "spec": {}}));
     cluster.run_status(DRIVER).assert_exit(0, &["absent from a", "debug node/b"]);
 }
 
 #[test]
-fn a_node_is_shown_as_ready_only_if_the_node_and_its_agent_container_run() {
+fn status_command_shows_a_driver_as_ready_only_if_its_node_is_up_and_its_registrar_container_runs()
+{
     type Change = fn(&mut FakeCluster);
     let cases: [(&str, Change); 17] = [
         ("ready", |_| {}),
@@ -405,7 +406,7 @@ fn a_node_is_shown_as_ready_only_if_the_node_and_its_agent_container_run() {
 }
 
 #[test]
-fn the_annotation_of_an_uninstalled_driver_is_ignored() {
+fn status_command_ignores_the_leftover_csinode_annotation_of_an_uninstalled_driver() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.publish_identity_line("pod: storage/gone");
     cluster.last_mut("csinodes")["spec"] = json!({});
@@ -413,7 +414,7 @@ fn the_annotation_of_an_uninstalled_driver_is_ignored() {
 }
 
 #[test]
-fn a_leader_whose_driver_is_not_ready_is_a_problem() {
+fn status_command_exits_with_1_if_the_driver_is_not_ready_in_the_pod_that_holds_the_leader_lease() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add_lease("foreign", "9999-12-31T23:59:59.000000Z");
     cluster.add_lease("disk-acme-io", NOW);
@@ -427,7 +428,7 @@ fn a_leader_whose_driver_is_not_ready_is_a_problem() {
 }
 
 #[test]
-fn a_released_lease_is_a_problem_after_a_minute_or_if_an_unready_holder_has_no_successor() {
+fn status_command_exits_with_1_for_a_lease_without_holder_unless_a_handover_is_in_progress() {
     /// Clears the holder of the most recently added Lease at `time`, and adds an annotation
     /// `csi-identity/NAME` for each name in `annotations`.
     fn release_lease(cluster: &mut FakeCluster, time: &str, annotations: &[&str]) {
@@ -451,7 +452,7 @@ fn a_released_lease_is_a_problem_after_a_minute_or_if_an_unready_holder_has_no_s
 }
 
 #[test]
-fn each_waiting_pvc_and_attachment_is_listed_with_its_reason() {
+fn status_command_lists_each_waiting_pvc_and_volume_attachment_with_its_reason() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": DRIVER}));
     let routine_event = ["Normal", "ExternalProvisioning", "waiting"];
@@ -525,7 +526,7 @@ fn managed_fields(time: &str, fields: Value) -> Value {
 }
 
 #[test]
-fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
+fn status_command_measures_the_provisioning_delay_from_when_the_scheduler_selected_a_node() {
     const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
     /// Annotates the most recently added PVC with its selected node, as the scheduler would have
     /// done at `time`.
@@ -593,7 +594,7 @@ fn the_wait_for_provisioning_is_measured_from_the_selection_of_the_node() {
 }
 
 #[test]
-fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
+fn status_command_measures_the_delay_of_an_expansion_or_modification_from_the_pvc_edit() {
     /// Raises the requested size of the most recently added PVC, as if a user had edited the PVC at
     /// `time`, and sets the PVC's conditions.
     fn request_expansion(cluster: &mut FakeCluster, time: &str, conditions: Value) {
@@ -664,7 +665,7 @@ fn the_wait_for_expansion_or_modification_is_measured_from_the_pvc_edit() {
 }
 
 #[test]
-fn a_pod_that_cannot_mount_its_volume_is_reported() {
+fn status_command_reports_a_pod_that_cannot_mount_its_volume() {
     /// Adds a FailedMount event about this volume to the pod `web`, and returns the event.
     fn add_mount_failure<'a>(
         cluster: &'a mut FakeCluster,
@@ -789,7 +790,7 @@ fn a_pod_that_cannot_mount_its_volume_is_reported() {
 }
 
 #[test]
-fn a_volume_that_stays_attached_to_another_node_is_a_problem_if_no_pod_uses_it_there() {
+fn status_command_exits_with_1_if_a_needed_volume_stays_attached_to_a_node_where_no_pod_uses_it() {
     fn add_pod_on_other_node(cluster: &mut FakeCluster, phase: &str, deleted: Option<&str>) {
         let pod = cluster.add_pod("data", Some("b"));
         pod["metadata"] = json!({"namespace": "shop", "name": "old", "deletionTimestamp": deleted});
@@ -825,7 +826,7 @@ fn a_volume_that_stays_attached_to_another_node_is_a_problem_if_no_pod_uses_it_t
 }
 
 #[test]
-fn an_attach_error_on_an_attached_volume_is_a_problem() {
+fn status_command_exits_with_1_if_an_attached_volume_attachment_has_an_attach_error() {
     fn set_attach_error(cluster: &mut FakeCluster, message: &str) {
         let error = json!({"message": message, "time": NOW});
         cluster.last_mut("volumeattachments")["status"]["attachError"] = error;
@@ -847,7 +848,8 @@ fn an_attach_error_on_an_attached_volume_is_a_problem() {
 }
 
 #[test]
-fn an_unschedulable_pod_is_a_problem_only_if_the_missing_driver_is_the_sole_cause() {
+fn status_command_exits_with_1_for_an_unschedulable_pod_only_if_the_sole_cause_is_a_missing_driver()
+{
     fn mark_unschedulable(cluster: &mut FakeCluster, message: &str) {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
         cluster.add_pod("data", None)["status"]["conditions"] = json!([condition]);
@@ -893,7 +895,7 @@ fn an_unschedulable_pod_is_a_problem_only_if_the_missing_driver_is_the_sole_caus
 }
 
 #[test]
-fn a_pv_whose_node_was_deleted_is_a_problem_when_a_pod_needs_the_pv() {
+fn status_command_exits_with_1_if_a_pod_needs_a_pv_whose_node_was_deleted() {
     let prepare = |cluster: &mut FakeCluster| {
         let term =
             json!({"matchExpressions": [{"key": "host", "operator": "In", "values": ["b"]}]});
@@ -926,7 +928,7 @@ fn a_pv_whose_node_was_deleted_is_a_problem_when_a_pod_needs_the_pv() {
 }
 
 #[test]
-fn a_released_pv_is_listed_as_waiting_for_deletion() {
+fn status_command_lists_a_pv_in_phase_released_as_waiting_for_deletion() {
     fn mark_deleted(cluster: &mut FakeCluster, plural: &str, finalizer: &str) {
         cluster.last_mut(plural)["metadata"]["deletionTimestamp"] = json!(EARLIER);
         cluster.last_mut(plural)["metadata"]["finalizers"] = json!([finalizer]);
@@ -979,7 +981,7 @@ fn a_released_pv_is_listed_as_waiting_for_deletion() {
 }
 
 #[test]
-fn a_slow_snapshot_is_no_problem_once_it_has_a_creation_time() {
+fn status_command_exits_with_0_for_a_snapshot_that_was_taken_but_is_not_yet_ready_to_use() {
     fn mark_deleted(cluster: &mut FakeCluster, annotation: &str) {
         cluster.last_mut(SNAPSHOT_CONTENTS)["metadata"] = json!({
             "deletionTimestamp": EARLIER,
@@ -1031,7 +1033,7 @@ fn a_slow_snapshot_is_no_problem_once_it_has_a_creation_time() {
 }
 
 #[test]
-fn a_waiting_group_snapshot_is_reported_like_a_single_snapshot() {
+fn status_command_reports_an_unfinished_volume_group_snapshot_like_a_single_snapshot() {
     const GROUPS: &str = "volumegroupsnapshotcontents";
     const PREFIX: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot";
     let prepare = |cluster: &mut FakeCluster| {
@@ -1086,7 +1088,7 @@ fn a_waiting_group_snapshot_is_reported_like_a_single_snapshot() {
 }
 
 #[test]
-fn a_storage_class_whose_csi_driver_is_missing_is_a_problem() {
+fn status_command_exits_with_1_if_the_csi_driver_of_a_storage_class_is_not_installed() {
     let mut cluster = FakeCluster::default();
     for provisioner in ["nfs-client", "rancher.io/local-path", "nfs.acme.io"] {
         cluster.add_storage_class(provisioner, provisioner);
@@ -1103,7 +1105,7 @@ fn a_storage_class_whose_csi_driver_is_missing_is_a_problem() {
 }
 
 #[test]
-fn different_failures_on_250_nodes_are_summarized_on_one_screen() {
+fn status_command_summarizes_different_failures_on_250_nodes_in_fewer_than_24_lines() {
     let mut cluster = FakeCluster::default();
     for index in 0..250 {
         cluster.add_node(&format!("node-{index}"));
@@ -1117,7 +1119,7 @@ fn different_failures_on_250_nodes_are_summarized_on_one_screen() {
 }
 
 #[test]
-fn with_missing_rbac_permissions_status_shows_what_it_can_read() {
+fn status_command_with_missing_rbac_permissions_shows_the_objects_that_it_can_read() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add_pvc("new", &[]);
     for (forbidden, code, texts) in [
@@ -1137,7 +1139,7 @@ fn with_missing_rbac_permissions_status_shows_what_it_can_read() {
 }
 
 #[test]
-fn a_cluster_that_cannot_be_read_is_an_error() {
+fn status_command_exits_with_2_if_it_cannot_connect_or_log_in_to_the_api_server() {
     let cluster = FakeCluster::default();
     cluster
         .run_status("--context down")
@@ -1150,7 +1152,7 @@ fn a_cluster_that_cannot_be_read_is_an_error() {
 }
 
 #[test]
-fn control_characters_do_not_reach_the_terminal() {
+fn status_command_escapes_control_characters_that_come_from_kubernetes_objects() {
     let text = "a\u{1b}[2J\u{9b}\u{7}\rb";
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster

@@ -35,7 +35,7 @@ fn serve_connections(socket: &str, handle_connection: impl Fn(UnixStream) + Send
 }
 
 #[test]
-fn client_commands_exit_with_2_and_name_the_path_if_nothing_listens() {
+fn commands_that_call_a_driver_exit_with_2_and_name_the_socket_path_if_nothing_listens() {
     let node = TestNode::new();
     fs::write(node.path("file"), "").unwrap();
     symlink("/nowhere", node.path("link")).unwrap();
@@ -47,7 +47,7 @@ fn client_commands_exit_with_2_and_name_the_path_if_nothing_listens() {
 }
 
 #[test]
-fn an_http1_server_on_the_driver_socket_is_named_in_the_error() {
+fn an_http1_server_on_the_driver_socket_causes_an_error_that_names_the_wrong_protocol() {
     let node = TestNode::new();
     serve_connections(&node.socket(), |mut stream| {
         let _ = stream.read(&mut [0; 1024]);
@@ -63,14 +63,14 @@ fn an_http1_server_on_the_driver_socket_is_named_in_the_error() {
 }
 
 #[test]
-fn client_commands_exit_with_2_if_the_server_closes_the_connection() {
+fn commands_that_call_a_driver_exit_with_2_if_the_server_closes_the_connection() {
     let node = TestNode::new();
     serve_connections(&node.socket(), drop);
     assert_clients_exit_with_2(&node.socket(), "10s", &[&node.socket()]);
 }
 
 #[test]
-fn client_commands_time_out_if_the_server_never_responds() {
+fn commands_that_call_a_driver_time_out_if_the_server_never_responds() {
     let node = TestNode::new();
     let _listener = UnixListener::bind(node.socket()).unwrap();
     assert_clients_exit_with_2(&node.socket(), "300ms", &["300ms"]);
@@ -94,7 +94,7 @@ fn calling_the_registration_socket_instead_of_the_driver_reports_unimplemented()
 
 #[test]
 #[ignore = "needs root"]
-fn a_socket_of_another_user_gives_a_permission_error_with_mode_and_uid() {
+fn calling_a_driver_socket_of_another_user_gives_a_permission_error_with_the_file_mode_and_uid() {
     let node = TestNode::new();
     fs::set_permissions(node.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     let _driver = node.start_driver();

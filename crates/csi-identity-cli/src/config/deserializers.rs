@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn each_variable_syntax_is_replaced_and_an_unset_variable_is_an_error() {
+    fn environment_variables_in_config_values_are_expanded_and_an_unset_variable_is_an_error() {
         for (text, expected) in [
             ("$NODE", "node-1"),
             ("${NODE}", "node-1"),
@@ -198,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_text_causes_no_panic_and_is_unchanged_without_a_dollar_sign(text in ".{0,40}") {
+        fn expanding_variables_in_random_text_never_panics_and_keeps_text_without_a_dollar_sign(text in ".{0,40}") {
             let replaced = replace_with_node_variable(&text);
             if !text.contains('$') {
                 prop_assert_eq!(replaced.unwrap(), text);

@@ -64,7 +64,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn removing_comment_lines_keeps_the_json_value(value: String, comment in "[^\n]*") {
+        fn removing_comment_lines_from_a_json_config_file_does_not_change_its_values(value: String, comment in "[^\n]*") {
             let json = serde_json::json!({"url": format!("//{value}")});
             let text = without_json_comments(format!("//{comment}\n{json:#}\n  //{comment}"));
             assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap(), json);
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn utf8_and_utf16_are_decoded_with_or_without_a_byte_order_mark() {
+    fn text_files_in_utf8_and_utf16_are_decoded_with_or_without_a_byte_order_mark() {
         let text = "name: é\n";
         let little_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_listening_sockets_with_a_path_are_parsed() {
+    fn parsing_proc_net_unix_returns_only_listening_sockets_that_have_a_path() {
         let text = "\
 Num       RefCount Protocol Flags    Type St Inode Path
 ffff8881: 00000002 00000000 00010000 0001 01 20480 /run/a b.sock
@@ -118,7 +118,7 @@ ffff8885: 00000002 00000000 00010000 0001 01    17 /run/c.sock";
     }
 
     #[test]
-    fn inotify_watches_and_fields_are_parsed_from_fdinfo() {
+    fn parsing_proc_fdinfo_returns_the_inotify_watches_and_the_mount_id() {
         let text = "\
 pos:	0
 flags:	02004000
@@ -135,7 +135,7 @@ inotify wd:1";
     }
 
     #[test]
-    fn root_dir_is_found_in_the_command_lines_of_kubelet_and_k3s() {
+    fn the_root_dir_flag_is_found_in_the_command_lines_of_kubelet_and_k3s() {
         for (cmdline, expected) in [
             ("kubelet\0--v=2\0--root-dir=/a\0", Some("/a")),
             ("kubelet\0-root-dir\0/a\0", Some("/a")),
@@ -152,7 +152,7 @@ inotify wd:1";
     }
 
     #[test]
-    fn a_container_path_is_translated_to_its_host_path() {
+    fn a_path_in_a_container_is_translated_to_its_host_path_using_the_mount_tables() {
         let node = Mounts::parse(
             br"20 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
 21 20 0:5 / /proc rw - proc proc rw
@@ -179,7 +179,7 @@ inotify wd:1";
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn parsing_random_text_causes_no_panic(
+        fn parsers_for_proc_files_do_not_panic_on_random_text(
             prefix in "(inotify |mnt_id:|1 2 3:4 / / |0: 0 0 00010000 1 1 5 /)?",
             rest in "[ -~\n\\\\]{0,60}",
         ) {

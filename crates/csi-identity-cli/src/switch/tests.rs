@@ -134,7 +134,7 @@ fn command_line(container: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn each_sidecar_keeps_its_container_and_gets_only_an_image_a_command_and_a_marker() {
+fn switch_command_changes_only_the_image_the_command_and_one_env_variable_of_each_sidecar() {
     let input = chart(&[
         format!(
             "{LIVENESS} --http-endpoint=$(IP):9808 | ports: [{{containerPort: 9808}}], env: [{{name: IP, valueFrom: {{}}}}]"
@@ -164,7 +164,7 @@ fn each_sidecar_keeps_its_container_and_gets_only_an_image_a_command_and_a_marke
 }
 
 #[test]
-fn container_args_override_the_old_defaults_that_switch_adds_to_the_command() {
+fn the_args_of_a_sidecar_container_override_the_default_flags_that_the_switch_command_adds() {
     let output = switch(&chart(&["csi-attacher:v3.5.0 --default-fstype=xfs"]), "");
     let attacher = &output.containers()[0];
     assert_eq!(attacher["command"][1], "--default-fstype=ext4");
@@ -182,7 +182,7 @@ const MERGED_CONTAINER: &str = "old/tools:1 | name: csi-identity, command: [/csi
     env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
 
 #[test]
-fn a_merged_container_of_an_earlier_release_only_gets_the_new_image() {
+fn switch_command_only_updates_the_image_of_a_container_that_already_runs_several_controllers() {
     let output = switch(&chart(&[MERGED_CONTAINER]), "");
     let [agent] = output.containers() else { panic!("{}", output.text) };
     assert_eq!(
@@ -195,7 +195,7 @@ fn a_merged_container_of_an_earlier_release_only_gets_the_new_image() {
 }
 
 #[test]
-fn a_sidecar_whose_image_was_restored_is_switched_again() {
+fn switch_command_replaces_a_sidecar_image_again_after_it_was_reverted_to_the_upstream_image() {
     let first = switch(&chart(&["csi-provisioner:v4.0.0"]), "");
     let restored = first.text.replace(IMAGE, "csi-provisioner:v4.0.0");
     let second = switch(&restored, "");
@@ -204,7 +204,7 @@ fn a_sidecar_whose_image_was_restored_is_switched_again() {
 }
 
 #[test]
-fn the_summary_lists_required_actions_first_and_unchanged_sidecars_second() {
+fn switch_command_summary_lists_required_user_actions_before_the_sidecars_that_were_not_replaced() {
     let input =
         chart(&["csi-provisioner:v4.0.0", "csi-attacher:v2.2.0"]).replace(RBAC_MANIFESTS, "");
     let summary = switch(&input, "").summary;
@@ -214,14 +214,14 @@ fn the_summary_lists_required_actions_first_and_unchanged_sidecars_second() {
 }
 
 #[test]
-fn manifests_without_sidecars_give_a_hint_about_operators() {
+fn switch_command_hints_that_a_kubernetes_operator_may_create_the_pods_if_it_finds_no_sidecar() {
     let output = switch(&chart(&["disk-operator:1.0.0"]), "");
     output
         .assert_summary_contains("If an operator creates the pods, preview them with `kubectl get");
 }
 
 #[test]
-fn objects_exported_from_a_cluster_give_a_preview_of_the_required_changes() {
+fn switch_command_lists_its_changes_but_warns_not_to_apply_objects_exported_from_a_live_cluster() {
     let input = chart(&["csi-provisioner:v4.0.0 | command: [/usr/bin/csi-provisioner]"]);
     let output = switch(&input.replace("{name: acme}", "{name: acme, uid: a}"), "");
     for text in [
@@ -235,7 +235,7 @@ fn objects_exported_from_a_cluster_give_a_preview_of_the_required_changes() {
 }
 
 #[test]
-fn missing_permissions_are_added_for_an_aggregated_cluster_role() {
+fn switch_command_adds_the_rbac_permissions_that_an_aggregated_cluster_role_lacks() {
     let aggregated = "kind: ClusterRole\nmetadata: {name: acme}\naggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}\n---\n";
     let input = chart(&[PROVISIONER])
         .replacen("{name: acme}", "{name: part, labels: {a: b}}", 1)
@@ -244,7 +244,7 @@ fn missing_permissions_are_added_for_an_aggregated_cluster_role() {
 }
 
 #[test]
-fn an_unsupported_sidecar_is_left_unchanged_and_the_summary_says_why() {
+fn switch_command_leaves_an_unsupported_sidecar_unchanged_and_prints_the_reason() {
     let provisioner_with = |rest| chart(&[format!("{PROVISIONER} {rest}")]);
     for (input, flags, reason) in [
         (provisioner_with("--turbo"), "", "unknown flag --turbo"),
@@ -272,7 +272,7 @@ fn an_unsupported_sidecar_is_left_unchanged_and_the_summary_says_why() {
 }
 
 #[test]
-fn a_driver_with_in_tree_volumes_is_switched_only_with_the_confirmation_flag() {
+fn switch_command_needs_a_confirmation_flag_to_replace_sidecars_of_drivers_with_in_tree_volumes() {
     for driver in ["cinder-csi-plugin:v1.31.0", "driver:v3.3.1 | name: vsphere-csi-controller"] {
         let input = chart(&[PROVISIONER, driver]);
         let output = switch(&input, "");
@@ -284,7 +284,7 @@ fn a_driver_with_in_tree_volumes_is_switched_only_with_the_confirmation_flag() {
 }
 
 #[test]
-fn the_summary_names_an_old_sidecar_default_that_cannot_be_kept() {
+fn switch_command_says_that_replacing_a_resizer_before_v1_13_enables_expansion_failure_recovery() {
     for (resizer, is_named) in [("csi-resizer:v1.12.0", true), ("csi-resizer:v1.13.0", false)] {
         let summary = switch(&chart(&[resizer]), "").summary;
         assert_eq!(summary.contains("RecoverVolumeExpansionFailure"), is_named, "{summary}");
@@ -292,7 +292,7 @@ fn the_summary_names_an_old_sidecar_default_that_cannot_be_kept() {
 }
 
 #[test]
-fn a_switched_sidecar_gets_flags_for_the_defaults_of_its_upstream_version() {
+fn switch_command_adds_flags_that_keep_the_defaults_of_the_replaced_sidecar_version() {
     let gates_before_v5 =
         "--feature-gates=Topology=false,HonorPVReclaimPolicy=false,VolumeAttributesClass=false";
     let version_flag = "--sidecar-version=csi-provisioner=v4.0.0";
@@ -325,7 +325,7 @@ fn a_switched_sidecar_gets_flags_for_the_defaults_of_its_upstream_version() {
 }
 
 #[test]
-fn invalid_manifests_or_flags_give_an_error_that_explains_the_mistake() {
+fn switch_command_explains_the_mistake_in_invalid_manifests_or_flags() {
     let valid_chart = chart(&[PROVISIONER]);
     for (input, flags, expected) in [
         (&*chart(&["csi-provisioner@sha256:12"]), "", "--sidecar-version=csi-provisioner=vX.Y.Z"),
@@ -343,7 +343,7 @@ fn invalid_manifests_or_flags_give_an_error_that_explains_the_mistake() {
 }
 
 #[test]
-fn only_missing_rbac_permissions_are_added() {
+fn switch_command_adds_only_the_rbac_permissions_that_the_manifests_lack() {
     let input = chart(&[PROVISIONER]);
     let output = switch(&input, "");
     assert_eq!(
@@ -358,7 +358,7 @@ fn only_missing_rbac_permissions_are_added() {
 }
 
 #[test]
-fn the_config_flag_adds_a_config_map_and_rbac_permissions_for_a_node_pod() {
+fn switch_command_with_config_flag_adds_a_config_map_and_rbac_permissions_for_the_node_pod() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let flags = format!("--nodes --namespace=storage --config={}", file.path().display());
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
@@ -384,7 +384,7 @@ fn the_config_flag_adds_a_config_map_and_rbac_permissions_for_a_node_pod() {
 }
 
 #[test]
-fn ambiguous_yaml_scalars_keep_the_type_that_kubernetes_gives_them() {
+fn switch_command_keeps_the_type_of_ambiguous_yaml_values_such_as_octal_numbers() {
     let strings = ["no", "on", "y", "~", "0755", "1_000", "1e3", "0x1F", "12:30", "2001-01-01"];
     let fields = format!(
         "mode: 0644\nplain: [inf, NaN, 1.2.3, é, 1234e56789, 7e777]\nstrings: {}\n",
@@ -406,14 +406,14 @@ fn ambiguous_yaml_scalars_keep_the_type_that_kubernetes_gives_them() {
 }
 
 #[test]
-fn sidecars_inside_a_json_list_object_are_switched() {
+fn switch_command_replaces_sidecars_inside_a_json_object_of_kind_list() {
     let items: Vec<Value> = serde_saphyr::from_multiple(&chart(&[PROVISIONER])).unwrap();
     let output = switch(&json!({"kind": "List", "items": items}).to_string(), "");
     assert!(output.object("List")["items"][3].to_string().contains(IMAGE));
 }
 
 #[test]
-fn concatenated_json_objects_give_the_same_containers_as_yaml() {
+fn switch_command_produces_the_same_containers_from_concatenated_json_objects_as_from_yaml() {
     let input = chart(&[PROVISIONER]);
     let objects: Vec<Value> = serde_saphyr::from_multiple(&input).unwrap();
     for separator in ["", "\n", "\r\n\n"] {
@@ -477,7 +477,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 24, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn our_sidecar_parser_accepts_every_command_line_that_switch_writes(sidecars in random_controller_sidecars()) {
+    fn the_binary_accepts_every_sidecar_command_line_that_the_switch_command_writes(sidecars in random_controller_sidecars()) {
         let output = try_switch(&chart(&sidecars), "--kube-version=1.34").unwrap();
         for container in output.containers() {
             let cli = crate::sidecars::parse_as_sidecar(command_line(container).into_iter().map(Into::into)).unwrap();
@@ -487,7 +487,7 @@ proptest! {
     }
 
     #[test]
-    fn switching_the_output_again_changes_nothing(
+    fn running_the_switch_command_on_its_own_output_changes_nothing(
         mut sidecars in random_controller_sidecars().prop_shuffle(),
         others in subsequence(vec![REGISTRAR, LIVENESS, ATTACHER, "csi-resizer:v2.0.0 --turbo"], 0..4),
         verbs in select(vec!["['*']", "[list]", "[watch]"]),
@@ -497,14 +497,14 @@ proptest! {
     }
 
     #[test]
-    fn random_strings_in_a_switched_object_keep_their_type_and_value(strings in prop::collection::vec("[-0-9.:_exo+]{0,6}|[ -~\n\té类]{0,9}|( |\n|---|#|a|<<){0,6}", 40)) {
+    fn switch_command_keeps_the_type_and_value_of_random_strings_in_an_object_that_it_rewrites(strings in prop::collection::vec("[-0-9.:_exo+]{0,6}|[ -~\n\té类]{0,9}|( |\n|---|#|a|<<){0,6}", 40)) {
         let map = Value::from_iter(strings.iter().map(|text| (text.clone(), json!([text]))));
         let output = switch(&format!("{}strings: {map}", chart(&[LIVENESS])), "");
         prop_assert_eq!(&output.object("Deployment")["strings"], &map);
     }
 
     #[test]
-    fn unrelated_yaml_documents_are_copied_byte_for_byte(others in "(---( # a)?\r?\n(# b\n|\n){0,2}(kind:  A\nb: \\|\n  ---\n|\\{\"kind\": \"B\"\\}\n)?){0,4}") {
+    fn switch_command_copies_yaml_documents_without_sidecars_byte_for_byte(others in "(---( # a)?\r?\n(# b\n|\n){0,2}(kind:  A\nb: \\|\n  ---\n|\\{\"kind\": \"B\"\\}\n)?){0,4}") {
         let output = switch(&format!("{others}---\n{}{others}", chart(&[LIVENESS])), "");
         prop_assert!(output.text.starts_with(&[&others, "---\n", RBAC_MANIFESTS].concat()) && output.text.ends_with(&others));
     }

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_sizes_are_parsed_and_invalid_sizes_give_the_reason() {
+    fn volume_size_flag_accepts_valid_sizes_and_rejects_invalid_sizes_with_a_reason() {
         for (text, bytes) in
             [("128", 128 << 20), ("1Gi", 1 << 30), ("1.5GiB", 3 << 29), ("20G", 20_000_000_000)]
         {
@@ -190,7 +190,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn sizes_in_mib_are_parsed_exactly_and_no_accepted_size_is_below_16_mib(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
+        fn volume_size_flag_parses_sizes_in_mib_exactly_and_never_accepts_less_than_16_mib(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
             prop_assert_eq!(parse_size(&mib.to_string()), Ok(mib << 20));
             prop_assert_eq!(parse_size(&format!("{mib}Mi")), Ok(mib << 20));
             prop_assert!(parse_size(&other).ok().is_none_or(|bytes| bytes >= 16 * MIB));

@@ -56,12 +56,13 @@ fn waiting_container(name: &str, reason: &str) -> Value {
 }
 
 #[test]
-fn the_debug_command_has_the_image_that_the_driver_runs() {
+fn status_command_suggests_kubectl_debug_with_the_sidecar_image_that_already_runs_in_the_cluster() {
     cluster_with_driver().run_status(DRIVER).assert_exit(0, &[&format!("--image={IMAGE} ")]);
 }
 
 #[test]
-fn an_image_that_cannot_be_pulled_is_reported_and_not_used_in_the_debug_command() {
+fn status_command_reports_an_image_that_cannot_be_pulled_and_does_not_suggest_it_for_kubectl_debug()
+{
     let cluster = cluster_with_unready_pod(
         &json!({"containerStatuses": [waiting_container("provisioner", "ImagePullBackOff")]}),
     );
@@ -72,7 +73,7 @@ fn an_image_that_cannot_be_pulled_is_reported_and_not_used_in_the_debug_command(
 }
 
 #[test]
-fn a_daemon_set_without_the_driver_name_is_matched_by_helm_release_or_to_the_only_driver() {
+fn status_command_finds_the_driver_of_a_daemon_set_by_helm_release_or_if_only_one_driver_exists() {
     let release = |name| json!({"meta.helm.sh/release-namespace": "storage", "meta.helm.sh/release-name": name});
     for (driver_annotations, has_other_driver, code) in [
         (release("acme"), true, 1),
@@ -100,7 +101,7 @@ fn a_daemon_set_without_the_driver_name_is_matched_by_helm_release_or_to_the_onl
 }
 
 #[test]
-fn if_the_driver_and_a_sidecar_crash_the_log_of_the_driver_is_named() {
+fn status_command_points_to_the_driver_container_log_if_both_the_driver_and_a_sidecar_crash() {
     let containers =
         ["provisioner", "driver"].map(|name| waiting_container(name, "CrashLoopBackOff"));
     let cluster = cluster_with_unready_pod(&json!({"containerStatuses": containers}));
@@ -110,7 +111,7 @@ fn if_the_driver_and_a_sidecar_crash_the_log_of_the_driver_is_named() {
 }
 
 #[test]
-fn a_starting_driver_pod_is_no_problem_but_an_unschedulable_pod_is() {
+fn status_command_exits_with_0_for_a_starting_driver_pod_and_with_1_for_an_unschedulable_pod() {
     cluster_with_unready_pod(
         &json!({"containerStatuses": [waiting_container("driver", "ContainerCreating")]}),
     )
@@ -124,7 +125,7 @@ fn a_starting_driver_pod_is_no_problem_but_an_unschedulable_pod_is() {
 }
 
 #[test]
-fn a_driver_pod_that_cannot_mount_a_volume_is_reported_with_the_kubelet_event() {
+fn status_command_shows_the_kubelet_event_of_a_driver_pod_that_cannot_mount_a_volume() {
     let mut cluster = cluster_with_unready_pod(
         &json!({"containerStatuses": [waiting_container("driver", "ContainerCreating")]}),
     );
@@ -135,7 +136,7 @@ fn a_driver_pod_that_cannot_mount_a_volume_is_reported_with_the_kubelet_event() 
 }
 
 #[test]
-fn a_workload_that_cannot_create_pods_shows_the_reason() {
+fn status_command_shows_why_a_daemon_set_or_deployment_of_the_driver_cannot_create_pods() {
     let mut cluster = cluster_with_driver();
     let failure = json!({"type": "ReplicaFailure", "status": "True", "message": "exceeded quota"});
     cluster.last_mut("deployments")["status"] = json!({"conditions": [failure]});
@@ -151,7 +152,7 @@ fn a_workload_that_cannot_create_pods_shows_the_reason() {
 }
 
 #[test]
-fn an_imitation_of_the_driver_daemon_set_in_a_user_namespace_is_ignored() {
+fn status_command_ignores_a_copy_of_the_driver_daemon_set_in_a_tenant_namespace() {
     let mut cluster = cluster_with_driver();
     let mut imitation = cluster.last_mut("daemonsets").clone();
     imitation["metadata"] = json!({"namespace": "shop", "name": "fake", "uid": "fake"});

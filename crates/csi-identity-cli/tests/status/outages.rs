@@ -14,7 +14,7 @@ fn cluster_with_health_report(report: &Value, time: &str) -> FakeCluster {
 }
 
 #[test]
-fn an_outage_is_a_problem_until_its_report_expires() {
+fn status_command_exits_with_1_for_failing_csi_calls_only_if_their_event_is_recent() {
     let outage = json!({"instance": "ctl-0", "method": "CreateVolume", "since": EARLIER, "objects": 3, "last_attempt": NOW, "error": "full"});
     let report = json!({"outages": [outage]});
     let expected = format!(
@@ -27,7 +27,7 @@ fn an_outage_is_a_problem_until_its_report_expires() {
 }
 
 #[test]
-fn an_unsupported_api_is_a_warning_in_the_table_and_in_the_details() {
+fn status_command_prints_controller_warnings_about_unsupported_apis_but_exits_with_0() {
     let cluster =
         cluster_with_health_report(&json!({"warnings": ["group snapshots do not work"]}), NOW);
     for arguments in ["", DRIVER] {
@@ -36,7 +36,7 @@ fn an_unsupported_api_is_a_warning_in_the_table_and_in_the_details() {
 }
 
 #[test]
-fn a_paused_controller_is_a_problem_unless_another_replica_holds_the_lease() {
+fn status_command_exits_with_1_for_a_paused_provisioner_unless_another_replica_holds_the_lease() {
     let pause = json!({"instance": "ctl-1", "controllers": ["provisioner"], "since": NOW, "reason": "no array"});
     let mut cluster = cluster_with_health_report(&json!({"pause": pause}), NOW);
     let expected = format!("paused in ctl-1 (provisioner) since {NOW}: no array");
@@ -46,7 +46,7 @@ fn a_paused_controller_is_a_problem_unless_another_replica_holds_the_lease() {
 }
 
 #[test]
-fn a_paused_controller_is_not_also_reported_as_having_no_leader() {
+fn status_command_does_not_also_report_a_missing_leader_for_a_paused_provisioner() {
     let pause = json!({"instance": "ctl-0", "controllers": ["provisioner"], "since": NOW, "reason": "no socket"});
     let mut cluster = cluster_with_health_report(&json!({"pause": pause}), NOW);
     cluster.add_lease("disk-acme-io", EARLIER);
@@ -55,7 +55,7 @@ fn a_paused_controller_is_not_also_reported_as_having_no_leader() {
 }
 
 #[test]
-fn mount_errors_that_differ_only_in_the_volume_are_merged_into_one_problem() {
+fn status_command_merges_mount_errors_that_differ_only_in_the_volume_name_into_one_line() {
     for (names, causes, expected_lines) in [
         (["a/1", "a/2", "a/3", "a/4"], ["timed out"; 4], 1),
         (["a/1", "a/2", "a/3", "a/4"], ["timed out", "timed out", "denied", "denied"], 2),
@@ -79,7 +79,7 @@ fn mount_errors_that_differ_only_in_the_volume_are_merged_into_one_problem() {
 }
 
 #[test]
-fn the_reason_for_a_waiting_pvc_comes_from_its_most_informative_event() {
+fn status_command_explains_a_pending_pvc_with_its_most_informative_event() {
     let generic = ["Normal", "ExternalProvisioning", "verify that the provisioner is running"];
     let running = ["Normal", "Provisioning", "Creating a volume"];
     let aborted = ["Warning", "ProvisioningFailed", "ABORTED: the volume is locked"];

@@ -12,7 +12,7 @@ fn terminate_last_pod(cluster: &mut FakeCluster, deadline: &str) {
 }
 
 #[test]
-fn a_node_pod_that_is_being_replaced_is_a_problem_only_after_a_minute() {
+fn status_command_exits_with_1_only_if_replacing_a_node_plugin_pod_takes_more_than_a_minute() {
     /// Removes the driver pod of the node named `a`, and adds a Kubernetes Event that says that the
     /// pod was killed at the time `killed`.
     fn remove_old_pod(cluster: &mut FakeCluster, killed: &str) {
@@ -66,7 +66,7 @@ fn a_node_pod_that_is_being_replaced_is_a_problem_only_after_a_minute() {
 }
 
 #[test]
-fn a_new_node_pod_is_no_problem_while_it_starts_but_is_a_problem_if_it_fails() {
+fn status_command_exits_with_0_while_a_new_node_plugin_pod_starts_and_with_1_if_it_fails() {
     const LATER: &str = "2020-01-02T12:00:05Z";
     let prepare = |cluster: &mut FakeCluster| {
         cluster.last_mut("pods")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"] =
@@ -151,7 +151,7 @@ fn a_new_node_pod_is_no_problem_while_it_starts_but_is_a_problem_if_it_fails() {
 }
 
 #[test]
-fn a_driver_on_no_node_is_no_problem_while_its_daemon_set_replaces_the_pods() {
+fn status_command_exits_with_0_for_an_unregistered_driver_while_its_daemon_set_replaces_pods() {
     /// Adds a DaemonSet for the named driver, and an event of the DaemonSet with this reason and
     /// time.
     fn add_daemon_set(cluster: &mut FakeCluster, driver: &str, reason: &str, time: &str) {
@@ -190,7 +190,7 @@ fn a_driver_on_no_node_is_no_problem_while_its_daemon_set_replaces_the_pods() {
 }
 
 #[test]
-fn an_unready_leader_is_no_problem_while_its_pod_starts_or_terminates() {
+fn status_command_exits_with_0_for_an_unready_leader_pod_that_is_starting_or_terminating() {
     fn release_lease(cluster: &mut FakeCluster) -> &mut FakeCluster {
         cluster.last_mut("leases")["spec"]["holderIdentity"] = json!("");
         cluster

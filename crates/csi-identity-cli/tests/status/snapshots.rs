@@ -26,7 +26,7 @@ fn add_snapshot_content(cluster: &mut FakeCluster, status: Value) -> &mut Value 
 }
 
 #[test]
-fn a_snapshot_that_the_snapshot_controller_has_not_processed_is_reported() {
+fn status_command_reports_a_volume_snapshot_that_the_snapshot_controller_has_not_processed() {
     let cases: [StatusCase; 10] = [
         (|_| {}, 1, UNPROCESSED_SNAPSHOT),
         (
@@ -87,7 +87,7 @@ fn a_snapshot_that_the_snapshot_controller_has_not_processed_is_reported() {
 }
 
 #[test]
-fn an_unprocessed_group_snapshot_gives_a_hint_about_the_feature_gate() {
+fn status_command_suggests_enabling_a_feature_gate_if_no_controller_processes_a_group_snapshot() {
     let add_group = |cluster: &mut FakeCluster| {
         cluster.add(
             "volumegroupsnapshotclasses",
@@ -101,7 +101,8 @@ fn an_unprocessed_group_snapshot_gives_a_hint_about_the_feature_gate() {
 }
 
 #[test]
-fn a_waiting_restore_is_a_problem_unless_its_snapshot_is_in_progress() {
+fn status_command_exits_with_1_for_a_stuck_restore_unless_its_source_snapshot_is_still_in_progress()
+{
     let prepare = |cluster: &mut FakeCluster| {
         add_snapshot(cluster);
         cluster.last_mut(SNAPSHOTS)["spec"] = json!({});

@@ -13,7 +13,7 @@ fn add_tenant_lease(cluster: &mut FakeCluster, renewed: &str) {
 }
 
 #[test]
-fn a_lease_outside_the_namespaces_of_the_driver_is_ignored() {
+fn status_command_ignores_a_leader_lease_outside_the_namespaces_in_which_the_driver_runs() {
     type Evidence = fn(&mut FakeCluster);
     // Each function reveals in another way that the driver runs in the namespace `storage`.
     let namespace_evidence: [Evidence; 3] = [
@@ -61,7 +61,7 @@ fn a_lease_outside_the_namespaces_of_the_driver_is_ignored() {
 }
 
 #[test]
-fn the_oldest_lease_is_used_if_the_namespace_of_the_driver_is_unknown() {
+fn status_command_uses_the_oldest_leader_lease_if_the_namespace_of_the_driver_is_unknown() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.last_mut("csinodes")["metadata"]["annotations"] = json!({});
     add_tenant_lease(&mut cluster, NOW);
@@ -73,7 +73,7 @@ fn the_oldest_lease_is_used_if_the_namespace_of_the_driver_is_unknown() {
 }
 
 #[test]
-fn an_unparsable_object_neither_hides_other_problems_nor_reveals_its_content() {
+fn status_command_skips_an_unparsable_kubernetes_object_without_printing_its_content() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add_pvc("odd", &[])["status"] = json!({"conditions": "private text"});
     cluster.add_pvc("failed", &[["Warning", "ProvisioningFailed", "pool is full"]]);

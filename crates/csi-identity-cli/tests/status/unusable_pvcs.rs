@@ -21,7 +21,7 @@ fn add_unscheduled_pod(cluster: &mut FakeCluster) {
 }
 
 #[test]
-fn a_lost_pvc_is_a_problem_when_a_pod_needs_it() {
+fn status_command_exits_with_1_if_a_pod_needs_a_pvc_in_phase_lost() {
     let prepare = |cluster: &mut FakeCluster| {
         cluster.last_mut(PVCS)["status"]["phase"] = json!("Lost");
         remove_last(cluster, PVS);
@@ -47,7 +47,7 @@ fn a_lost_pvc_is_a_problem_when_a_pod_needs_it() {
 }
 
 #[test]
-fn a_terminating_pvc_that_blocks_a_new_pod_is_reported() {
+fn status_command_reports_a_terminating_pvc_that_blocks_a_new_pod() {
     const PROTECTION: &str = "kubernetes.io/pvc-protection";
     fn delete_pvc_of_scheduled_pod(cluster: &mut FakeCluster, finalizer: &str) {
         mark_pvc_deleted(cluster, EARLIER, finalizer);
@@ -67,7 +67,7 @@ fn a_terminating_pvc_that_blocks_a_new_pod_is_reported() {
 }
 
 #[test]
-fn a_missing_or_unbound_pvc_is_a_problem_only_if_it_is_known_to_belong_to_the_driver() {
+fn status_command_exits_with_1_for_a_missing_or_unbound_pvc_only_if_its_driver_is_known() {
     fn unbind_pvc(cluster: &mut FakeCluster, class: &str) {
         remove_last(cluster, PVS);
         cluster.last_mut(PVCS)["metadata"]["annotations"] = json!({});
@@ -127,7 +127,7 @@ fn a_missing_or_unbound_pvc_is_a_problem_only_if_it_is_known_to_belong_to_the_dr
 }
 
 #[test]
-fn an_ephemeral_volume_is_a_problem_if_its_pvc_is_missing_or_has_another_owner() {
+fn status_command_exits_with_1_if_the_pvc_of_an_ephemeral_volume_is_missing_or_has_another_owner() {
     fn add_ephemeral_pvc(cluster: &mut FakeCluster, owner: &str) {
         cluster.add_bound_pvc("web-scratch");
         let metadata = &mut cluster.last_mut(PVCS)["metadata"];
@@ -154,7 +154,7 @@ fn an_ephemeral_volume_is_a_problem_if_its_pvc_is_missing_or_has_another_owner()
 }
 
 #[test]
-fn waiting_for_a_read_write_once_pod_pvc_that_is_in_use_is_no_problem() {
+fn status_command_exits_with_0_if_a_pod_waits_for_a_read_write_once_pod_pvc_that_is_in_use() {
     let refuse = |cluster: &mut FakeCluster| {
         cluster.last_mut(PVCS)["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
         let message = "PersistentVolumeClaim with ReadWriteOncePod access mode already in-use";
@@ -165,7 +165,7 @@ fn waiting_for_a_read_write_once_pod_pvc_that_is_in_use_is_no_problem() {
 }
 
 #[test]
-fn an_infeasible_expansion_or_modification_is_a_problem_immediately() {
+fn status_command_exits_with_1_immediately_for_an_infeasible_pvc_expansion_or_modification() {
     fn request_modification(cluster: &mut FakeCluster, status: &str) {
         let pvc = cluster.last_mut(PVCS);
         pvc["spec"]["volumeAttributesClassName"] = json!("fast");

@@ -68,7 +68,7 @@ fn responses_mut(observations: &mut NodeObservations) -> &mut DriverResponses {
 }
 
 #[test]
-fn each_defect_of_a_node_gives_one_finding_with_the_right_cause() {
+fn doctor_command_reports_each_defect_of_a_node_as_exactly_one_problem_with_the_right_cause() {
     type Change = fn(&mut NodeObservations);
     let cases: &[(Change, Cause, &str)] = &[
         (
@@ -269,7 +269,7 @@ fn each_defect_of_a_node_gives_one_finding_with_the_right_cause() {
 }
 
 #[test]
-fn harmless_differences_from_a_healthy_node_give_no_findings() {
+fn doctor_command_reports_no_problem_for_harmless_differences_from_a_healthy_node() {
     let changes: &[fn(&mut NodeObservations)] = &[
         |_| {},
         // Kubelets do not call the Identity service.
@@ -325,7 +325,7 @@ fn healthy_node_in_cluster() -> NodeObservations {
 }
 
 #[test]
-fn defects_that_only_the_api_server_shows_give_findings() {
+fn doctor_command_reports_driver_problems_that_are_visible_only_in_api_server_objects() {
     type Change = fn(&mut NodeObservations, &mut ClusterState);
     let pod = |waiting_reason: Option<&str>| MissingPod {
         daemon_set: "kube-system/other".into(),
@@ -371,7 +371,7 @@ fn defects_that_only_the_api_server_shows_give_findings() {
 }
 
 #[test]
-fn missing_mount_propagation_is_reported_only_with_an_absent_driver() {
+fn doctor_command_reports_missing_mount_propagation_only_if_the_driver_does_not_run() {
     let causes = |observations: &NodeObservations| {
         Vec::from_iter(
             diagnose(observations, Some(DRIVER_NAME)).iter().map(|finding| finding.cause),
@@ -395,7 +395,7 @@ fn missing_mount_propagation_is_reported_only_with_an_absent_driver() {
 }
 
 #[test]
-fn an_absent_driver_is_reported_if_pods_on_the_node_use_its_volumes() {
+fn doctor_command_reports_a_missing_driver_if_pods_on_the_node_use_its_volumes() {
     let mut observations = healthy_node();
     observations.drivers_in_use.insert("efs.csi.aws.com".into());
     let findings = diagnose(&observations, None);
@@ -404,7 +404,8 @@ fn an_absent_driver_is_reported_if_pods_on_the_node_use_its_volumes() {
 }
 
 #[test]
-fn a_reserved_label_is_reported_only_if_the_node_lacks_it_and_registration_failed() {
+fn doctor_command_reports_a_topology_label_that_the_kubelet_may_not_set_if_it_blocks_registration()
+{
     let key = "topology.kubernetes.io/protocol.iscsi";
     let value = "csi.huawei.com";
     let fix =

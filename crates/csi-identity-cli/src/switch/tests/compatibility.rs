@@ -19,7 +19,7 @@ fn assert_switched(input: &str, flags: &str) {
 }
 
 #[test]
-fn a_snapshotter_is_not_switched_if_its_group_snapshots_use_an_older_api() {
+fn switch_command_keeps_an_upstream_snapshotter_that_uses_group_snapshot_api_v1alpha1_or_v1beta1() {
     let gate = "--feature-gates=CSIVolumeGroupSnapshot=true";
     assert_not_switched(
         &chart(&["csi-snapshotter:v8.0.1 --enable-volume-group-snapshots"]),
@@ -32,7 +32,7 @@ fn a_snapshotter_is_not_switched_if_its_group_snapshots_use_an_older_api() {
 }
 
 #[test]
-fn a_sidecar_with_a_beta_storage_api_is_switched_only_if_the_cluster_has_v1() {
+fn switch_command_replaces_a_sidecar_that_calls_a_beta_api_only_if_the_cluster_serves_it_as_v1() {
     let gate = "--feature-gates=VolumeAttributesClass=true";
     let beta_class = "---\n{apiVersion: storage.k8s.io/v1beta1, kind: VolumeAttributesClass, metadata: {name: a}}";
     for (input, resource, first_version, earlier_version) in [
@@ -69,7 +69,7 @@ fn a_sidecar_with_a_beta_storage_api_is_switched_only_if_the_cluster_has_v1() {
 }
 
 #[test]
-fn a_provisioner_is_not_switched_if_it_restores_snapshots_of_the_beta_api() {
+fn switch_command_keeps_an_upstream_provisioner_that_restores_from_v1beta1_volume_snapshots() {
     assert_not_switched(
         &chart(&["csi-provisioner:v2.2.0", "csi-snapshotter:v3.0.3"]),
         "",
@@ -79,7 +79,7 @@ fn a_provisioner_is_not_switched_if_it_restores_snapshots_of_the_beta_api() {
 }
 
 #[test]
-fn an_image_tag_that_may_be_a_vendor_version_requires_the_sidecar_version_flag() {
+fn switch_command_asks_for_the_upstream_sidecar_version_if_the_image_tag_does_not_reveal_it() {
     for image in
         ["csi-provisioner:24.10.1", "csi-provisioner:0.99.0", "acme-csi-provisioner:v4.5.0"]
     {
@@ -89,7 +89,8 @@ fn an_image_tag_that_may_be_a_vendor_version_requires_the_sidecar_version_flag()
 }
 
 #[test]
-fn controllers_are_not_switched_if_the_driver_is_unknown_or_has_in_tree_volumes() {
+fn switch_command_keeps_upstream_controllers_if_the_driver_is_unknown_or_may_have_in_tree_volumes()
+{
     let input = chart(&[PROVISIONER, "release@sha256:12"]);
     assert_switched(&input, "");
     for (input, reason) in [
@@ -106,7 +107,7 @@ fn controllers_are_not_switched_if_the_driver_is_unknown_or_has_in_tree_volumes(
 }
 
 #[test]
-fn a_pod_for_an_unsupported_os_or_architecture_is_not_switched() {
+fn switch_command_keeps_upstream_sidecars_in_pods_for_an_unsupported_os_or_cpu_architecture() {
     let with_affinity = |label: &str, values: &str| {
         let expression =
             format!("{{key: kubernetes.io/{label}, operator: In, values: [{values}]}}");
@@ -132,7 +133,7 @@ fn a_pod_for_an_unsupported_os_or_architecture_is_not_switched() {
 }
 
 #[test]
-fn controllers_of_a_ppc64le_driver_are_switched_only_if_they_select_amd64_nodes() {
+fn switch_command_keeps_upstream_controllers_that_may_run_on_unsupported_ppc64le_nodes() {
     let node_pods = "\n---\nkind: DaemonSet\nmetadata: {name: node}\nspec: {template: {spec: {\
         nodeSelector: {kubernetes.io/arch: ppc64le}, \
         containers: [{name: registrar, image: 'csi-node-driver-registrar:v2.17.0'}]}}}\n";
@@ -144,7 +145,7 @@ fn controllers_of_a_ppc64le_driver_are_switched_only_if_they_select_amd64_nodes(
 }
 
 #[test]
-fn a_sidecar_is_not_switched_if_a_config_map_may_enable_its_fallback_to_an_older_api() {
+fn switch_command_keeps_an_upstream_resizer_if_a_config_map_may_make_it_use_a_beta_api() {
     let variable = "{name: ENABLE_VAC_FALLBACK, valueFrom: {configMapKeyRef: {name: a, key: b}}}";
     let input = chart(&[format!("csi-resizer:v2.0.0 | env: [{variable}]")]);
     assert_not_switched(&input, "", "VolumeAttributesClasses");

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{IMAGE, PROVISIONER, REGISTRAR, chart, parse_yaml, switch, try_switch};
 
 #[test]
-fn kustomize_output_has_patches_with_only_the_changes_and_then_the_added_objects() {
+fn switch_command_in_kustomize_format_prints_patches_followed_by_the_added_objects() {
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
     let input = chart(&[
         "acme/disk:1".to_owned(),
@@ -45,7 +45,7 @@ fn kustomize_output_has_patches_with_only_the_changes_and_then_the_added_objects
 }
 
 #[test]
-fn kustomize_patches_test_the_original_image_name_and_command_of_the_container() {
+fn kustomize_patches_from_the_switch_command_first_check_that_the_container_is_unchanged() {
     let input = chart(&["csi-attacher:v4.0.0 | command: [/csi-attacher, --v=5]"]);
     let component = &try_switch(&input, "--format=kustomize").unwrap().objects[0];
     let tests = parse_yaml(component["patches"][0]["patch"].as_str().unwrap());
@@ -54,7 +54,7 @@ fn kustomize_patches_test_the_original_image_name_and_command_of_the_container()
 }
 
 #[test]
-fn kustomize_output_for_already_switched_manifests_is_an_error() {
+fn switch_command_in_kustomize_format_fails_if_the_sidecars_were_already_replaced() {
     let switched = switch(&chart(&[PROVISIONER]), "").text;
     let error = try_switch(&switched, "--format=kustomize").err().unwrap();
     assert!(error.contains("c0 is already switched"), "{error}");

@@ -19,14 +19,14 @@ fn metrics_port(container: &Value) -> u64 {
 }
 
 #[test]
-fn without_metrics_port_the_summary_names_the_controllers_that_export_no_metrics() {
+fn switch_command_without_metrics_port_flag_names_the_controllers_that_export_no_metrics() {
     let output =
         switch(&chart(&[PROVISIONER, &format!("{ATTACHER} --http-endpoint=:8080"), LIVENESS]), "");
     output.assert_summary_contains("no metrics port in c0, so");
 }
 
 #[test]
-fn each_controller_gets_a_metrics_port_that_is_free_in_its_pod() {
+fn switch_command_gives_each_controller_a_metrics_port_that_is_free_in_its_pod() {
     let input = chart(&[
         format!("{PROVISIONER} --http-endpoint=:9807"),
         format!("{ATTACHER} --metrics-address=:9810"),
@@ -41,7 +41,7 @@ fn each_controller_gets_a_metrics_port_that_is_free_in_its_pod() {
 }
 
 #[test]
-fn pods_in_the_host_network_get_metrics_ports_that_do_not_collide() {
+fn switch_command_gives_host_network_pods_metrics_ports_that_do_not_collide() {
     let first = chart(&[PROVISIONER]) + "   hostNetwork: true\n";
     let second =
         first[first.find("kind: Deployment").unwrap()..].replace("{name: acme}", "{name: other}");
