@@ -41,7 +41,7 @@ use crate::{AgentOptions, AgentStatus, Checks, Error, Metrics, Monitor, Readines
 /// includes registration and health checks.
 #[derive(Debug)]
 pub struct Agent {
-    /// The registrar, or `None` if registration is off.
+    /// The component that registers the driver with the kubelet, or `None` if registration is off.
     registrar: Option<Registrar>,
     health: Arc<HealthServer>,
     monitor: Monitor,
@@ -69,8 +69,9 @@ impl Agent {
         Self::bind_with_monitor(driver_endpoint, options, Monitor::with_prober(prober)).await
     }
 
-    /// Creates an agent that uses an existing monitor, and opens the agent's HTTP ports. An agent
-    /// in the driver's process shares its Probe calls and metrics with the driver in this way.
+    /// Creates an [`Agent`] that uses an existing [`Monitor`], and opens the agent's HTTP ports. An
+    /// agent in the driver's process gets the driver's monitor, so that both share their Probe
+    /// calls and metrics.
     pub(crate) async fn bind_with_monitor(
         driver_endpoint: Endpoint,
         options: AgentOptions,
@@ -99,9 +100,9 @@ impl Agent {
 
     /// Marks the agent as running in the driver's own process.
     ///
-    /// If the registration directory is deleted, this agent fails `/livez` instead of stopping, so
-    /// that the driver keeps working until Kubernetes restarts the container. An agent without an
-    /// HTTP port still stops with an error.
+    /// If the kubelet's `plugins_registry` directory is deleted, this agent fails `/livez` instead
+    /// of stopping, so that the driver keeps working until Kubernetes restarts the container. An
+    /// agent without an HTTP port still stops with an error.
     pub(crate) fn in_driver_process(self) -> Self {
         Self { is_in_driver_process: true, ..self }
     }
@@ -121,7 +122,8 @@ impl Agent {
         self.listeners.first()?.local_addr().ok()
     }
 
-    /// Returns a receiver for the registration state, or `None` if registration is off.
+    /// Returns a receiver for the status of the driver's registration with the kubelet, or `None`
+    /// if registration is off.
     pub fn status(&self) -> Option<watch::Receiver<AgentStatus>> {
         self.registrar.as_ref().map(Registrar::status)
     }
@@ -131,14 +133,14 @@ impl Agent {
         self.monitor.metrics()
     }
 
-    /// Returns a monitor of the driver's readiness and registration. It shares Probe calls with the
-    /// health endpoints.
+    /// Returns a monitor of the driver's readiness and registration. The monitor and the HTTP
+    /// health endpoints share their Probe calls.
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
     }
 
-    /// Returns the agent's checks. Use them for dependencies that the driver's Probe does not
-    /// check.
+    /// Returns the handle that sets the background health checks of this agent. Add checks for
+    /// dependencies that the driver's Probe does not check, such as a storage array.
     ///
     /// The results affect `/readyz`, the metrics and the [`monitor`](Self::monitor). They never
     /// fail `/healthz` or `/livez` and never delay registration, so an outage restarts no container
@@ -147,9 +149,9 @@ impl Agent {
         self.checks.clone()
     }
 
-    /// Returns a handle with which your code can report the readiness or fault of additional named
-    /// parts, such as a configuration file. These parts have the same effects as
-    /// [`checks`](Self::checks).
+    /// Returns a handle with which your code reports whether additional components, such as a
+    /// configuration file, are ready or have a fault. The reports have the same effects as the
+    /// results of the background [`checks`](Self::checks).
     pub fn readiness(&self) -> ReadinessHandle {
         self.monitor.prober.agent_checks.clone()
     }

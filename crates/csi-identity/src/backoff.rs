@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 /// The delay before the first retry.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 
-/// How often a waiting backoff checks whether the driver has created a new socket.
+/// How often a backoff checks, while it sleeps, whether the driver has restarted and created a new
+/// socket.
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An exponential backoff for calls to a driver. The backoff resets when the driver's socket is
@@ -27,11 +28,11 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The maximum delay after a call has returned an error. The delay is long because each call
-    /// may log in to a storage array, and every node makes these calls.
+    /// The maximum delay before a call to the driver is retried after an error. The delay is long
+    /// because each call may log in to a storage array, and every node makes these calls.
     pub const AFTER_ERROR: Duration = Duration::from_secs(30);
-    /// The maximum delay after Probe has returned `ready: false`. The upstream sidecars use the
-    /// same delay.
+    /// The maximum delay before Probe is called again after it has returned `ready: false`. The
+    /// upstream sidecars use the same delay.
     pub const WHILE_STARTING: Duration = Duration::from_secs(1);
 
     /// Creates a backoff for the driver at `endpoint`. Create the backoff before the first call, so
@@ -40,8 +41,9 @@ impl Backoff {
         Self { socket_id: file_id(endpoint.path()), endpoint, next_delay: FIRST_DELAY }
     }
 
-    /// Waits for the current delay, but at most for `max_delay`, and doubles the next delay.
-    /// Returns early if the driver's socket changes.
+    /// Sleeps for the current backoff delay, but at most for `max_delay`, and doubles the next
+    /// delay. If the driver's socket file is created, replaced or deleted meanwhile, returns early
+    /// and resets the delay.
     pub async fn wait(&mut self, max_delay: Duration) {
         let delay = self.next_delay.min(max_delay);
         let deadline = Instant::now() + delay;

@@ -66,20 +66,22 @@ pub struct Check {
     failure_threshold: u32,
     success_threshold: u32,
     on_failure: OnFailure,
-    /// Whether a failure of this check is reported as a fault, which leaves the driver ready.
+    /// Whether the driver stays ready when this check fails. The failure is then only reported as
+    /// `Fault::Degraded`.
     is_optional: bool,
 }
 
-/// The effect of a failed check on the driver, after the driver has been ready once.
+/// The effect of a failed background check on a driver that has already been ready. Before the
+/// driver is ready for the first time, a failed check only makes Probe return `ready: false`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// The driver is broken, and a restart may help. Probe and `/livez` fail. This is the default
-    /// for [`Check::function`].
+    /// A failed check makes Probe and `/livez` fail, so that Kubernetes restarts the driver. This
+    /// is the default for [`Check::function`].
     #[default]
     Error,
-    /// A restart would not help, so Probe returns `ready: false`. This is the default for all
-    /// checks except [`Check::function`], so that a storage outage does not restart the driver on
-    /// every node.
+    /// A failed check makes Probe return `ready: false`, and causes no restart. This is the default
+    /// for all checks except [`Check::function`], so that a storage outage does not restart the
+    /// driver on every node.
     NotReady,
 }
 
@@ -202,8 +204,8 @@ impl Check {
         self
     }
 
-    /// Sets text that the response to an [`http`](Self::http) check must contain. At most 64 KiB
-    /// are read.
+    /// Sets text that the response body of an [`http`](Self::http) check must contain. At most 64
+    /// KiB are read.
     pub fn body(mut self, expected: &str) -> Self {
         self.http_checks().for_each(|http| http.expected_text = Some(expected.to_owned()));
         self
@@ -218,8 +220,8 @@ impl Check {
         self.with_tls(|tls| tls.ca_file = Some(file.clone()))
     }
 
-    /// Returns mutable references to the CA file paths of this check and its alternatives, so that
-    /// the caller can resolve relative paths.
+    /// Returns mutable references to the CA file paths of this check, including the checks that
+    /// were added with `or`, so that the caller can resolve relative paths.
     #[cfg(feature = "https")]
     #[doc(hidden)]
     pub fn ca_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
@@ -296,22 +298,23 @@ impl Check {
     }
 
     /// Sets the effect of a failed check on the driver. By default, a failed
-    /// [`function`](Self::function) check makes the driver broken, and any other failed check makes
-    /// the driver wait.
+    /// [`function`](Self::function) check makes Probe return an error, and any other failed check
+    /// makes Probe return `ready: false`.
     pub fn on_failure(mut self, on_failure: OnFailure) -> Self {
         self.on_failure = on_failure;
         self
     }
 
     /// Keeps the driver ready when the check fails, and reports [`Fault::Degraded`](crate::Fault)
-    /// instead. Use it for one of several backends. [`on_failure`](Self::on_failure) then has no
-    /// effect.
+    /// instead. Use this method if the driver has several backends, and can work without the
+    /// checked one. [`on_failure`](Self::on_failure) then has no effect.
     pub fn optional(mut self) -> Self {
         self.is_optional = true;
         self
     }
 
-    /// Returns the HTTP and HTTPS actions among the alternatives of this check.
+    /// Returns the settings of each HTTP or HTTPS request that this check makes. There can be
+    /// several requests after [`or`](Self::or).
     fn http_checks(&mut self) -> impl Iterator<Item = &mut HttpCheck> {
         self.alternatives.iter_mut().filter_map(|action| match action {
             CheckAction::Http(http) => Some(&mut **http),
@@ -319,7 +322,7 @@ impl Check {
         })
     }
 
-    /// Applies `change` to the TLS settings of each HTTPS action of this check.
+    /// Applies `change` to the TLS settings of each HTTPS request that this check makes.
     #[cfg(feature = "https")]
     fn with_tls(mut self, change: impl FnMut(&mut tls::TlsSettings)) -> Self {
         self.http_checks().filter_map(|http| http.tls.as_mut()).for_each(change);
@@ -327,7 +330,8 @@ impl Check {
     }
 
     /// Runs the check once per interval until the future is dropped. Calls `publish` with each
-    /// result, except for changed results that have not reached their threshold yet.
+    /// result, but a change between passing and failing is published only after `failure_threshold`
+    /// or `success_threshold` runs in a row.
     async fn run(&self, mut publish: impl FnMut(CheckResult)) -> Infallible {
         let locks: Vec<BlockingCallLock> =
             self.alternatives.iter().map(|_| BlockingCallLock::default()).collect();
@@ -344,8 +348,8 @@ impl Check {
         }
     }
 
-    /// Runs all alternatives of the check concurrently, and succeeds as soon as any alternative
-    /// succeeds. `locks` has one lock for each alternative.
+    /// Runs the check once. If several checks were combined with [`or`](Self::or), they run
+    /// concurrently, and the first success is enough. `locks` has one lock for each of them.
     async fn run_once(&self, locks: &[BlockingCallLock]) -> CheckResult {
         let mut runs = FuturesUnordered::new();
         for (index, (action, lock)) in self.alternatives.iter().zip(locks).enumerate() {
@@ -363,7 +367,7 @@ impl Check {
         Err(reasons.join(", and "))
     }
 
-    /// Returns the failure reason for an action that has timed out.
+    /// Returns the failure reason for a check that has timed out.
     fn timeout_reason(&self, action: &CheckAction) -> String {
         let timeout = humantime::format_duration(self.timeout);
         match action.address() {
@@ -372,8 +376,9 @@ impl Check {
         }
     }
 
-    /// Adds the result of a run to `streak`, and returns whether to publish that result. A changed
-    /// result is published only when it has reached the failure threshold or the success threshold.
+    /// Adds the result of a run to `streak`, and returns whether to publish that result. A change
+    /// between passing and failing is published only after `failure_threshold` or
+    /// `success_threshold` runs in a row.
     fn record_result(&self, streak: &mut ResultStreak, has_passed: bool) -> bool {
         if has_passed == streak.is_passing {
             streak.opposite_results = 0;
@@ -387,8 +392,8 @@ impl Check {
         has_passed == streak.is_passing
     }
 
-    /// Returns the readiness that a failure of this check causes. During the driver's startup, a
-    /// failed check only makes the driver wait.
+    /// Returns the readiness that a failure of this check causes. Before the driver has been ready
+    /// once (`has_started` is false), the result is always `Readiness::waiting`.
     fn readiness_after_failure(&self, reason: String, has_started: bool) -> Readiness {
         if has_started && self.on_failure == OnFailure::Error {
             Readiness::broken(reason)
@@ -398,7 +403,8 @@ impl Check {
     }
 }
 
-/// The state of a check, and the progress towards the threshold that changes this state.
+/// Whether a background check counts as passing, and how many runs in a row have had the opposite
+/// result.
 #[derive(Debug, Default)]
 struct ResultStreak {
     /// Whether the check currently counts as passing.

@@ -23,8 +23,8 @@ use crate::identity::service::FAULTS_KEY;
 use crate::metrics::{Counted, Metrics};
 use crate::text::one_line;
 
-/// The `user-agent` of this client's GetInfo calls. An agent uses the value to distinguish these
-/// calls from calls of the kubelet.
+/// The `user-agent` of this client's GetInfo calls. The registration service of this crate uses the
+/// value to tell these calls apart from calls of the kubelet.
 const USER_AGENT: &str = "csi-identity";
 
 /// A client for any CSI driver. It connects at the first call, and again when the driver restarts.
@@ -114,8 +114,9 @@ impl Client {
         Ok(ready)
     }
 
-    /// Calls Probe like [`probe`](Self::probe), and also returns the driver's
-    /// [faults](crate::ReadinessHandle::set_fault) as one line.
+    /// Calls Probe, and returns the field `ready` like [`probe`](Self::probe). The second value
+    /// lists the driver's [faults](crate::ReadinessHandle::set_fault), which are storage problems
+    /// that leave the driver ready, or is `None` if there are none.
     ///
     /// # Errors
     ///
@@ -175,7 +176,8 @@ impl Client {
     }
 }
 
-/// Returns the faults that a driver has listed in the metadata of its Probe response, as one line.
+/// Returns the storage problems that a driver has listed in the gRPC metadata of its Probe
+/// response, as one line, or `None` if it has listed none.
 fn faults_from_metadata(metadata: &MetadataMap) -> Option<String> {
     let bytes = metadata.get_bin(FAULTS_KEY)?.to_bytes().ok()?;
     let text = String::from_utf8_lossy(&bytes).replace(char::is_control, " ");

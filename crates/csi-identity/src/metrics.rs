@@ -58,8 +58,8 @@ struct MetricsState {
     operations: Family<Labels<3>, Histogram>,
     /// The duration of Probe calls.
     probes: Histogram,
-    /// Whether the driver responded to the latest Probe. The gauge is a family without labels, so
-    /// that the metric is absent until the first Probe.
+    /// Whether the driver responded to the latest Probe. The gauge is wrapped in a Prometheus
+    /// `Family` without labels, so that the metric is absent until the first Probe.
     answering: Family<Labels<0>, Gauge>,
     /// Whether the driver is ready. The metric is absent until the readiness is known.
     ready: Family<Labels<0>, Gauge>,
@@ -67,7 +67,7 @@ struct MetricsState {
     checks: Family<Labels<1>, Gauge>,
     /// The registration state: the gauge of the current state is 1, and the other gauges are 0.
     registration: Family<Labels<1>, Gauge>,
-    /// A constant 1, whose labels are the driver's name and version.
+    /// An info metric that always has the value 1, and has the driver's name and version as labels.
     plugin: Family<Labels<2>, Gauge>,
     /// The name of the driver, or `None` until the name is known.
     driver_name: Mutex<Option<String>>,

@@ -96,7 +96,8 @@ pub struct Plugin {
     storage_services: Vec<Box<dyn StorageService>>,
     /// The driver's Node service, if a Node service was added.
     node: Option<Arc<dyn Node>>,
-    /// The capabilities that were passed to [`node_with`](Self::node_with).
+    /// The capabilities of the Node service that the driver has passed to
+    /// [`node_with`](Self::node_with), or `None` if the driver has not called that method.
     node_capabilities: Option<Vec<NodeCapability>>,
     has_controller: bool,
     /// The name of a service that was added twice. [`run`](Self::run) returns this name as an
@@ -117,7 +118,8 @@ pub struct Plugin {
     readiness_wait: Duration,
     /// Whether the driver also serves `grpc.health.v1`.
     grpc_health: bool,
-    /// Whether the libraries add their health calls to the Node service.
+    /// Whether the Node service gets the built-in NodeGetStorageHealth, and NodeGetVolumeHealth
+    /// from `csi-node`.
     has_health_calls: bool,
 }
 
@@ -177,7 +179,8 @@ impl Plugin {
         self
     }
 
-    /// Serves a Controller service without wrapping it, and reports CONTROLLER_SERVICE.
+    /// Serves a Controller service that receives each call directly, and reports CONTROLLER_SERVICE
+    /// in GetPluginCapabilities.
     ///
     /// The service must declare its capabilities, validate requests and lock volumes itself. For
     /// new code, prefer [`with`](Self::with) or [`controller_with`](Self::controller_with).
@@ -259,9 +262,9 @@ impl Plugin {
         self.node(service)
     }
 
-    /// Serves a Node service without wrapping it. The service must declare its capabilities,
-    /// validate requests and lock volumes itself. For new code, prefer [`with`](Self::with) or
-    /// [`node_with`](Self::node_with).
+    /// Serves a Node service that receives each call directly. The service must declare its
+    /// capabilities, validate requests and lock volumes itself. For new code, prefer
+    /// [`with`](Self::with) or [`node_with`](Self::node_with).
     ///
     /// The library provides two calls unless the service implements them. NodeGetInfo returns
     /// [`Options::node_id`], [`topology`](Self::topology) and [`max_volumes`](Self::max_volumes).
@@ -301,8 +304,8 @@ impl Plugin {
         self
     }
 
-    /// Reports a service in GetPluginCapabilities, although another instance of the same driver
-    /// version serves that service.
+    /// Reports a service in GetPluginCapabilities, although this process does not serve it, because
+    /// another instance of the same driver version does.
     ///
     /// All instances must report the same capabilities. If the Controller service runs in a
     /// Deployment and the Node service in a DaemonSet, declare the Controller service in the
@@ -432,9 +435,9 @@ impl Plugin {
         self
     }
 
-    /// Turns off the health calls that the libraries add to the Node service, such as
-    /// NodeGetStorageHealth, and their capabilities. Use this method with an older csi-sanity,
-    /// which fails on unknown capabilities.
+    /// Turns off the built-in health calls of the Node service and their capabilities:
+    /// NodeGetStorageHealth, and NodeGetVolumeHealth from `csi-node`. Use this method with an older
+    /// csi-sanity, which fails on unknown capabilities.
     pub fn without_health_calls(mut self) -> Self {
         self.has_health_calls = false;
         self

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::registration::TestNode;
 
-/// An HTTP response, split into its parts.
+/// An HTTP response, split into its status code, head and body.
 pub(crate) struct HttpResponse {
     pub(crate) code: u16,
     /// The status line and the headers.

@@ -24,7 +24,7 @@ pub(crate) struct TestNode {
     directory: TempDir,
 }
 
-/// An agent that runs in a background task.
+/// An `Agent`, which registers a driver with the kubelet, running in a background task of a test.
 #[derive(Debug)]
 struct RunningAgent {
     status: watch::Receiver<AgentStatus>,

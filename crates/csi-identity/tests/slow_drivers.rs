@@ -16,7 +16,8 @@ use crate::health::http_get;
 use crate::registration::TestNode;
 use crate::{eventually, wait_until};
 
-/// The behaviour of the one faulty method of a [`SlowDriver`].
+/// The way in which one gRPC method of the test driver [`SlowDriver`] misbehaves: it is slow, or it
+/// fails.
 #[derive(Clone, Copy)]
 enum Behaviour {
     /// The method succeeds after this delay.
@@ -25,7 +26,8 @@ enum Behaviour {
     Fails,
 }
 
-/// The behaviour of a method that takes longer than any test waits.
+/// A delay for a gRPC method of the test driver that is longer than any test waits, so that the
+/// method seems to hang.
 const HANGS: Behaviour = Behaviour::SucceedsAfter(Duration::from_secs(600));
 
 /// A driver in which one method is slow or fails, while its other methods succeed immediately.
@@ -34,7 +36,7 @@ struct SlowDriver {
     /// The name of the method that is slow or fails, such as `Probe`.
     faulty_method: &'static str,
     behaviour: Behaviour,
-    /// The start time of each call of the faulty method.
+    /// The start time of each call of the gRPC method that this test driver makes slow or failing.
     call_times: Arc<Mutex<Vec<Instant>>>,
 }
 
@@ -48,8 +50,8 @@ impl SlowDriver {
         driver
     }
 
-    /// Returns `response` for a call of `method`. A call of the faulty method is recorded, and is
-    /// delayed or fails.
+    /// Returns `response` for a call of `method`. If `method` is the one that this test driver
+    /// makes slow or failing, records the time of the call, and then sleeps or returns an error.
     async fn respond<T>(&self, method: &str, response: T) -> Result<Response<T>, Status> {
         if method == self.faulty_method {
             self.call_times.lock().unwrap().push(Instant::now());
@@ -61,8 +63,8 @@ impl SlowDriver {
         Ok(Response::new(response))
     }
 
-    /// Waits for `count` calls of the faulty method, and returns the time from the first call to
-    /// the last call.
+    /// Waits for `count` calls of the gRPC method that this test driver makes slow or failing, and
+    /// returns the time from the first call to the last call.
     async fn time_for_calls(&self, count: usize) -> Duration {
         let last =
             eventually(async || self.call_times.lock().unwrap().get(count - 1).copied()).await;
@@ -101,8 +103,8 @@ impl NodeService for SlowDriver {
     }
 }
 
-/// Creates an agent with an HTTP port, a probe timeout of 500 ms, and a long timeout for other
-/// calls.
+/// Creates an `Agent` with an HTTP port, a Probe timeout of 500 ms, and a timeout of 60 s for other
+/// calls to the driver. `register` turns on the registration with the kubelet.
 async fn bind_agent(node: &TestNode, register: bool) -> Agent {
     let options = AgentOptions {
         register,

@@ -48,12 +48,13 @@ pub(crate) struct HealthServer {
     /// The driver's registration status, or `None` if registration is off.
     registration: Option<watch::Receiver<AgentStatus>>,
     metrics_path: String,
-    /// Whether `/healthz` reports on the registration socket instead of the driver.
+    /// Whether `/healthz` only checks that the registration socket exists, instead of calling
+    /// Probe.
     healthz_of_registration: bool,
     /// The reason why the driver's container needs a restart. `/livez` fails once this is set.
     restart_reason: OnceLock<String>,
-    /// The lock that queues requests for metrics and unknown paths, so that many of these requests
-    /// cannot delay the kubelet's health checks.
+    /// The lock that lets HTTP requests for metrics and for unknown paths run only one at a time,
+    /// so that a flood of these requests cannot delay the kubelet's health checks.
     low_priority_queue: Mutex<()>,
 }
 
@@ -149,8 +150,8 @@ impl HealthServer {
         self.health_response(request, result)
     }
 
-    /// Lets other tasks run before a request is handled. Most responses wait for nothing, so a
-    /// client with many requests could otherwise occupy the thread.
+    /// Yields to other tokio tasks before the HTTP request for `path` is handled. Most responses
+    /// wait for nothing, so a client with many requests could otherwise occupy the thread.
     async fn yield_to_other_clients(&self, path: &str) {
         match path {
             // These requests yield anyway while they wait for Probe.
@@ -169,8 +170,8 @@ impl HealthServer {
         self.registration.as_ref().map(|status| status.borrow().clone())
     }
 
-    /// Calls Probe, and evaluates the result by the rules of `path`, which is `/healthz`, `/livez`
-    /// or `/readyz`.
+    /// Calls the driver's Probe, and converts the response into the result of the HTTP endpoint
+    /// `path`, which is `/healthz`, `/livez` or `/readyz`.
     async fn check_driver(&self, path: &str) -> HealthResult {
         if path == "/livez"
             && let Some(reason) = self.restart_reason.get()
@@ -199,8 +200,8 @@ impl HealthServer {
         }
     }
 
-    /// Combines the driver's result for `/readyz` with the agent's own checks. The combined result
-    /// fails if any of these checks is not ready.
+    /// Returns the result of `/readyz`, which fails if `driver_result` (from Probe) has failed, or
+    /// if one of the agent's background health checks is not passing.
     fn include_agent_checks(&self, driver_result: HealthResult) -> HealthResult {
         let checks_readiness = self.prober.agent_checks.get();
         let Some(reason) = checks_readiness.reason() else { return driver_result };
@@ -212,8 +213,8 @@ impl HealthServer {
         HealthResult::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    /// Returns the result of `/healthz/leader-election`, which fails if the controllers in this
-    /// process have reported a problem.
+    /// Returns the result of `/healthz/leader-election`, which fails if the Kubernetes controllers
+    /// in this process, such as the provisioner, have reported a problem.
     fn check_controllers(&self) -> HealthResult {
         match self.prober.controller_problem.borrow().clone() {
             Some(reason) => HealthResult::new(StatusCode::INTERNAL_SERVER_ERROR, reason),

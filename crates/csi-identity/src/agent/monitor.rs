@@ -53,31 +53,34 @@ impl Monitor {
         self.prober.metrics.clone()
     }
 
-    /// Returns a receiver for the driver's readiness, which combines the latest Probe and the
-    /// [agent's checks](crate::Agent::checks). The value is `None` before the first result. The
-    /// receiver is notified only of changes.
+    /// Returns a receiver for the driver's readiness, which combines the latest Probe result and
+    /// the results of the [background checks](crate::Agent::checks). The value is `None` before the
+    /// first result. The receiver is notified only of changes.
     ///
-    /// `ready: false` becomes [`Readiness::waiting`]. A missing response, or an error other than
-    /// UNIMPLEMENTED, becomes [`Readiness::broken`]. Without
+    /// A Probe response with `ready: false` becomes [`Readiness::waiting`]. A missing response, or
+    /// an error other than UNIMPLEMENTED, becomes [`Readiness::broken`]. Without
     /// [`keep_probing`](Self::keep_probing), only health requests and the registration call Probe.
     pub fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
         self.prober.readiness()
     }
 
-    /// Returns a receiver for the [faults](crate::ReadinessHandle::set_fault) that the latest Probe
-    /// or the agent's checks have reported, as one line. The receiver is notified only of changes.
+    /// Returns a receiver for one line of text that lists the current
+    /// [faults](crate::ReadinessHandle::set_fault), which are storage problems that leave the
+    /// driver ready. The value is `None` if neither the latest Probe nor a background check has
+    /// reported a fault. The receiver is notified only of changes.
     pub fn faults(&self) -> watch::Receiver<Option<String>> {
         self.prober.faults.subscribe()
     }
 
-    /// Calls Probe now, and again whenever `interval` passes without a Probe. With several callers,
-    /// the shortest interval applies. While Probe returns errors, the interval grows up to sixfold.
+    /// Calls Probe now, and again whenever `interval` passes without a Probe. If several tasks run
+    /// this method, the shortest interval applies. While Probe returns errors, the delay grows to
+    /// at most six times `interval`.
     pub async fn keep_probing(&self, interval: Duration) -> Infallible {
         self.prober.keep_probing(interval).await
     }
 
-    /// Extends the timeout after which a slow Probe makes the [readiness](Self::readiness) broken.
-    /// HTTP health requests keep their own timeout.
+    /// Lets a Probe call take up to `timeout` before the driver's [readiness](Self::readiness) is
+    /// reported as broken. HTTP health requests still fail after the normal probe timeout.
     #[doc(hidden)]
     pub fn allow_slow_probes(&self, timeout: Duration) {
         self.prober.allow_slow_probes(timeout);
@@ -89,8 +92,9 @@ impl Monitor {
         self.registration.subscribe()
     }
 
-    /// Makes `/healthz/leader-election` fail with this reason, or pass again with `None`. The other
-    /// health endpoints are about the driver, and do not change.
+    /// Reports why the Kubernetes controllers in this process cannot work, which makes
+    /// `/healthz/leader-election` fail. `None` makes that endpoint pass again. The other health
+    /// endpoints are about the driver, and do not change.
     #[doc(hidden)]
     pub fn set_controller_problem(&self, reason: Option<String>) {
         self.prober.controller_problem.send_replace(reason);

@@ -58,8 +58,8 @@ pub struct AgentOptions {
     /// livenessprobe.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub metrics_endpoint: Option<String>,
-    /// Whether `/healthz` reports on the registration socket instead of the driver, as
-    /// node-driver-registrar does.
+    /// Whether `/healthz` only checks that the registration socket exists, as in
+    /// node-driver-registrar, instead of calling Probe.
     #[cfg_attr(feature = "clap", arg(skip))]
     pub healthz_of_registration: bool,
 }
@@ -100,15 +100,15 @@ impl Default for AgentOptions {
 }
 
 impl AgentOptions {
-    /// Returns whether both registration and HTTP are off, so that an agent would have nothing to
-    /// do.
+    /// Returns whether these options turn off both the registration with the kubelet and the HTTP
+    /// server, so that no `Agent` has to run.
     #[doc(hidden)]
     pub fn is_idle(&self) -> bool {
         !self.registers() && self.http_endpoint.is_none() && self.metrics_endpoint.is_none()
     }
 
-    /// Returns how long the registration waits for the driver to become ready. The flag
-    /// `--register-when` overrides the driver's `default`.
+    /// Returns how long the registration waits for the driver to become ready. The result is
+    /// `default`, unless the flag `--register-when` is `serving` (no wait) or `ready` (no limit).
     pub(crate) fn readiness_wait(&self, default: Duration) -> Duration {
         match self.register_when {
             RegisterWhen::Serving => Duration::ZERO,
@@ -143,8 +143,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
         .map_err(|_| invalid("numbers with units, such as 500ms, 5s or 2m"))
 }
 
-/// Returns the clap parser for `--register-when`. The flag's default is the hidden value `default`,
-/// so that the parser can detect an explicit `ready` and set [`IS_READY_EXPLICIT`].
+/// Returns the clap parser for `--register-when`. The flag defaults to the word `default`, which
+/// `--help` does not show. So the parser can tell when the user has passed `ready`, and then sets
+/// [`IS_READY_EXPLICIT`].
 #[cfg(feature = "clap")]
 fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = RegisterWhen> {
     use clap::ValueEnum;

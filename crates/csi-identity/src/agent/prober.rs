@@ -4,8 +4,8 @@
 //! Probe. A caller joins the call that is in flight, or starts a new call. Each call runs in its
 //! own task, so the result is published even if all callers have timed out.
 //!
-//! The published readiness combines the latest Probe with the agent's own checks. These rules
-//! always hold:
+//! The published readiness combines the latest Probe with the background checks of the
+//! [`Agent`](crate::Agent). These rules always hold:
 //!
 //! - A caller does not join a call that is older than the probe timeout, so one hanging call cannot
 //!   fail later health requests. Several calls can therefore be in flight.
@@ -32,42 +32,49 @@ pub(crate) type SharedProbeResult = Result<bool, Arc<CallError>>;
 /// The age of the latest Probe result at which a scrape of `/metrics` starts a new Probe call.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(10);
 
-/// How long a starting agent waits for the first results of its checks before it reports that the
-/// results are missing. Without this wait, each start would be reported as a short outage.
+/// How long after startup the background checks may take to deliver their first results, before the
+/// driver is reported as not ready. Without this wait, each start would be reported as a short
+/// outage.
 const FIRST_CHECK_RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The upper limit for the extended timeout of slow Probe calls. Some Helm charts configure
-/// timeouts of hours, with which hanging calls would pile up.
+/// The longest Probe timeout that `allow_slow_probes` can set. Some Helm charts configure timeouts
+/// of hours, with which hanging calls would pile up.
 const MAX_SLOW_PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The maximum factor by which the Probe interval grows while Probe returns errors. Some drivers
-/// log in to the storage array for each Probe, so frequent calls with a wrong password could lock
-/// the account.
+/// The maximum factor by which the interval between Probe calls is multiplied while Probe returns
+/// errors. Some drivers log in to the storage array for each Probe, so frequent calls with a wrong
+/// password could lock the account.
 const MAX_BACKOFF_FACTOR: u32 = 6;
 
-/// Calls Probe on one driver, and publishes the driver's readiness and faults.
+/// A client that calls Probe on one driver, and publishes the driver's readiness and storage
+/// problems through watch channels.
 #[derive(Debug, Default)]
 pub(crate) struct Prober {
     pub(crate) metrics: Metrics,
-    /// The readiness of the driver, if the driver runs in this process. This handle provides the
-    /// reason that a Probe response with `ready: false` lacks.
+    /// Direct access to the driver's readiness, or `None` if the driver runs in another process.
+    /// The handle tells why the driver is not ready, which a Probe response with `ready: false`
+    /// does not.
     in_process_readiness: Option<ReadinessHandle>,
-    /// The results of the agent's own checks, which are combined with the result of Probe.
+    /// The results of the background health checks that the `Agent` runs. They are combined with
+    /// the result of the driver's Probe.
     pub(crate) agent_checks: ReadinessHandle,
-    /// The driver to call. Probe calls wait until this value is set.
+    /// The socket of the driver and the timeout for calling its Probe. No Probe call starts until
+    /// this value is set.
     target: SetOnce<ProbeTarget>,
     /// The Probe call that was started last, which may still be in flight.
     latest_call: Mutex<Option<ProbeCall>>,
-    /// The extended timeout for slow Probe calls, which keep running after the health requests have
-    /// timed out. The value is zero unless slow calls are allowed.
+    /// The longer timeout for Probe calls that `allow_slow_probes` has set, or zero if that method
+    /// was not called. With this timeout, a Probe call keeps running after the HTTP health request
+    /// has timed out.
     slow_probe_timeout: Mutex<Duration>,
     history: Mutex<ProbeHistory>,
     /// The published readiness of the driver, or `None` before the first result.
     readiness: watch::Sender<Option<Readiness>>,
-    /// The published faults of the driver and of the agent's checks, as one line.
+    /// The published list of storage problems that leave the driver ready, as one line, or `None`
+    /// if there are none. The problems come from Probe and from the background checks.
     pub(crate) faults: watch::Sender<Option<String>>,
-    /// The reason why the controllers in this process cannot work, or `None` if they have no
-    /// problem.
+    /// The reason why the Kubernetes controllers in this process, such as the provisioner, cannot
+    /// work, or `None` if they have no problem.
     pub(crate) controller_problem: watch::Sender<Option<String>>,
 }
 
@@ -96,9 +103,11 @@ struct ProbeHistory {
     probed_at: Option<Instant>,
     /// The driver's readiness according to the newest Probe call that has finished.
     readiness: Option<Readiness>,
-    /// The faults that the driver listed in the latest Probe response, as one line.
+    /// The storage problems that the driver listed in its latest Probe response, as one line, or
+    /// `None` if it listed none.
     faults: Option<String>,
-    /// Whether the initial wait for the first results of the agent's checks is over.
+    /// Whether [`FIRST_CHECK_RESULTS_TIMEOUT`] has passed since the start. From then on, a
+    /// background check without a result makes the driver count as not ready.
     has_waited_for_checks: bool,
     /// Whether a process has ever listened on the driver's socket.
     has_driver_started: bool,
@@ -114,8 +123,8 @@ impl Prober {
     /// Sets the driver's socket and the probe timeout. Probe calls wait until this method has been
     /// called, and later calls of this method have no effect.
     ///
-    /// Probe calls and their connections run on `runtime`, so that health checks do not depend on
-    /// the runtime of another caller.
+    /// Probe calls and their connections run on `runtime`, so that HTTP health checks keep working
+    /// if the tokio runtime of a `Monitor` stalls or is dropped.
     pub(crate) fn set_target(
         &self,
         endpoint: Endpoint,
@@ -197,8 +206,8 @@ impl Prober {
         }
     }
 
-    /// Starts a Probe call in the background if the latest result is missing or old. This keeps the
-    /// metrics current when nothing else calls Probe.
+    /// Starts a Probe call in the background if there is no result yet, or if the latest result is
+    /// older than [`MAX_PROBE_AGE`]. This keeps the metrics current when nothing else calls Probe.
     pub(crate) fn refresh(self: &Arc<Self>) {
         if self.time_until_due(MAX_PROBE_AGE).is_none() {
             self.join_or_start_probe(&Handle::current());
@@ -216,8 +225,8 @@ impl Prober {
         self.publish_combined(&history);
     }
 
-    /// Publishes the readiness again whenever a result of the agent's checks changes, without
-    /// calling Probe.
+    /// Publishes the driver's readiness again whenever the result of a background check changes,
+    /// without calling Probe.
     pub(crate) async fn publish_check_changes(self: Arc<Self>) -> Infallible {
         let publish_changes =
             || self.agent_checks.on_change(|| self.publish_combined(&lock(&self.history)));
@@ -226,8 +235,8 @@ impl Prober {
         publish_changes().await
     }
 
-    /// Combines the latest Probe result with the agent's checks, and publishes the resulting faults
-    /// and readiness.
+    /// Combines the latest Probe result with the results of the background checks, and publishes
+    /// the driver's resulting readiness and storage problems.
     fn publish_combined(&self, history: &ProbeHistory) {
         let mut fault_lines = Vec::new();
         fault_lines.extend(history.faults.clone());
@@ -247,8 +256,8 @@ impl Prober {
         send_if_changed(&self.readiness, Some(readiness));
     }
 
-    /// Returns the timeout of a Probe call, which exceeds the timeout of health requests if slow
-    /// calls are allowed.
+    /// Returns the timeout of a Probe call: the timeout of HTTP health requests, or the timeout
+    /// from `allow_slow_probes` if that is longer.
     fn call_timeout(&self, target: &ProbeTarget) -> Duration {
         target.timeout.max(*lock(&self.slow_probe_timeout))
     }
@@ -261,7 +270,7 @@ impl Prober {
     }
 
     /// Returns a receiver for the result of the Probe call that is in flight. Starts a new call on
-    /// `runtime` if no recent call is in flight.
+    /// `runtime` if no call is in flight, or if the running call is older than the probe timeout.
     fn join_or_start_probe(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -313,8 +322,8 @@ impl Prober {
         result.map_err(Arc::new)
     }
 
-    /// Converts a Probe result into a readiness: `ready: false` means waiting, and a failed call
-    /// means broken.
+    /// Converts a Probe result into a [`Readiness`]. The response `ready: false` becomes
+    /// `Readiness::waiting`, and an error other than UNIMPLEMENTED becomes `Readiness::broken`.
     fn to_readiness(&self, result: Result<bool, &CallError>) -> Readiness {
         if is_ready(result) {
             return Readiness::Ready;

@@ -13,12 +13,14 @@
 //! | `Refused` | the kubelet refuses the driver | is recreated after a backoff |
 //! | `Blocked` | the socket cannot be created | is retried every second |
 //!
-//! A driver needs a new socket if its name or node information changes, if the socket is deleted,
-//! or if the kubelet's decision does not arrive.
+//! A driver is *usable* if it responds, passes validation, and is ready or has been waited for long
+//! enough. It needs a new registration socket if its name or node information changes, if the
+//! socket is deleted, or if the kubelet's decision does not arrive.
 //!
-//! Two rules protect the node. A registered driver keeps its socket while the driver restarts, so
-//! that the kubelet can still unmount volumes afterwards. And each socket has a new number, so that
-//! calls on a removed socket are ignored.
+//! Two rules protect the node. The registration socket of a registered driver stays while the
+//! driver restarts, so that the kubelet can still unmount volumes afterwards. And each new
+//! registration socket gets the next *socket number* from a counter, so that calls on a removed
+//! socket can be recognized and ignored.
 //!
 //! The [`Registrar`] does the I/O. It passes each [`RegistrationEvent`] to the state machine, and
 //! then creates, replaces or removes the socket to match [`RegistrationMachine::wanted_socket`].
@@ -55,7 +57,8 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(150);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "State", rename_all = "snake_case")]
 pub enum RegistrationState {
-    /// The driver does not respond or is not ready, or Kubernetes would reject it.
+    /// The driver does not respond or is not ready, or Kubernetes would reject its name, node ID or
+    /// topology.
     WaitingForPlugin,
     /// The registration socket exists, but no kubelet has accepted the driver yet.
     WaitingForKubelet,
@@ -75,14 +78,15 @@ pub enum RegistrationState {
 pub struct AgentStatus {
     /// The current state of the registration.
     pub state: RegistrationState,
-    /// The reason for the state, as one line. The reason can be empty.
+    /// The reason for the current registration state, as one line. The reason can be empty.
     pub reason: String,
-    /// Whether the state needs an administrator's attention.
+    /// Whether the current registration state needs an administrator's attention.
     pub problem: bool,
     /// The time at which the registration entered the current state.
     #[serde(with = "state_file::rfc3339")]
     pub since: SystemTime,
-    /// The name of the driver, or `None` until the driver has been offered to the kubelet.
+    /// The name of the driver, or `None` until the first attempt to create the driver's
+    /// registration socket.
     pub driver: Option<String>,
 }
 
@@ -148,13 +152,14 @@ impl AgentStatus {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DriverDetails {
     pub(crate) name: PluginName,
-    /// The driver's NodeGetInfo response, or `None` if that call was too slow to wait for.
+    /// The driver's NodeGetInfo response, or `None` if NodeGetInfo was so slow that the
+    /// registration started without its result.
     pub(crate) node: Option<NodeGetInfoResponse>,
 }
 
 impl DriverDetails {
-    /// Returns whether the two values have different names or different node information. Missing
-    /// node information does not count as a difference.
+    /// Returns whether `self` and `other` describe drivers with different names or different node
+    /// information. Missing node information does not count as a difference.
     fn contradicts(&self, other: &Self) -> bool {
         if self.name != other.name {
             return true;
@@ -183,10 +188,11 @@ pub(crate) enum DriverError {
 /// An input of the registration's state machine.
 #[derive(Debug)]
 pub(crate) enum RegistrationEvent {
-    /// A check of the driver has returned the driver's details, or the reason why the driver cannot
-    /// be registered.
+    /// The registrar has called the driver. The event holds the driver's name and node information,
+    /// or the reason why the driver cannot be registered.
     Driver(Result<DriverDetails, DriverError>),
-    /// The kubelet has made a call on the registration socket with this number.
+    /// The kubelet has made a call on a registration socket. The `u64` is the sequence number of
+    /// that socket, which tells the current socket apart from removed sockets.
     Kubelet(u64, KubeletCall),
     /// The registrar has created the registration socket.
     SocketCreated,
@@ -214,29 +220,36 @@ pub(crate) enum KubeletCall {
 #[derive(Debug)]
 pub(crate) struct RegistrationMachine {
     status: AgentStatus,
-    /// The result of the latest check of the driver.
+    /// The driver's name and node information from the latest calls to the driver, or the reason
+    /// why the driver cannot be registered.
     driver: Result<DriverDetails, DriverError>,
-    /// The driver's details that the latest registration socket offers to the kubelet.
+    /// The driver's name and node information for which the latest registration socket was
+    /// requested, or `None` before the first socket. If these values change, the driver must be
+    /// registered again.
     offered: Option<DriverDetails>,
     /// Whether a registration socket should exist now.
     wants_socket: bool,
-    /// The number of the latest registration socket. Each new socket gets the next number.
+    /// A counter that grows by one for each new registration socket. Its value identifies the
+    /// current socket, so that calls on removed sockets can be ignored.
     socket_number: u64,
     /// The running timer. At most one timer runs at a time.
     timer: Option<Timer>,
     /// The delay before the next attempt if the kubelet refuses the driver.
     refusal_backoff: Duration,
-    /// How long the kubelet may take to call a new socket before the status reports a problem.
+    /// How long the kubelet may take to call a new registration socket before the registration
+    /// status reports a problem.
     expect_kubelet_within: Duration,
-    /// The directory that the kubelet must watch to find the socket. It is used only in messages.
+    /// The directory that the kubelet must watch to find the registration socket. The path is used
+    /// only in messages.
     watched_directory: String,
 }
 
 /// The registration socket that should exist according to the state machine.
 pub(crate) struct WantedSocket<'a> {
-    /// The number of the socket. A new number means that the existing socket must be replaced.
+    /// The sequence number of the registration socket, which grows by one for each new socket. A
+    /// new number means that the existing socket must be replaced.
     pub(crate) number: u64,
-    /// The name of the driver that the socket offers to the kubelet.
+    /// The driver name that the kubelet gets from GetInfo on this registration socket.
     pub(crate) driver_name: &'a PluginName,
 }
 
@@ -250,12 +263,14 @@ struct Timer {
 /// The event that a timer of the registration waits for.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum TimerKind {
-    /// The timer waits for the kubelet's first call on a new socket, and then reports a problem.
+    /// A timer for the kubelet's first call on a new registration socket. If the timer expires, the
+    /// registration status reports a problem.
     FirstCall,
-    /// The timer waits for the kubelet to accept or refuse the driver, and then replaces the
-    /// socket.
+    /// A timer for the kubelet's decision to accept or refuse the driver. If the timer expires, the
+    /// registration socket is recreated.
     Decision,
-    /// The timer waits for the end of a backoff, and then requests a new socket.
+    /// A timer for the backoff after a failed registration. When the timer expires, a new
+    /// registration socket is created.
     Retry,
 }
 
@@ -300,7 +315,8 @@ impl RegistrationMachine {
         self.timer.map(|timer| timer.deadline)
     }
 
-    /// Updates the status, the wanted socket and the timer for an event that has happened at `now`.
+    /// Applies an event that has happened at `now` to the registration's state machine. This may
+    /// change the status, the timer, and which registration socket should exist.
     pub(crate) fn handle(&mut self, event: RegistrationEvent, now: Instant) {
         match event {
             RegistrationEvent::Driver(driver) => self.handle_driver(driver, now),
@@ -330,7 +346,8 @@ impl RegistrationMachine {
         }
     }
 
-    /// Handles the result of a check of the driver.
+    /// Updates the registration after the driver has returned its name and node information, or has
+    /// turned out to be down, not ready or invalid.
     fn handle_driver(&mut self, driver: Result<DriverDetails, DriverError>, now: Instant) {
         let needs_new_registration = match (&driver, &mut self.offered) {
             (Ok(details), Some(offered)) if !details.contradicts(offered) => {
@@ -423,8 +440,8 @@ impl RegistrationMachine {
         }
     }
 
-    /// Starts the registration again. A usable driver is offered to the kubelet on a new socket.
-    /// For an unusable driver, the socket is removed until the driver is usable.
+    /// Starts the registration with the kubelet again, on a new registration socket. If the driver
+    /// is down, not ready or invalid, the socket is only removed, until the driver recovers.
     fn restart_registration(&mut self, now: Instant) {
         match &self.driver {
             Ok(_) => {
@@ -441,8 +458,8 @@ impl RegistrationMachine {
         }
     }
 
-    /// Requests a new registration socket that offers the driver to the kubelet. Does nothing if
-    /// the driver is unusable.
+    /// Marks that a new registration socket must be created, so that the kubelet registers the
+    /// driver. Does nothing while the driver is down, not ready or invalid.
     fn request_new_socket(&mut self) {
         if let Ok(driver) = &self.driver {
             self.status.driver = Some(driver.name.to_string());
@@ -460,7 +477,8 @@ impl RegistrationMachine {
         self.set_timer(TimerKind::FirstCall, self.expect_kubelet_within, now);
     }
 
-    /// Replaces the running timer. A delay that is too long to represent means that no timer runs.
+    /// Starts a timer that expires `delay` after `now`, and cancels the previous timer. If the
+    /// deadline would overflow `Instant`, no timer runs.
     fn set_timer(&mut self, kind: TimerKind, delay: Duration, now: Instant) {
         self.timer = now.checked_add(delay).map(|deadline| Timer { kind, deadline });
     }
@@ -518,14 +536,17 @@ mod tests {
             &self.registration.status().reason
         }
 
-        /// Returns the registration state and the number of the wanted socket.
+        /// Returns the registration state, and the sequence number (1, 2, ...) of the registration
+        /// socket that should exist, or `None` if no socket should exist.
         fn state(&self) -> (RegistrationState, Option<u64>) {
             let socket = self.registration.wanted_socket().map(|socket| socket.number);
             (self.registration.status().state, socket)
         }
     }
 
-    /// Returns the registration state and the number of the wanted socket after these events.
+    /// Passes `events` to a new state machine. Returns the resulting state, and the sequence number
+    /// (1, 2, ...) of the registration socket that should exist, or `None` if no socket should
+    /// exist.
     fn state_after(
         events: impl IntoIterator<Item = RegistrationEvent>,
     ) -> (RegistrationState, Option<u64>) {

@@ -39,12 +39,12 @@ pub(super) enum CheckAction {
     Mount { path: PathBuf, fs_type: Option<String> },
     /// Checks that a gRPC server is ready, with CSI's Probe or with `grpc.health.v1`.
     Grpc { endpoint: Endpoint, health_service: Option<String> },
-    /// Calls a function of the driver.
+    /// Calls the closure that the driver has passed to `Check::function`.
     Function(CheckFunction),
 }
 
-/// The driver's function that a function check calls. Two values are equal only if they share the
-/// same closure.
+/// The closure that a driver has passed to `Check::function`. Two values are equal only if they
+/// share the same closure.
 #[derive(Clone)]
 pub(super) struct CheckFunction(pub(super) Arc<dyn Fn() -> Result<(), String> + Send + Sync>);
 
@@ -61,7 +61,8 @@ impl PartialEq for CheckFunction {
 }
 
 impl CheckAction {
-    /// Returns the host and port of a TCP or HTTP action, and `None` for all other actions.
+    /// Returns the host and port that a TCP or HTTP check connects to, and `None` for all other
+    /// kinds of checks.
     pub(super) fn address(&self) -> Option<&Authority> {
         match self {
             Self::Tcp(address) => Some(address),
@@ -70,7 +71,9 @@ impl CheckAction {
         }
     }
 
-    /// Performs the action once. The action has no timeout, so the caller must apply a timeout.
+    /// Runs this check once, for example by connecting to a port or running a command. The caller
+    /// must apply the timeout. `lock` prevents a second blocking call while an earlier call still
+    /// hangs.
     pub(super) async fn run(&self, lock: &BlockingCallLock) -> CheckResult {
         let acquire_lock = || Arc::clone(lock).lock_owned();
         match self {
@@ -147,7 +150,8 @@ async fn check_grpc_server(endpoint: &Endpoint, health_service: Option<&str>) ->
 }
 
 /// Runs a command in a new process group, and fails unless the command exits with 0. Dropping the
-/// future kills the process group.
+/// future kills the process group. `guard` is held until the command has exited, so that the next
+/// run of the check cannot start a second command.
 async fn run_command(command: &[OsString], guard: OwnedMutexGuard<()>) -> CheckResult {
     let (program, arguments) = command.split_first().ok_or("the command is empty")?;
     let to_reason = |error: io::Error| format!("{}: {error}", program.display());

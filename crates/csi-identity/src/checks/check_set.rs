@@ -55,8 +55,8 @@ impl Checks {
     /// (2)`.
     ///
     /// An unchanged check keeps its results. A new or changed check takes effect with its first
-    /// result. So the replacement itself changes the readiness of a running driver only if it just
-    /// removes a failing check.
+    /// result. So this call never makes a running, ready driver unready. But removing a failing
+    /// check can make the driver ready at once.
     pub fn replace(&self, checks: impl IntoIterator<Item = (String, Check)>) {
         let mut new_checks = Vec::new();
         for (name, check) in checks {
@@ -78,7 +78,8 @@ impl Checks {
         self.replace(existing_checks.chain([(name.to_owned(), check)]));
     }
 
-    /// Runs the checks until the future is dropped, and applies each replacement of the checks.
+    /// Runs the checks until the future is dropped, and starts or stops checks whenever
+    /// [`replace`](Self::replace) changes the list.
     pub(crate) async fn run(self) -> Infallible {
         let mut changes = self.wanted.subscribe();
         let mut current = Vec::<NamedCheck>::new();
@@ -131,7 +132,9 @@ impl Checks {
         check.run(on_result).await
     }
 
-    /// Updates the metric, the fault and the readiness of a check with the check's latest result.
+    /// Publishes the latest result of a background check in the metrics and in the driver's
+    /// readiness. The failure of an optional check is published as a `Fault` instead, which leaves
+    /// the driver ready.
     fn publish(&self, name: &str, check: &Check, result: CheckResult) {
         self.metrics.set_check_passing(name, Some(result.is_ok()));
         let mut readiness = Readiness::Ready;
@@ -147,8 +150,8 @@ impl Checks {
         self.readiness.replace_part(name, Some(PartState::Reported(readiness)));
     }
 
-    /// Marks each required check whose name is new as unchecked, so that the driver is not ready
-    /// until these checks have results.
+    /// Marks the checks that are in `new_checks` but not in `old_checks` as having no result yet,
+    /// so that the driver is not ready until they have run. Optional checks are skipped.
     fn mark_unchecked(&self, old_checks: &[NamedCheck], new_checks: &[NamedCheck]) {
         for NamedCheck { name, check } in new_checks {
             if !check.is_optional && !contains_name(old_checks, name) {
@@ -157,8 +160,8 @@ impl Checks {
         }
     }
 
-    /// Removes the readiness, the fault and the metric of each old check whose name is not among
-    /// the new checks.
+    /// Removes the published results and the metric of each check that is in `old_checks` but not
+    /// in `new_checks`.
     fn forget_removed_checks(&self, old_checks: &[NamedCheck], new_checks: &[NamedCheck]) {
         for NamedCheck { name, .. } in old_checks {
             if !contains_name(new_checks, name) {

@@ -164,8 +164,9 @@ impl CertificateVerifier {
     /// Checks the handshake signature, which proves that the server owns the key of its
     /// certificate.
     ///
-    /// `rustls_result` is the result of the same check by rustls, which rejects old certificates.
-    /// If the server's own certificate is trusted, this method then verifies the signature itself.
+    /// `rustls_result` is the result of the same check by rustls, which rejects X.509 version 1 and
+    /// short RSA keys. If rustls has failed but the server's own certificate is trusted, this
+    /// method verifies the signature itself.
     fn verify_signature(
         &self,
         message: &[u8],

@@ -22,7 +22,8 @@ pub enum Service {
 /// instance must report the same capabilities.
 #[derive(Debug, Default)]
 pub(crate) struct Capabilities {
-    /// The optional services that this instance or another instance serves.
+    /// The optional CSI services of the driver, including the services that run in another process,
+    /// such as the controller Deployment.
     pub(crate) services: BTreeSet<Service>,
     /// Whether some volumes are accessible only from some nodes.
     pub(crate) accessibility_constraints: bool,

@@ -22,7 +22,8 @@ use tonic_health::server::HealthReporter;
 
 use crate::text::one_line;
 
-/// The readiness of a driver or one of its parts. The reason is human-readable text.
+/// The readiness of a driver, or of one component (a *part*) of the driver, such as its connection
+/// to a storage array. The reason is human-readable text.
 ///
 /// | situation | value | Probe returns | `/livez` |
 /// |---|---|---|---|
@@ -31,9 +32,10 @@ use crate::text::one_line;
 /// | only a restart helps | [`Readiness::broken`] | an error | fails |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// The driver or the part is ready for work.
+    /// The driver, or one component of the driver, is ready for work.
     Ready,
-    /// The driver is starting, or a dependency is down. Create this value with
+    /// The driver is not ready, but needs no restart, so Probe returns `ready: false`. Despite its
+    /// name, this variant also covers a dependency that is down. Create this value with
     /// [`Readiness::waiting`].
     Starting(String),
     /// The driver needs a restart. Create this value with [`Readiness::broken`]. Despite the name,
@@ -57,7 +59,7 @@ impl Readiness {
         Self::NotReady(reason.into())
     }
 
-    /// Returns why the driver is waiting or broken, or `None` if it is ready.
+    /// Returns why the driver is not ready, or `None` if it is ready.
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Ready => None,
@@ -65,13 +67,14 @@ impl Readiness {
         }
     }
 
-    /// Returns whether the value is [`Readiness::broken`].
+    /// Returns whether the driver needs a restart, which is the state that [`Readiness::broken`]
+    /// creates.
     pub fn is_broken(&self) -> bool {
         matches!(self, Self::NotReady(_))
     }
 
-    /// Returns the worse of two readiness values. If neither value is ready, the result has both
-    /// reasons.
+    /// Returns the worse of two readiness values, where broken is worse than waiting, and waiting
+    /// is worse than ready. If neither value is ready, the result has both reasons.
     pub(crate) fn combine(self, other: Self) -> Self {
         use Readiness::{NotReady, Ready, Starting};
         match (self, other) {
@@ -107,19 +110,21 @@ impl Fault {
     }
 }
 
-/// The state of one part of a driver.
+/// The state of one component (a *part*) that contributes to a driver's readiness, such as a
+/// background check.
 #[derive(Debug, PartialEq)]
 pub(crate) enum PartState {
-    /// The part is a check that has no result yet. The driver waits for the result.
+    /// A background check has not delivered its first result yet, so the driver is not ready.
     Unchecked,
     /// The driver is shutting down, which makes Probe return an error.
     ShuttingDown,
-    /// A check or the driver's code has reported this readiness for the part.
+    /// A background check or the driver's code has reported this readiness for one component of the
+    /// driver.
     Reported(Readiness),
 }
 
 impl PartState {
-    /// Returns the readiness that Probe reports for a part in this state.
+    /// Converts the state of one component of the driver into the readiness that Probe reports.
     fn to_readiness(&self) -> Readiness {
         match self {
             Self::Unchecked => Readiness::waiting("not checked yet"),
@@ -141,8 +146,9 @@ pub(crate) struct Assessment {
     pub(crate) restart_helps: bool,
 }
 
-/// Collects the readiness of all parts of a driver: the parts that your code sets, and each
-/// background check. Clones share the same state.
+/// A handle that collects the readiness of a driver's components, from which the result of Probe is
+/// computed. A component is called a *part*. Each background check is a part, and your code can add
+/// parts with [`set`](Self::set). Clones share the same state.
 ///
 /// ```
 /// use csi_identity::{Plugin, Readiness};
@@ -160,11 +166,14 @@ pub struct ReadinessHandle(watch::Sender<ReadinessState>);
 /// The state that all clones of a [`ReadinessHandle`] share.
 #[derive(Debug)]
 struct ReadinessState {
-    /// The state of each part of the driver, by the name of the part.
+    /// The readiness of each component of the driver, such as a background check, by the name of
+    /// the component.
     parts: BTreeMap<String, PartState>,
-    /// The current faults, by the name of the affected part.
+    /// The current storage problems that leave the driver ready, by the name of the affected
+    /// component.
     faults: BTreeMap<String, Fault>,
-    /// Whether the driver's startup is over. It ends when all parts are ready at the same time.
+    /// Whether the driver's startup is over. The startup ends when the driver is ready for the
+    /// first time.
     has_started: bool,
     /// The time at which the driver's startup began.
     created_at: Instant,
@@ -175,7 +184,9 @@ struct ReadinessState {
 }
 
 impl ReadinessState {
-    /// Returns the assessment of a driver that has waiting parts, but no broken parts.
+    /// Returns the readiness of a driver that waits for one of its components, when no component
+    /// needs a restart. During the startup, the result is `Readiness::broken` if `startup_timeout`
+    /// has passed or `fail_while_starting` is set.
     fn assess_waiting(&self, reason: String) -> Assessment {
         if self.has_started {
             return Assessment { readiness: Readiness::waiting(reason), restart_helps: false };
@@ -195,7 +206,8 @@ impl ReadinessState {
 }
 
 impl ReadinessHandle {
-    /// Sets the readiness of one part of the driver. You choose the name of the part.
+    /// Sets the readiness of one component of the driver. `part` is any name that you choose for
+    /// the component, such as `array`. The driver is ready only while all its components are ready.
     pub fn set(&self, part: &str, readiness: Readiness) {
         self.set_and_log(part, PartState::Reported(readiness));
     }
@@ -205,7 +217,8 @@ impl ReadinessHandle {
         self.set_and_log("plugin", PartState::ShuttingDown);
     }
 
-    /// Sets the state of a part, and logs a change between ready, waiting and broken.
+    /// Sets the state of the driver's component named `part`, and logs a change between ready,
+    /// waiting and broken.
     fn set_and_log(&self, part: &str, part_state: PartState) {
         let readiness = part_state.to_readiness();
         let previous_state = self.replace_part(part, Some(part_state));
@@ -217,8 +230,8 @@ impl ReadinessHandle {
         }
     }
 
-    /// Sets the state of a part, or removes the part if `part_state` is `None`. Returns the
-    /// previous state of the part, and logs nothing.
+    /// Sets the state of the driver's component named `part`, or removes the component if
+    /// `part_state` is `None`. Returns the previous state of the component, and logs nothing.
     pub(crate) fn replace_part(
         &self,
         part: &str,
@@ -237,8 +250,9 @@ impl ReadinessHandle {
         previous
     }
 
-    /// Sets or clears the fault of a part that the driver can work without. The driver stays ready.
-    /// Probe, NodeGetStorageHealth and `csi-identity status` report the fault.
+    /// Reports a problem with a component that the driver can work without, such as one of several
+    /// disks. `part` is the name of the component, and `None` clears its problem. The driver stays
+    /// ready. Probe, NodeGetStorageHealth and `csi-identity status` report the fault.
     pub fn set_fault(&self, part: &str, fault: Option<Fault>) {
         self.0.send_if_modified(|state| {
             let previous = match fault.clone() {
@@ -249,7 +263,8 @@ impl ReadinessHandle {
         });
     }
 
-    /// Returns all current faults as one line, or `None` if no part has a fault.
+    /// Returns the storage problems that were reported with [`set_fault`](Self::set_fault) as one
+    /// line, or `None` if there are none.
     pub(crate) fn fault_summary(&self) -> Option<String> {
         let state = self.0.borrow();
         if state.faults.is_empty() {
@@ -262,10 +277,11 @@ impl ReadinessHandle {
         Some(one_line(&descriptions.join("; ")))
     }
 
-    /// Returns the name and fault of each unhealthy part, for NodeGetStorageHealth.
+    /// Returns the name and the problem of each unhealthy component of the driver, for
+    /// NodeGetStorageHealth.
     ///
-    /// A part that is waiting or broken is reported as unreachable. A check without a result and
-    /// the shutdown of the driver are omitted, because they say nothing about the storage.
+    /// A component that is not ready is reported as `Fault::Unreachable`. A check without a result
+    /// and the shutdown of the driver are omitted, because they say nothing about the storage.
     pub(crate) fn faulty_parts(&self) -> Vec<(String, Fault)> {
         let state = self.0.borrow();
         let mut faulty_parts = Vec::new();
@@ -280,8 +296,9 @@ impl ReadinessHandle {
         faulty_parts
     }
 
-    /// Returns the worst readiness of all parts, with the name and reason of each part in that
-    /// state. A driver without parts is ready.
+    /// Returns the readiness of the whole driver: broken if any of its components is broken,
+    /// otherwise waiting if any component is waiting, and otherwise ready. The reason names the
+    /// components that cause the result. A driver without components is ready.
     pub fn get(&self) -> Readiness {
         self.assess().readiness
     }
@@ -323,7 +340,8 @@ impl ReadinessHandle {
         }
     }
 
-    /// Calls `callback` once immediately, and again whenever a part or a fault changes.
+    /// Calls `callback` once immediately, and again whenever the readiness or the fault of one of
+    /// the driver's components changes.
     pub(crate) async fn on_change(&self, mut callback: impl FnMut()) -> Infallible {
         let mut changes = self.0.subscribe();
         loop {

@@ -11,12 +11,12 @@ use tonic::{Request, Response, Status};
 use super::readiness::Assessment;
 use crate::{Readiness, ReadinessHandle};
 
-/// The gRPC metadata key that a failed Probe sets if restarting the driver may help. The agent then
-/// fails `/livez`. Other clients ignore the key.
+/// The gRPC metadata key that a failed Probe sets if restarting the driver may help. The health
+/// server of this crate then fails `/livez`. Other clients ignore the key.
 pub(crate) const RESTART_HELPS_KEY: &str = "csi-identity-restart-helps";
 
-/// The gRPC metadata key under which a successful Probe lists the driver's faults, as UTF-8 text.
-/// Third-party clients ignore the key.
+/// The gRPC metadata key under which a successful Probe lists the storage problems that leave the
+/// driver ready, as UTF-8 text. Third-party clients ignore the key.
 pub(crate) const FAULTS_KEY: &str = "csi-identity-faults-bin";
 
 /// The gRPC Identity service. All three calls return stored values, so many clients cause no load

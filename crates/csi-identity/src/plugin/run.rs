@@ -94,8 +94,9 @@ impl Plugin {
         plugin.serve_grpc(listener, ServeOptions::default(), shutdown).await
     }
 
-    /// Performs the setup steps that need the node ID or all declarations: adds the node's topology
-    /// segment for local volumes, and adds the services that were passed to [`Plugin::with`].
+    /// Performs the setup steps that must wait until all builder methods have been called: adds the
+    /// node's topology segment for local volumes, and adds the services that were passed to
+    /// [`Plugin::with`].
     fn finish_setup(mut self) -> Result<Self, InvalidValue> {
         let mut local_topology = None;
         if self.has_local_volumes {
@@ -142,7 +143,8 @@ impl Plugin {
         self.topology(&key, &node_id)
     }
 
-    /// Gives the driver's socket to the monitor, which cannot call Probe until it knows the socket.
+    /// Passes the path of the driver's socket and the probe timeout to the driver's `Monitor`,
+    /// which cannot call Probe before that.
     fn set_probe_target(&self, listener: &Listener, options: &AgentOptions) {
         let endpoint = listener.endpoint().clone();
         self.monitor.prober.set_target(endpoint, options.probe_timeout, Some(Handle::current()));
@@ -212,8 +214,9 @@ impl Plugin {
     }
 }
 
-/// Routes the Node calls that have default implementations to `node`. A driver that has neither a
-/// Node service nor a node ID gets no Node routes.
+/// Adds gRPC routes that send NodeGetInfo, NodeGetCapabilities and NodeGetStorageHealth to `node`,
+/// which has default implementations of these calls. A driver that has neither a Node service nor a
+/// node ID gets no Node routes.
 fn add_node_defaults(services: Routes, node: NodeWithDefaults) -> Routes {
     if node.driver.is_some() {
         // The driver's Node service is already in the router. These exact paths take precedence.

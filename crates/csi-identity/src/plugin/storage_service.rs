@@ -17,8 +17,8 @@ pub trait StorageService: Send + Sync + 'static {
         None
     }
 
-    /// Returns the filesystem type that this service promises for volumes whose request has no
-    /// `fs_type`.
+    /// Returns the filesystem type with which a volume should be formatted if its request has no
+    /// `fs_type`, or `None` if this service has no default.
     #[doc(hidden)]
     fn default_fs_type(&self) -> Option<&str> {
         None
@@ -47,7 +47,7 @@ pub struct Declared {
     pub node_capabilities: Option<Vec<NodeCapability>>,
     /// The volume locks that all storage calls of the driver share.
     pub locks: Locks,
-    /// Whether the Node service offers health calls. [`Plugin::without_health_calls`] turns them
-    /// off.
+    /// Whether the Node service offers NodeGetVolumeHealth and NodeGetStorageHealth.
+    /// [`Plugin::without_health_calls`] turns them off.
     pub has_health_calls: bool,
 }

@@ -32,8 +32,8 @@ pub(crate) struct NodeWithDefaults {
     pub(crate) driver: Option<Arc<dyn Node>>,
     /// The default response to NodeGetInfo.
     pub(crate) info: NodeGetInfoResponse,
-    /// The readiness that the default NodeGetStorageHealth reports, or `None` if the driver has
-    /// turned that default off.
+    /// The driver's readiness, from which the built-in NodeGetStorageHealth builds its response, or
+    /// `None` if the driver has turned off that built-in call.
     pub(crate) readiness: Option<ReadinessHandle>,
 }
 
@@ -94,8 +94,9 @@ impl Node for NodeWithDefaults {
     }
 }
 
-/// Converts the faulty parts of a driver into the entries of a NodeGetStorageHealth response. Each
-/// entry gets a different reason, because Kubernetes identifies an entry by its status and reason.
+/// Converts the name and the problem of each unhealthy component of a driver into the entries of a
+/// NodeGetStorageHealth response. Each entry gets a different reason, because Kubernetes identifies
+/// an entry by its status and reason.
 fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
     let mut entries = Vec::<StorageBackendHealth>::new();
     for (part, fault) in parts.into_iter().take(MAX_HEALTH_ENTRIES) {
@@ -118,8 +119,8 @@ fn health_entries(parts: Vec<(String, Fault)>) -> Vec<StorageBackendHealth> {
     entries
 }
 
-/// Converts the name of a part into a CamelCase reason that Kubernetes accepts. For example,
-/// `pool fast` becomes `PoolFast`.
+/// Converts the name of a driver's component, such as a background check, into a CamelCase `reason`
+/// that Kubernetes accepts in a health entry. For example, `pool fast` becomes `PoolFast`.
 fn reason_from_part_name(part: &str) -> String {
     let mut reason = String::new();
     for word in part.split(|character: char| !character.is_ascii_alphanumeric()) {

@@ -65,7 +65,8 @@ impl<S, C> ManagedService<S, C> {
     }
 
     /// Takes the exclusive lock on the volume or snapshot that a call changes, and a shared lock on
-    /// the source that the call copies. Only the exclusive lock is awaited, for up to `max_wait`.
+    /// the source that the call copies. Waits up to `max_wait` for the exclusive lock, but does not
+    /// wait for the shared lock.
     async fn lock_volumes(
         &self,
         changed_id: Option<&str>,

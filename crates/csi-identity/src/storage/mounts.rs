@@ -76,7 +76,8 @@ impl Mounts {
         self.above(path).filter(|mount| mount.point == path)
     }
 
-    /// Returns the mount that contains `path`. Mounts that are hidden by another mount are ignored.
+    /// Returns the mount that contains `path`, which is the nearest mount at or above `path` in the
+    /// directory tree. Mounts that are hidden by another mount are ignored.
     pub fn above(&self, path: &Path) -> Option<&Mount> {
         let mut candidates: Vec<&Mount> =
             self.iter().filter(|mount| path.starts_with(&mount.point)).collect();

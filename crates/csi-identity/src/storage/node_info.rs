@@ -85,8 +85,9 @@ pub fn check_label_syntax(key: &str, value: &str) -> Result<(), InvalidValue> {
 ///
 /// # Errors
 ///
-/// Fails only for values that every cluster rejects. [`reserved_labels`] returns the labels whose
-/// acceptance depends on the Node.
+/// Fails only for values that every cluster rejects. A topology key that Kubernetes reserves
+/// passes, because it works if the Node already has that label. [`reserved_labels`] lists those
+/// keys.
 #[doc(hidden)]
 pub fn check_node(node: &NodeGetInfoResponse) -> Result<(), InvalidValue> {
     if node.node_id.is_empty() || node.node_id.len() > 256 {

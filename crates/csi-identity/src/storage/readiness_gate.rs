@@ -24,9 +24,9 @@ pub(crate) async fn reject_while_not_ready(
 
 /// Returns whether the gRPC method at `path` is rejected while the driver is not ready.
 ///
-/// Storage calls need readiness, except for the calls that terminate pods, register the node, or
-/// read capabilities or health. If a health call failed, the kubelet would keep showing the last
-/// good health.
+/// All storage calls are rejected, except for unpublish and unstage calls, NodeGetInfo, and calls
+/// that read capabilities or health. If a health call failed, the kubelet would keep showing the
+/// last good health.
 fn needs_readiness(path: &str) -> bool {
     let Some(csi_call) = path.strip_prefix("/csi.v1.") else { return false };
     let Some((service, method)) = csi_call.split_once('/') else { return false };

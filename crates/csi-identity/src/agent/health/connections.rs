@@ -23,8 +23,8 @@ const MAX_CONNECTIONS: usize = 256;
 /// because the kernel drops further connections, and their clients retry only after a second.
 const BACKLOG: i32 = 4096;
 
-/// The minimum age at which a connection can count as idle. The first request of a younger
-/// connection may still be on its way.
+/// The time after `accept` during which an HTTP connection does not count as idle, because its
+/// first request may still be on its way. A full server closes idle connections first.
 const MIN_IDLE_AGE: Duration = Duration::from_millis(100);
 
 /// A shared flag that is set while the server handles a request on a connection.
@@ -41,7 +41,8 @@ impl BusyFlag {
     }
 }
 
-/// An open HTTP connection, with the data that decides whether to evict the connection.
+/// An open HTTP connection, with the data that decides which connection to close when the server is
+/// full.
 struct OpenConnection {
     /// The client's IP address, as a number that is quick to compare.
     client_ip: u128,

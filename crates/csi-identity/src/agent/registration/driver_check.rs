@@ -6,8 +6,9 @@
 //!
 //! A response prevents the registration only if every cluster would reject that response. Other
 //! findings, such as a topology key in a domain that Kubernetes reserves, cause only a warning, and
-//! the kubelet decides. An invalid driver is never offered to the kubelet, because kubelets before
-//! 1.36 do not retry a failed registration.
+//! the kubelet decides. To *offer* a driver to the kubelet means to create its registration socket.
+//! An invalid driver is never offered, because kubelets before 1.36 do not retry a failed
+//! registration.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -30,36 +31,41 @@ use crate::{Backoff, CallError, Client, PluginInfo, PluginName, check_node};
 /// The minimum timeout of NodeGetInfo. The kubelet waits equally long for this call.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The delay before the first retry of a failed check. The delay is short, because a starting
-/// driver may create its socket just before it listens.
+/// The delay before the driver is called again after the first failed attempt to validate it for
+/// registration. The delay is short, because a starting driver may create its socket just before it
+/// listens.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// The minimum time after which the driver is registered without the result of a slow call.
-/// node-driver-registrar does not make these calls, and Helm charts restart a registrar that has no
-/// socket, so the calls must not delay the registration for long.
+/// The minimum time for which the registration waits for GetPluginCapabilities, Probe or
+/// NodeGetInfo, before it continues without the response. node-driver-registrar does not make these
+/// calls, and Helm charts restart a registrar that has no socket, so the calls must not delay the
+/// registration for long.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// The channel that passes the result of each check of the driver to the registrar.
+/// The channel that tells the registrar the driver's name and node information, or the reason why
+/// the driver cannot be registered.
 type ResultSender = mpsc::Sender<Result<DriverDetails, DriverError>>;
 
-/// The state that the driver check keeps from one attempt to the next attempt.
+/// The state that is kept between repeated attempts to validate a driver before its registration
+/// with the kubelet.
 struct CheckProgress {
     results: ResultSender,
-    /// The time of the driver's first valid GetPluginInfo response. The wait for readiness starts
-    /// at this time.
+    /// The time of the driver's first valid GetPluginInfo response. The timeout for the driver to
+    /// become ready is counted from this time.
     first_response: Option<Instant>,
-    /// Whether the latest attempt has failed because Probe returned `ready: false`.
+    /// Whether the latest attempt to validate the driver has failed because Probe returned
+    /// `ready: false`.
     is_starting: bool,
-    /// Whether the current attempt has already offered the driver to the kubelet, because a call
-    /// was slow.
+    /// Whether the registration with the kubelet has already been started while the driver is still
+    /// being validated, because a call to the driver was slow.
     is_offered: bool,
 }
 
 impl CheckProgress {
     /// Waits for a call to the driver, and returns the result of the call.
     ///
-    /// If the call takes longer than `max_wait` and [`SLOW_CALL_THRESHOLD`], the driver is offered
-    /// to the kubelet without node information while the call continues.
+    /// If the call takes longer than both `max_wait` and [`SLOW_CALL_THRESHOLD`], the registration
+    /// with the kubelet starts without the driver's node information, while the call continues.
     async fn offer_if_slow<T>(
         &mut self,
         name: &PluginName,
@@ -96,14 +102,15 @@ pub(super) struct DriverCheck {
     pub(super) prober: Arc<Prober>,
 }
 
-/// The findings of a successful check of the driver.
+/// The name, node information, version and warnings of a driver that has passed the validation
+/// before its registration.
 #[derive(PartialEq)]
 struct DriverReport {
     details: DriverDetails,
     /// The vendor version from GetPluginInfo.
     version: String,
-    /// The problems that do not prevent the registration, but may affect other callers of the
-    /// driver.
+    /// The problems that do not prevent the registration, but may affect other clients of the
+    /// driver, such as the sidecars.
     warnings: Vec<String>,
 }
 
@@ -117,8 +124,9 @@ impl DriverReport {
 }
 
 impl DriverCheck {
-    /// Checks the driver, and sends each result to `results`. Checks again whenever the driver's
-    /// socket is replaced, the connection is lost, or the previous check has failed.
+    /// Checks whether the driver can be registered with the kubelet, and sends each result to
+    /// `results`. Checks again whenever the driver's CSI socket is replaced, the connection is
+    /// lost, or the previous check has failed.
     pub(super) async fn check_repeatedly(self, results: ResultSender) -> Infallible {
         let path = self.endpoint.path();
         let mut watch = PathWatch::new(path);
@@ -165,8 +173,8 @@ impl DriverCheck {
         }
     }
 
-    /// Sleeps for `retry_delay`, but wakes up early when the wait for readiness ends, so that a
-    /// driver that is not ready is registered on time.
+    /// Sleeps for `retry_delay`, but wakes up early when the timeout for the driver to become ready
+    /// expires. At that moment, the driver must be registered even if it is not ready.
     async fn sleep_before_retry(&self, retry_delay: Duration, progress: &CheckProgress) {
         let remaining_wait = self.remaining_readiness_wait(progress);
         if remaining_wait.is_zero() {
@@ -182,8 +190,9 @@ impl DriverCheck {
         self.readiness_wait.saturating_sub(waited.unwrap_or_default())
     }
 
-    /// Calls GetPluginInfo, GetPluginCapabilities, Probe and NodeGetInfo once. Returns the
-    /// findings, or the reason why the driver cannot be registered.
+    /// Calls GetPluginInfo, GetPluginCapabilities, Probe and NodeGetInfo once. Returns the driver's
+    /// name, node information, version and warnings, or the reason why the driver cannot be
+    /// registered.
     async fn check_once(
         &self,
         channel: &Channel,
@@ -235,8 +244,9 @@ impl DriverCheck {
         Ok(())
     }
 
-    /// Calls Probe, and fails if the driver is not ready. After the wait for readiness has ended, a
-    /// driver that is not ready only causes a warning.
+    /// Calls Probe, and fails if the driver is not ready. Once the timeout for the driver to become
+    /// ready has expired, this method only adds a warning and succeeds, so that the driver is
+    /// registered anyway.
     async fn check_probe(
         &self,
         client: &Client,
@@ -273,8 +283,9 @@ impl DriverCheck {
         Err(DriverError::NotReady("driver is not ready yet".into()))
     }
 
-    /// Calls NodeGetInfo, and returns the validated response. Returns `None` if the response is
-    /// invalid but the driver has already been offered to the kubelet.
+    /// Calls NodeGetInfo, and returns the validated response. An invalid response is an error. But
+    /// if the registration has already started because a call was slow, an invalid response only
+    /// adds a warning and gives `None`.
     async fn check_node_info(
         &self,
         channel: &Channel,
@@ -332,7 +343,8 @@ pub(super) fn registration_socket_name(driver_name: &PluginName) -> String {
     format!("{driver_name}-reg.sock")
 }
 
-/// Returns `delay`, adjusted to the range of backoffs that suits the error of the failed check.
+/// Limits the delay before the next call to a driver that could not be registered. The limits
+/// depend on whether the driver is down, is still starting, or has returned an error.
 fn limit_retry_delay(delay: Duration, error: &DriverError, is_starting: bool) -> Duration {
     if matches!(error, DriverError::Down(_)) {
         // A long delay does no harm, because a new socket starts the next attempt immediately.

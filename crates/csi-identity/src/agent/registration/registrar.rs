@@ -52,7 +52,7 @@ pub(crate) struct Registrar {
 /// A registration socket that is being served. Dropping this value removes the socket file and
 /// closes the connections.
 struct RegistrationSocket {
-    /// The number that the state machine has given to this socket.
+    /// The sequence number of this registration socket, which grows by one for each new socket.
     number: u64,
     server: ServerFuture,
     /// The sender that starts a graceful shutdown of the server when it is dropped.
@@ -163,10 +163,10 @@ impl Registrar {
         }
     }
 
-    /// Creates the registration socket that the state machine wants, and tells the state machine
-    /// the outcome.
+    /// Creates a registration socket if the registration's state machine says that one should
+    /// exist, and reports the outcome to the state machine.
     ///
-    /// Returns `None` if no socket is wanted, or if the creation has failed and will be retried.
+    /// Returns `None` if no socket should exist, or if the creation has failed and will be retried.
     /// Returns an error if the registration directory was deleted, because a retry cannot help.
     fn create_socket(
         &mut self,
@@ -240,8 +240,8 @@ impl RegistrationSocket {
         Self { number, server: Box::pin(server), stop }
     }
 
-    /// Removes the socket file immediately. If calls are still in flight, the server finishes them
-    /// in `draining_servers`.
+    /// Removes the file of the registration socket immediately. If calls are still in flight, the
+    /// server finishes them in `draining_servers`.
     async fn remove(mut self, draining_servers: &mut JoinSet<Result<(), ServeError>>) {
         drop(self.stop);
         // Polling the server once makes it notice the shutdown and remove the file.
@@ -295,18 +295,21 @@ async fn sleep_until_deadline(deadline: Option<Instant>) {
 /// A call of the kubelet that waits for the registrar to handle it.
 #[derive(Debug)]
 struct PendingCall {
-    /// The number of the registration socket that has received the call.
+    /// The sequence number of the registration socket that has received the call. It tells the
+    /// current socket apart from removed sockets.
     socket_number: u64,
     call: KubeletCall,
-    /// The sender with which the registrar lets the call succeed. The registrar drops the sender
-    /// instead if the call has caused the removal of the socket.
+    /// The channel that tells the gRPC handler to return success to the kubelet. The sender is
+    /// dropped without a message if the kubelet's call has caused the removal of the registration
+    /// socket.
     reply: oneshot::Sender<()>,
 }
 
 /// The gRPC service that the kubelet calls on the registration socket.
 #[derive(Debug)]
 struct KubeletService {
-    /// The number of the registration socket that serves this service.
+    /// The sequence number of the registration socket on which this service runs. It tells the
+    /// current socket apart from removed sockets.
     socket_number: u64,
     /// The response to GetInfo.
     info: PluginInfo,

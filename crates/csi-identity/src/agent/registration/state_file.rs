@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use super::AgentStatus;
 
 impl AgentStatus {
-    /// Reads the state file of a running agent.
+    /// Reads the driver's registration status from the JSON file that a running agent keeps up to
+    /// date (`--state-file`).
     ///
     /// # Errors
     ///
@@ -42,7 +43,7 @@ impl AgentStatus {
 pub(super) struct StateFile {
     path: PathBuf,
     /// The file that was written last. The file stays open and locked, so that readers can tell
-    /// that the agent is still running.
+    /// that the writing process is still running.
     locked_file: Option<File>,
 }
 

@@ -1,4 +1,5 @@
-//! Verifies signatures with the public key of a certificate that rustls rejects as too old.
+//! Verifies signatures with the public key of a certificate that rustls rejects, because the
+//! certificate has X.509 version 1 or a short RSA key.
 
 use ring::signature::{RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, UnparsedPublicKey};
 use rustls::crypto::WebPkiSupportedAlgorithms;
