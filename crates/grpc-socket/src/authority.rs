@@ -20,12 +20,15 @@ use crate::Endpoint;
 /// The form of the HTTP/2 `:authority` header that a client sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Authority {
-    /// The name `localhost`, which most clients send and every server accepts.
+    /// The client sends `localhost` as the HTTP/2 `:authority`. Most clients do that, and every
+    /// server accepts it.
     #[default]
     Localhost,
-    /// The raw path of the socket, which kubelets up to 1.28 send when they register a plugin.
+    /// The client sends the raw path of the socket as the HTTP/2 `:authority`, as kubelets up to
+    /// 1.28 do when they register a plugin.
     Path,
-    /// The percent-encoded path of the socket, which kubelets since 1.29 send.
+    /// The client sends the percent-encoded path of the socket as the HTTP/2 `:authority`, as
+    /// kubelets since 1.29 do.
     EncodedPath,
 }
 
@@ -41,7 +44,7 @@ impl Authority {
     }
 }
 
-/// Percent-encodes an authority in the same way as grpc-go.
+/// Percent-encodes the value of an HTTP/2 `:authority` header in the same way as grpc-go.
 fn percent_encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
@@ -55,18 +58,19 @@ fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// Returns a valid authority with the same length as `authority`, which [`replace_placeholder`]
-/// later overwrites in the client's requests.
+/// Returns a string of `X`s that is as long as `authority`. The client's HTTP library accepts this
+/// string as the `:authority` header, and [`replace_placeholder`] later overwrites it with the real
+/// value.
 ///
-/// The placeholder consists of `X`, whose Huffman code has eight bits. The placeholder therefore
-/// has the same length on the wire as in plain text.
+/// HTTP/2 header compression encodes `X` in exactly eight bits. The placeholder therefore has the
+/// same length on the wire as in plain text.
 pub(crate) fn placeholder(authority: &str) -> String {
     "X".repeat(authority.len())
 }
 
 /// Starts a relay between an HTTP/2 client and `server`, and returns the client's end of the relay.
-/// The relay overwrites the [`placeholder`] in each request with `authority`, a value that the
-/// client's HTTP library would refuse to send.
+/// The relay overwrites the [`placeholder`] in the `:authority` header of each request with
+/// `authority`, a value that the client's HTTP library would refuse to send.
 pub(crate) fn replace_placeholder(server: UnixStream, authority: String) -> DuplexStream {
     let (client, relay) = tokio::io::duplex(64 * 1024);
     tokio::spawn(async move {

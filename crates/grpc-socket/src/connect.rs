@@ -279,8 +279,8 @@ impl ChannelState {
     }
 }
 
-/// An executor that holds back the tasks of an HTTP/2 client until the watched value becomes true.
-/// If the sender is dropped before that, the tasks never run.
+/// An executor for hyper that starts the background tasks of an HTTP/2 client only when the watch
+/// channel has the value `true`. If the sender is dropped before that, the tasks never run.
 #[derive(Clone)]
 struct DelayedExecutor(watch::Receiver<bool>);
 

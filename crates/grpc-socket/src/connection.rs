@@ -22,11 +22,13 @@ pub struct Connection {
     stream: UnixStream,
     /// The editor that repairs the `:authority` in the bytes that the client sends.
     authority_editor: AuthorityEditor,
-    /// The link to the server, if [`serve`](crate::serve()) has accepted this connection.
+    /// The server's abort signal and this connection's permit under the connection limit, or `None`
+    /// if the connection was not accepted by [`serve`](crate::serve()).
     server_link: Option<ServerLink>,
 }
 
-/// The resources through which a server controls one of its connections.
+/// The abort signal and the connection-limit permit that a gRPC server attaches to each of its
+/// connections.
 #[derive(Debug)]
 struct ServerLink {
     /// The future that completes when the server aborts all its connections.

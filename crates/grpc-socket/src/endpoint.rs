@@ -108,7 +108,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Returns the error for an invalid endpoint `value`, with a description of the expected form.
+/// Returns the error for an invalid endpoint `value`, where `expected` describes a valid endpoint.
 fn invalid<T>(value: &str, expected: &str) -> Result<T, InvalidEndpoint> {
     Err(InvalidEndpoint { value: value.to_owned(), expected: expected.to_owned() })
 }

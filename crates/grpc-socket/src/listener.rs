@@ -1,9 +1,9 @@
 //! Binds Unix sockets and accepts connections.
 //!
-//! A socket is bound under a hidden temporary name, gets its mode and group, starts to listen, and
-//! only then gets its final name. A client that finds the socket can therefore always connect. This
-//! matters to the kubelet, which connects to a new socket immediately and backs off if the
-//! connection is refused.
+//! A socket is bound under the temporary name `.bind~` (the *hidden name*), gets its mode and
+//! group, starts to listen, and only then gets its final name. A client that finds the socket can
+//! therefore always connect. This matters to the kubelet, which connects to a new socket
+//! immediately and backs off if the connection is refused.
 //!
 //! A listener replaces only a *stale* socket, on which no process listens, and removes only its own
 //! socket file. It locks the directory with `flock` for these steps, so that two listeners cannot
@@ -101,11 +101,15 @@ pub struct Listener {
     endpoint: Endpoint,
     options: BindOptions,
     socket: UnixListener,
-    /// The ID of the socket file. No other file can get the same ID while the socket is open.
+    /// The device and inode numbers of the socket file. No other file can get the same ID while the
+    /// socket is open.
     file_id: FileId,
-    /// The ID of the file that [`Self::bind_watched`] has left under the hidden temporary name.
+    /// The device and inode numbers of the temporary file `.bind~`, which [`Self::bind_watched`]
+    /// keeps next to the socket until the first client connects. `None` if no temporary file was
+    /// kept.
     hidden_file_id: Option<FileId>,
-    /// Whether the listener has already tried to remove the file with the hidden temporary name.
+    /// Whether the listener has already tried to remove the temporary file `.bind~` that binding
+    /// has left next to the socket.
     is_hidden_removed: AtomicBool,
 }
 
@@ -151,9 +155,10 @@ impl Listener {
     /// Binds a socket like [`bind`](Self::bind), in a directory that the kubelet watches, such as
     /// `plugins_registry`. Use `bind` for all other directories.
     ///
-    /// A kubelet logs an error if a new file, even a hidden one, is deleted before the kubelet has
-    /// inspected it. So the socket also keeps its temporary hidden name until the first client
-    /// connects. The kubelet handles new files in order, and has inspected the hidden name by then.
+    /// Both methods create the socket under the temporary name `.bind~` first. A kubelet logs an
+    /// error if a new file disappears before the kubelet has inspected it. So this method keeps the
+    /// file `.bind~` until the first client connects. That client is normally the kubelet, which
+    /// handles new files in order, and so has inspected `.bind~` by then.
     ///
     /// # Errors
     ///
@@ -162,9 +167,9 @@ impl Listener {
         Self::bind_with(endpoint, options, true)
     }
 
-    /// Binds a socket under the hidden temporary name, and then gives the socket its final name. If
-    /// `keep_hidden_name` is set, a file stays under the hidden name until the first client
-    /// connects.
+    /// Binds a socket under the temporary name `.bind~`, and then gives the socket its final name.
+    /// If `keep_hidden_name` is set, the file `.bind~` stays until the first client connects,
+    /// because a kubelet logs an error if a new file disappears too early.
     fn bind_with(
         endpoint: &Endpoint,
         options: &BindOptions,
@@ -225,8 +230,8 @@ impl Listener {
         Ok(())
     }
 
-    /// Removes the file that [`Self::bind_watched`] has left under the hidden temporary name. Only
-    /// the first call of this method has an effect.
+    /// Removes the temporary file `.bind~` that [`Self::bind_watched`] has left next to the socket.
+    /// Only the first call of this method has an effect.
     fn remove_hidden_name(&self) {
         if self.hidden_file_id.is_none() || self.is_hidden_removed.swap(true, Ordering::Relaxed) {
             return;
@@ -350,8 +355,8 @@ fn create_listening_socket(
     Ok((listener, FileId::from_metadata(&metadata)))
 }
 
-/// Renames a socket from its hidden temporary path to the endpoint's path. Replaces a stale socket,
-/// but no other file.
+/// Renames a newly bound socket from its temporary path, `hidden_path`, to the endpoint's path.
+/// Replaces an old socket on which no process listens, but no other file.
 fn move_to_final_path(hidden_path: &Path, endpoint: &Endpoint) -> Result<(), BindError> {
     let path = endpoint.path();
     loop {
@@ -377,9 +382,12 @@ fn move_to_final_path(hidden_path: &Path, endpoint: &Endpoint) -> Result<(), Bin
     }
 }
 
-/// Makes a socket available at the endpoint's path, while a file remains at the hidden temporary
-/// path at all times. Returns false if that failed, because some filesystems support neither hard
-/// links nor RENAME_EXCHANGE.
+/// Gives the socket at the temporary path `hidden_path` its final path, without removing the name
+/// `hidden_path`, which the kubelet may still inspect. Creates a hard link, or swaps the two files
+/// if an unused old socket is at the final path.
+///
+/// Returns false if the link or the swap fails, for example on a filesystem that does not support
+/// it.
 fn link_to_final_path(hidden_path: &Path, endpoint: &Endpoint) -> Result<bool, BindError> {
     let path = endpoint.path();
     if has_stale_socket(endpoint)? {

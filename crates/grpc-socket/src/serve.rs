@@ -203,8 +203,9 @@ async fn accept_connections(
     }
 }
 
-/// Checks a new connection against the allowed users and the connection limit. Returns the permit
-/// that counts the connection towards that limit.
+/// Checks that the client of a new connection is a user in `Limits::allow_uids`, and that the
+/// connection limit is not reached. Returns the permit that counts the connection towards that
+/// limit.
 fn admit_connection(
     connection: &Connection,
     limits: &Limits,

@@ -36,7 +36,8 @@ struct TestRequest {
     flags: Vec<u8>,
     /// The new size of HPACK's dynamic table, if the request changes that size.
     table_size: Option<u32>,
-    /// The positions at which the header block is split into frames.
+    /// The positions at which the request's compressed headers are split into separate HTTP/2
+    /// frames.
     split_points: Vec<Index>,
     /// The number of padding bytes in the HEADERS frame, or `None` for a frame without padding.
     padding: Option<u8>,
@@ -171,8 +172,8 @@ fn decode_requests(bytes: &[u8]) -> Vec<Vec<HeaderField>> {
     requests
 }
 
-/// Sends `bytes` to a `Listener`, and returns the edited bytes that the server reads. The server
-/// reads in chunks of the given `sizes`.
+/// Sends `bytes` to a `Listener`, and returns the bytes that the server reads, in which the
+/// listener has repaired each `:authority`. The server reads in chunks of the given `sizes`.
 async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
@@ -196,8 +197,8 @@ async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
     received
 }
 
-/// Feeds `bytes` to an h2 server, and returns the number of accepted requests up to and including
-/// the request for `/last`.
+/// Feeds `bytes` to an HTTP/2 server of the `h2` crate, and returns the number of accepted requests
+/// up to and including the request for `/last`.
 async fn count_accepted_requests(bytes: &[u8]) -> usize {
     let (mut client, server) = tokio::io::duplex(1 << 20);
     client.write_all(bytes).await.unwrap();

@@ -67,7 +67,7 @@ fn run_unprivileged<T: Send>(test: impl AsyncFnOnce() -> T + Send) -> T {
 struct TestService {
     /// The number of NotifyRegistrationStatus calls that are waiting for their response.
     pending_calls: watch::Sender<usize>,
-    /// Whether the waiting NotifyRegistrationStatus calls may return.
+    /// Whether the test has allowed the blocked NotifyRegistrationStatus calls to return.
     may_respond: watch::Sender<bool>,
 }
 

@@ -8,6 +8,8 @@
 //! [`AuthorityEditor`] passes the bytes one at a time to [`HeaderParser`], through a shared
 //! [`ByteCursor`]. The parser may replace the current byte, or tell the editor to skip bytes.
 //!
+//! HPACK is the header compression of HTTP/2. A *header block* is the compressed headers of one
+//! request, and the *dynamic table* holds recent headers that later requests can refer to by index.
 //! The comments cite RFC 9113 for HTTP/2, and RFC 7541 for HPACK.
 
 use std::collections::VecDeque;
@@ -29,14 +31,15 @@ pub(crate) struct AuthorityEditor {
 }
 
 impl AuthorityEditor {
-    /// Creates an editor that replaces the characters of an authority that an HTTP/2 server would
-    /// reject.
+    /// Creates an editor that replaces invalid characters, such as `/`, in the `:authority` header
+    /// of each request, so that an HTTP/2 server accepts the request.
     pub(crate) fn repair() -> Self {
         Self::new(None)
     }
 
-    /// Creates an editor that overwrites the authority of each request with `authority`. The client
-    /// must send a placeholder of the same length.
+    /// Creates an editor that overwrites the `:authority` header of each HTTP/2 request with
+    /// `authority`. The header that the client sends must already have the same length as
+    /// `authority`.
     pub(crate) fn replace(authority: String) -> Self {
         Self::new(Some(authority))
     }
@@ -55,7 +58,8 @@ impl AuthorityEditor {
         editor
     }
 
-    /// Edits the next chunk of the client's byte stream in place. A chunk can have any size.
+    /// Rewrites, in place, any `:authority` header in the next chunk of the client's HTTP/2 byte
+    /// stream. A chunk can have any size.
     pub(crate) fn edit(&mut self, bytes: &mut [u8]) {
         let mut bytes = bytes.iter_mut();
         loop {
@@ -72,7 +76,7 @@ impl AuthorityEditor {
         }
     }
 
-    /// Lets the parser run until it needs the next byte.
+    /// Runs the HTTP/2 header parser until it needs the next byte of the stream.
     fn resume_parser(&mut self) {
         let _ = self.parser.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     }
@@ -84,21 +88,23 @@ impl fmt::Debug for AuthorityEditor {
     }
 }
 
-/// The shared position in the byte stream, through which the editor and the parser exchange one
-/// byte at a time.
+/// The shared position in the byte stream, through which [`AuthorityEditor`] passes one byte at a
+/// time to [`HeaderParser`], and gets the edited byte back.
 ///
 /// Bytes arrive in chunks of any size. The parser is an `async fn` so that it can wait for the next
 /// byte anywhere, and still read like the protocol. No async runtime is involved.
 #[derive(Default)]
 struct ByteCursor {
-    /// The current byte, which the parser may replace.
+    /// The byte of the HTTP/2 stream that the header parser is reading now, and may replace.
     byte: AtomicU8,
-    /// The number of bytes that the editor must skip before it passes the next byte to the parser.
+    /// The number of upcoming bytes in the HTTP/2 stream that the header parser does not need to
+    /// see.
     skip_len: AtomicUsize,
 }
 
 impl ByteCursor {
-    /// Suspends the parser until the editor provides the next byte, and returns that byte.
+    /// Suspends the header parser until the next byte of the client's HTTP/2 stream arrives, and
+    /// returns that byte.
     async fn next_byte(&self) -> u8 {
         let mut has_suspended = false;
         let suspend_once = poll_fn(|_| {
@@ -112,12 +118,13 @@ impl ByteCursor {
         self.byte.load(Relaxed)
     }
 
-    /// Replaces the byte that the parser has read last.
+    /// Overwrites, in the client's HTTP/2 stream, the byte that the header parser has read last.
     fn replace(&self, byte: u8) {
         self.byte.store(byte, Relaxed);
     }
 
-    /// Makes the editor pass over the next `len` bytes without showing them to the parser.
+    /// Skips the next `len` bytes of the client's HTTP/2 stream, so that the header parser does not
+    /// see them.
     fn skip(&self, len: usize) {
         self.skip_len.fetch_add(len, Relaxed);
     }
@@ -168,8 +175,8 @@ const MAX_DYNAMIC_ENTRIES: usize = 128;
 /// parser does not report malformed input, because the server that reads the stream next does that.
 struct HeaderParser {
     cursor: Arc<ByteCursor>,
-    /// The authority that overwrites the client's authority, or `None` to repair the client's
-    /// authority.
+    /// The value that overwrites the `:authority` header of each request, or `None` to replace only
+    /// the invalid characters in that header.
     replacement: Option<String>,
     /// The number of unread header block bytes in the current frame.
     block_len: usize,
@@ -181,7 +188,8 @@ struct HeaderParser {
 }
 
 impl HeaderParser {
-    /// Parses the whole connection, starting at the client's preface.
+    /// Parses everything that the client sends on an HTTP/2 connection, and edits each `:authority`
+    /// header.
     async fn run(mut self) -> Infallible {
         self.cursor.skip(PREFACE_LEN);
         loop {
@@ -189,14 +197,15 @@ impl HeaderParser {
         }
     }
 
-    /// Returns the next byte of a header block, which may be in a later frame.
+    /// Returns the next byte of a request's compressed headers, and moves on to the next HTTP/2
+    /// frame if necessary.
     async fn next_block_byte(&mut self) -> u8 {
         self.find_block().await;
         self.block_len -= 1;
         self.cursor.next_byte().await
     }
 
-    /// Skips `len` bytes of a header block, which may span several frames.
+    /// Skips `len` bytes of a request's compressed headers, which may span several HTTP/2 frames.
     async fn skip_block_bytes(&mut self, mut len: usize) {
         while len > 0 {
             self.find_block().await;
@@ -331,8 +340,8 @@ impl HeaderParser {
 }
 
 /// The upper bounds of HPACK's Huffman codes, by code length: `n` bits form a complete code if
-/// their value is less than the entry at index `n` (HPACK, appendix B). The table omits longer
-/// codes, because no authority has these characters.
+/// their value is less than the entry at index `n` (HPACK, appendix B). The table omits codes of
+/// more than 15 bits, because their characters do not occur in an `:authority`.
 const HUFFMAN_CODE_LIMITS: [u16; 16] =
     [0, 0, 0, 0, 0, 0xa, 0x2e, 0x7c, 0xfe, 0, 0x3fd, 0x7fd, 0xffc, 0x1ffe, 0x3ffe, 0x7fff];
 
@@ -340,8 +349,9 @@ const HUFFMAN_CODE_LIMITS: [u16; 16] =
 /// valid character.
 #[derive(Default)]
 struct AuthorityRepair {
-    /// Whether a character has been replaced already. The authority is then a socket path, so a
-    /// later colon does not start a port and must be replaced too.
+    /// Whether the `:authority` value has turned out to be a socket path, because it had an invalid
+    /// character such as `/`. In a path, a colon does not start a port, so later colons are
+    /// replaced too.
     is_path: bool,
     /// The bits of the current Huffman code that have been read so far.
     code: u16,
@@ -350,8 +360,8 @@ struct AuthorityRepair {
 }
 
 impl AuthorityRepair {
-    /// Returns the next byte of a plain-text authority unchanged, or `-` if the byte is not allowed
-    /// there.
+    /// Returns `byte` if it is valid at this point of an uncompressed `:authority` value, and
+    /// otherwise returns `-`.
     fn repair_plain_byte(&mut self, byte: u8) -> u8 {
         let allowed: &[u8] = if self.is_path { b"-._" } else { b"-._~!$&'()*+,;=:@[]" };
         if byte.is_ascii_alphanumeric() || allowed.contains(&byte) {
@@ -361,8 +371,9 @@ impl AuthorityRepair {
         b'-'
     }
 
-    /// Returns the repaired next byte of a Huffman-coded authority. Setting one bit turns the code
-    /// of an invalid character into the code of a valid character with the same length.
+    /// Returns the next byte of a Huffman-coded `:authority` value, changed so that the value has
+    /// only valid characters. Setting one bit turns the code of an invalid character into the code
+    /// of a valid character with the same length.
     fn repair_huffman_byte(&mut self, mut byte: u8) -> u8 {
         for bit in (0..8).rev().map(|shift| 1 << shift) {
             let must_set_bit = match (self.code_len, self.code) {

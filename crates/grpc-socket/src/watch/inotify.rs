@@ -46,8 +46,8 @@ impl InotifyWatch {
         Ok(watch)
     }
 
-    /// Waits until `path` may have changed, and then moves the watch to the nearest existing
-    /// directory.
+    /// Waits until `path` may have changed, and then moves the inotify watch to the nearest
+    /// ancestor directory of `path` that exists.
     pub(super) async fn changed(&mut self, path: &Path) {
         match &self.directory {
             Some(directory) => {
