@@ -7,10 +7,11 @@ use tonic::{Code, Status};
 
 /// Converts I/O errors to gRPC errors: `fs::read(&path).at(&path)?`.
 ///
-/// Unlike `?` alone, it puts the path in the message, and does not report a missing file as a
-/// missing volume.
+/// Unlike `?` alone, `at` puts the path in the message, and does not turn a missing file into
+/// NOT_FOUND, which would mean a missing volume.
 pub trait At<T> {
-    /// Adds the path or command that the error is about.
+    /// Converts an I/O error into a gRPC error whose message starts with `path`, the file or
+    /// command that has failed.
     ///
     /// # Errors
     ///
@@ -51,8 +52,8 @@ pub(crate) fn with_cleanup_code(error: Status) -> Status {
 
 /// Returns the error to report for a call that failed and then tried to undo its work.
 ///
-/// If the undo failed too, the result has both messages, and a code that makes the kubelet clean
-/// up.
+/// If the undo has succeeded, the result is `error`. Otherwise the result has both messages, and a
+/// gRPC code that makes the kubelet clean up.
 pub(crate) fn error_after_undo(error: Status, undo_result: Result<(), Status>) -> Status {
     let Err(undo_error) = undo_result else { return error };
     if undo_error.message() == error.message() {

@@ -37,7 +37,8 @@ const POD_INFO_PREFIX: &str = "csi.storage.k8s.io/";
 /// The magic number that `statfs` returns for tmpfs.
 const TMPFS_MAGIC: u32 = 0x0102_1994;
 
-/// The default memory limit for all inline volumes of a node, as a multiple of one volume's limit.
+/// The factor by which the size limit of one inline volume is multiplied to get the default memory
+/// limit for all inline volumes of a node.
 const FULL_VOLUMES_PER_NODE: u64 = 64;
 
 /// The bytes of memory that the kernel counts for an empty file in a tmpfs.
@@ -71,16 +72,17 @@ pub struct InlineVolume {
     /// The `volumeAttributes` of the pod, or the context that CreateVolume returned. Anyone who can
     /// create a pod can choose these values.
     pub attributes: HashMap<String, String>,
-    /// The attributes that begin with `csi.storage.k8s.io/`, without that prefix. With
-    /// `podInfoOnMount: true` in the CSIDriver, the kubelet sets `pod.name`, `pod.namespace`,
-    /// `pod.uid`, `serviceAccount.name` and `ephemeral`. A pod can forge any key that the kubelet
-    /// does not set.
+    /// Information about the pod: the entries of the volume context that begin with
+    /// `csi.storage.k8s.io/`, without that prefix. With `podInfoOnMount: true` in the CSIDriver,
+    /// the kubelet sets `pod.name`, `pod.namespace`, `pod.uid`, `serviceAccount.name` and
+    /// `ephemeral`. A pod can forge any key that the kubelet does not set.
     pub pod: HashMap<String, String>,
     /// The content of the Secret that the pod's `nodePublishSecretRef` names.
     pub secrets: HashMap<String, String>,
 }
 
-/// Shows only the ID, because the attributes can have secrets and the pod information a token.
+/// Prints only the volume ID in `Debug` output, because the attributes can contain secrets, and the
+/// pod information can contain a token.
 impl fmt::Debug for InlineVolume {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("InlineVolume").field("id", &self.id).finish_non_exhaustive()
@@ -111,8 +113,8 @@ pub struct InlineService {
     /// The source name with which each tmpfs is mounted. The service finds its own volumes in the
     /// mount table by this name.
     mount_source: OsString,
-    /// The lock that lets only one new volume at a time check the node limit and move to its
-    /// target.
+    /// The lock that is held while a new inline volume is checked against the node's memory limit
+    /// and mounted for its pod, so that only one volume at a time does this.
     node_limit_lock: Mutex<()>,
 }
 
@@ -182,7 +184,7 @@ impl InlineService {
 
     /// Lets the driver fill a new tmpfs at a temporary path, and then mounts the tmpfs at `target`.
     ///
-    /// A mount at the target is therefore always complete.
+    /// A pod therefore never sees a partly filled volume.
     async fn fill_and_mount(
         &self,
         volume: &InlineVolume,
@@ -210,7 +212,8 @@ impl InlineService {
         remove_temporary_mount(target, DEFAULT_TIMEOUT)
     }
 
-    /// Fails if the driver's inline volumes on this node use more memory than the node limit.
+    /// Fails if the driver's inline volumes on this node together use more memory than
+    /// [`node_limit`](Self::node_limit) allows.
     ///
     /// The new volume `id` is already mounted and filled, so it counts too.
     fn check_node_limit(&self, id: &str) -> Result<(), Status> {

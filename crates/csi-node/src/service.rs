@@ -25,9 +25,9 @@ use crate::volume::NodeVolume;
 /// driver that implements `Node` itself can call individual steps, such as
 /// [`unpublish`](Self::unpublish).
 ///
-/// Steps block their thread, and only one step at a time may change a volume. `Plugin::with` and
-/// [`Plugin::node_with`] take care of both. They also respond to the kubelet if a step is stuck in
-/// the kernel.
+/// These steps block their thread, and only one step at a time may change a volume. `Plugin::with`
+/// and [`Plugin::node_with`] take care of both. They also respond to the kubelet if a step is stuck
+/// in the kernel.
 ///
 /// # Mount options
 ///
@@ -129,7 +129,8 @@ use crate::volume::NodeVolume;
 ///   `attach` needs a secret, set both the stage secret and the publish secret in the StorageClass.
 pub struct NodeService {
     storage: Box<dyn Storage>,
-    /// The time that a mount or a tool may hang before its call fails.
+    /// The time that a mount, or an external command such as `mkfs`, may hang before its call
+    /// fails.
     timeout: Duration,
     /// The filesystem type that the Controller service has declared for volumes without `fsType`.
     /// An empty string means ext4.
@@ -146,7 +147,8 @@ impl NodeService {
         }
     }
 
-    /// Sets how long a mount or tool may hang before its call fails. The default is one minute.
+    /// Sets how long a mount, or an external command such as `mkfs`, may hang before its call
+    /// fails. The default is one minute.
     #[must_use]
     pub fn time_limit(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -173,7 +175,8 @@ impl NodeService {
 
     /// Mounts a volume for a pod. Stages the volume again if its staged mount is missing or broken.
     ///
-    /// [`Node::node_publish_volume`] also checks that the caller sees the mount.
+    /// Unlike this method, [`Node::node_publish_volume`] also checks that the kubelet sees the
+    /// mount.
     ///
     /// # Errors
     ///
@@ -187,7 +190,8 @@ impl NodeService {
         self.publish_for(RpcCaller::Unknown, request).await
     }
 
-    /// Publishes a volume, and checks that `caller` sees the new mount.
+    /// Publishes a volume, and checks that `caller`, the process that sent the gRPC request, sees
+    /// the new mount.
     async fn publish_for(
         &self,
         caller: RpcCaller,
@@ -248,7 +252,8 @@ impl NodeService {
         unpublish(request.target_path.as_ref(), self.timeout)
     }
 
-    /// Unmounts and releases a volume.
+    /// Unmounts a volume from its staging path, and calls [`Storage::release`] to detach it from
+    /// the node.
     ///
     /// # Errors
     ///

@@ -72,7 +72,8 @@ impl Source {
         if let SourceKind::Directory(path) = &self.kind { Some(path) } else { None }
     }
 
-    /// Returns the filesystem type and the address, if the source is a [mount](Self::mount).
+    /// Returns the filesystem type and the address, such as `nfs` and `server:/export`, if the
+    /// source was created with [`mount`](Self::mount).
     pub fn as_mount(&self) -> Option<(&str, &str)> {
         if let SourceKind::Share { fs_type, from } = &self.kind {
             Some((fs_type, from))
@@ -97,7 +98,8 @@ impl From<Disk> for Source {
     }
 }
 
-/// Leaves out the mount options and the address of a share, because they can contain passwords.
+/// Omits the mount options and the address of a network share from `Debug` output, because they can
+/// contain passwords.
 impl fmt::Debug for Source {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
@@ -114,8 +116,8 @@ impl fmt::Debug for Source {
 #[derive(Debug)]
 pub struct Disk {
     address: DeviceAddress,
-    /// The serial number or WWID that the device must have. Without it, the disk is never
-    /// formatted.
+    /// The serial number or WWID that the device must have. If the value is `None`, the disk is
+    /// never formatted.
     pub(crate) serial: Option<String>,
     /// Whether the driver has declared that no other node can reach the disk.
     pub(crate) is_local: bool,
@@ -147,8 +149,8 @@ impl Disk {
         self
     }
 
-    /// Declares that no other node can reach the disk, so that access modes such as ReadWriteMany
-    /// are safe.
+    /// Declares that no other node can reach the disk. Access modes such as ReadWriteMany are then
+    /// allowed, because all pods run on this node and share one mounted filesystem.
     #[must_use]
     pub fn local(mut self) -> Self {
         self.is_local = true;
@@ -204,8 +206,9 @@ impl Disk {
     }
 }
 
-/// Uses a device that the driver has opened for reading. The file stays open until the step ends.
-/// This preserves a device that the kernel removes after its last use.
+/// Creates a [`Disk`] from a block device that the driver has opened for reading. The file stays
+/// open while the Node service works on the disk. This keeps a device alive that the kernel removes
+/// when it is last closed, such as a loop device with autoclear.
 impl From<File> for Disk {
     fn from(file: File) -> Self {
         Self { address: DeviceAddress::Open(file), serial: None, is_local: false }

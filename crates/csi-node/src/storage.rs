@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::source::Source;
 use crate::volume::NodeVolume;
 
-/// The operations that a driver implements to find, attach and release its volumes on a node.
+/// The operations that a driver implements to find, attach and detach its volumes on a node.
 ///
 /// Only [`find`](Self::find) is required. All methods may block, and must be idempotent. The
 /// service has no timeout for these methods, so give your network requests a timeout.
@@ -48,8 +48,8 @@ pub trait Storage: Send + Sync + 'static {
         source.ok_or_else(|| Status::unavailable(format!("{} is not on this node", volume.id)))
     }
 
-    /// Undoes [`attach`](Self::attach). The service calls it after the disk is unmounted in all
-    /// containers.
+    /// Detaches a volume from this node, which undoes [`attach`](Self::attach). The service calls
+    /// it after the disk is unmounted in all containers.
     ///
     /// # Errors
     ///
@@ -59,11 +59,12 @@ pub trait Storage: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Releases a volume like [`release`](Self::release), but also gets the path of its device.
-    /// Implement this method only if the driver needs that path. The default calls `release`.
+    /// Detaches a volume from this node like [`release`](Self::release), but also gets the path of
+    /// its device. Implement this method only if the driver needs that path. The default calls
+    /// `release`.
     ///
-    /// `device` is the disk that [`find`](Self::find) returns, or else the disk whose filesystem
-    /// was staged. It is `None` if there is no such disk, for example for a detached raw block
+    /// `device` is the disk that [`find`](Self::find) returns, or else the disk that was mounted at
+    /// the staging path. It is `None` if neither disk exists, for example for a detached raw block
     /// volume or after staging has failed. It is also `None` if the disk is dead, or if its name
     /// may now belong to another disk.
     ///
@@ -111,8 +112,9 @@ pub trait Storage: Send + Sync + 'static {
         Ok(Record::Used)
     }
 
-    /// Stores the record of a disk. After this method returns, all nodes must read the new value,
-    /// even after a power cut.
+    /// Stores the [`Record`] that says whether a disk ever had data, and so whether it may be
+    /// formatted. After this method returns, all nodes must read the new value, even after a power
+    /// cut.
     ///
     /// Nothing may ever replace [`Record::Used`]. If a write can arrive late, make it conditional.
     ///
@@ -162,15 +164,17 @@ pub enum Record {
     Blank,
     /// The disk was blank, and may have the remains of an interrupted `mkfs`. No pod has used it.
     ///
-    /// The service sets this record before `mkfs`. It formats the disk again, unless the disk has a
-    /// foreign signature or a filesystem that was in use. Use it as the first record if new disks
-    /// do not read as zeros, as with encrypted disks.
+    /// The service stores this value before it runs `mkfs`. It formats a disk with this value
+    /// again, unless `wipefs` finds the signature of something else, or the disk has a filesystem
+    /// that was mounted. Use this value instead of `Blank` for new disks that do not read as zeros,
+    /// such as encrypted disks.
     Formatting,
-    /// The disk may have data, and is never formatted. The service sets this record before the
-    /// first mount or raw use. Also return it for clones, restores and disks without a record.
+    /// The disk may have data, and is never formatted. The service stores this value before the
+    /// first mount or raw use. Also return this value for clones, restores, and disks for which no
+    /// value is stored.
     Used,
-    /// The driver cannot store a record, so the service formats a disk that looks blank. The
-    /// service does not call `set_record`.
+    /// The driver has no place to store whether a disk ever had data, so the service formats a disk
+    /// that looks blank. The service does not call `set_record`.
     ///
     /// A disk looks blank if it has no signature, and only zeros in its first and last MiB and in
     /// samples between them. Only NodeStageVolume formats the disk. NodePublishVolume never does,

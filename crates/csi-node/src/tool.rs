@@ -34,18 +34,19 @@ use self::daemons::OutputFile;
 use crate::error::At;
 use crate::kernel::namespace;
 
-/// The default timeout for a tool or a mount that hangs. It is half of the kubelet's timeout for a
-/// CSI call.
+/// The default timeout for a mount that hangs, or an external command such as `mkfs` that hangs. It
+/// is half of the kubelet's timeout for a CSI call.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval at which a running tool is checked for activity and for its timeout.
+/// The interval at which a running external command is checked for CPU or I/O activity, and for its
+/// timeout.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// Runs a command without input, and returns its trimmed standard output.
 ///
 /// A command that neither computes nor completes any I/O for a minute is killed with its children.
-/// Retrying is activity too, so give a command that retries forever a [time
-/// limit](Tool::time_limit).
+/// A command that retries forever never counts as hung, so give it a
+/// [time limit](Tool::time_limit).
 ///
 /// If the driver terminates, the kernel kills the command, but not the command's own children. So
 /// the command may leave a daemon running, such as a FUSE server. The daemon's later output is
@@ -80,17 +81,19 @@ pub struct Tool<'a> {
 }
 
 impl<'a> Tool<'a> {
-    /// Prepares a command without input, which is killed after a minute without activity.
+    /// Prepares a command without input, which is killed after a minute without CPU or I/O
+    /// activity.
     pub fn new(command: &'a mut Command) -> Self {
         Self { command, input: None, timeout: ToolTimeout::Idle(DEFAULT_TIMEOUT) }
     }
 
-    /// Passes these bytes, such as a key, as standard input. They are not written to any disk.
+    /// Passes `bytes`, such as an encryption key, to the command's standard input. They are not
+    /// written to any disk.
     pub fn input(self, bytes: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { input: Some(bytes.as_ref()), ..self }
     }
 
-    /// Kills the command after this time, even if the command is active.
+    /// Kills the command after this time, even if the command is still making progress.
     pub fn time_limit(self, timeout: Duration) -> Self {
         Self { timeout: ToolTimeout::Total(timeout), ..self }
     }
@@ -116,28 +119,30 @@ impl<'a> Tool<'a> {
     }
 }
 
-/// The timeout after which a tool is killed.
+/// The timeout after which an external command, such as `mount` or `mkfs`, is killed.
 #[derive(Clone, Copy)]
 pub(crate) enum ToolTimeout {
-    /// Kills the tool after it has been inactive for this long. An active tool may go on: the check
-    /// of a large disk can take hours, and would never finish if it had to start again.
+    /// Kills the command after this long without CPU or I/O activity. A command that makes progress
+    /// has no limit, because `e2fsck` on a large disk can take hours, and would never finish if it
+    /// had to start again.
     Idle(Duration),
-    /// Kills the tool this long after its start, even if it is active. Use it for tools that retry
-    /// forever.
+    /// Kills the command this long after its start, even if it is still making progress. Use this
+    /// timeout for commands that retry forever.
     Total(Duration),
 }
 
-/// Runs a tool, and returns its trimmed standard output. Fails unless the exit code is 0.
+/// Runs an external command, and returns its trimmed standard output. Fails unless the exit code is
+/// 0.
 pub(crate) fn run_tool(command: &mut Command, timeout: ToolTimeout) -> Result<String, Status> {
     let output = output(command, timeout)?;
     stdout_or_error(command, &output)
 }
 
-/// Runs a tool that sees `table` instead of the real `/proc/mounts`, and returns its trimmed
-/// standard output.
+/// Runs an external command that sees `table` instead of the real `/proc/mounts`, and returns its
+/// trimmed standard output.
 ///
-/// `resize2fs` and the XFS tools access every mount in the table, so any hung mount would block
-/// them.
+/// `resize2fs` and the XFS tools access every mount in the table, so with the real table, any hung
+/// mount would block them.
 pub(crate) fn run_with_own_mount_table(
     command: &mut Command,
     table: &str,
@@ -147,7 +152,8 @@ pub(crate) fn run_with_own_mount_table(
     stdout_or_error(command, &output)
 }
 
-/// Runs a tool, and returns its exit code and output. An exit code other than 0 is not an error.
+/// Runs an external command, and returns its exit code and output. An exit code other than 0 is not
+/// an error.
 pub(crate) fn output(command: &mut Command, timeout: ToolTimeout) -> Result<Output, Status> {
     spawn_and_capture(command, None, timeout, None)
 }
@@ -161,7 +167,8 @@ pub(crate) fn output_with_input(
     spawn_and_capture(command, Some(input), timeout, None)
 }
 
-/// Returns the gRPC error for a tool that has failed, with the tool's exit code and standard error.
+/// Returns the gRPC error for an external command that has failed, with its exit code and standard
+/// error.
 pub(crate) fn tool_error(command: &Command, output: &Output) -> Status {
     let message = String::from_utf8_lossy(&output.stderr);
     let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -174,7 +181,8 @@ pub(crate) fn tool_error(command: &Command, output: &Output) -> Status {
     Status::new(code, format!("{program}: {}: {message}", output.status))
 }
 
-/// Returns the trimmed standard output of a tool that has succeeded, and otherwise its error.
+/// Returns the trimmed standard output of an external command that has succeeded, and otherwise its
+/// error.
 fn stdout_or_error(command: &Command, output: &Output) -> Result<String, Status> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
@@ -182,10 +190,10 @@ fn stdout_or_error(command: &Command, output: &Output) -> Result<String, Status>
     Err(tool_error(command, output))
 }
 
-/// Starts a tool, waits for it, and returns its exit code and output. Fails with DEADLINE_EXCEEDED
-/// if the tool was killed after its timeout.
+/// Starts an external command, waits for it, and returns its exit code and output. Fails with
+/// DEADLINE_EXCEEDED if the command was killed after its timeout.
 ///
-/// If `mount_table` is given, the tool sees that text instead of the real `/proc/mounts`.
+/// If `mount_table` is given, the command sees that text instead of the real `/proc/mounts`.
 fn spawn_and_capture(
     command: &mut Command,
     input: Option<&[u8]>,
@@ -200,8 +208,8 @@ fn spawn_and_capture(
     })
 }
 
-/// Runs a tool with its output redirected to files in memory, and returns that output. Returns
-/// `None` if the tool was killed after its timeout.
+/// Runs an external command with its output redirected to files in memory, and returns that output.
+/// Returns `None` if the command was killed after its timeout.
 fn capture_output(
     command: &mut Command,
     input: Option<&[u8]>,
@@ -233,10 +241,10 @@ fn capture_output(
     Ok(status.map(|status| Output { status, stdout, stderr }))
 }
 
-/// Makes the kernel kill a tool when the driver exits, so that the tool cannot work on a volume at
-/// the same time as the restarted driver.
+/// Makes the kernel kill an external command when the driver exits, so that the command cannot work
+/// on a volume at the same time as the restarted driver.
 ///
-/// The kernel kills the tool as soon as the *thread* that started the tool exits. The tool's
+/// The kernel kills the command as soon as the *thread* that started it exits. The command's
 /// children do not inherit this setting.
 #[expect(unsafe_code, reason = "std has no stable, safe way to set the parent-death signal")]
 fn kill_when_driver_exits(command: &mut Command) {
@@ -253,10 +261,11 @@ fn kill_when_driver_exits(command: &mut Command) {
     unsafe { command.pre_exec(in_child) };
 }
 
-/// Starts a tool that sees `table` as its mount table, and waits for it like [`wait_or_kill`].
+/// Starts an external command that sees `table` instead of the real `/proc/mounts`, and waits for
+/// it like [`wait_or_kill`].
 ///
-/// A separate thread starts the tool, and must outlive it because of [`kill_when_driver_exits`].
-/// That thread has no real `/proc`, so the calling thread watches the tool.
+/// A separate thread starts the command, and must outlive it because of [`kill_when_driver_exits`].
+/// That thread has no real `/proc`, so the calling thread watches the command.
 fn spawn_with_own_mount_table(
     command: &mut Command,
     table: &str,
@@ -283,9 +292,10 @@ fn spawn_with_own_mount_table(
     })
 }
 
-/// Returns a standard input for a tool that reads `bytes` from a file in memory.
+/// Returns a standard input from which an external command reads `bytes`. The bytes are kept in a
+/// file in memory.
 ///
-/// Unlike a pipe, the file accepts any amount of data before the tool starts to read.
+/// Unlike a pipe, the file accepts any amount of data before the command starts to read.
 fn stdin_from_memory(bytes: &[u8]) -> io::Result<Stdio> {
     let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes)?;
@@ -293,8 +303,8 @@ fn stdin_from_memory(bytes: &[u8]) -> io::Result<Stdio> {
     Ok(file.into())
 }
 
-/// Waits for a tool, and returns its exit status. After the timeout, it kills the tool and returns
-/// `None`.
+/// Waits for a child process, and returns its exit status. After the timeout, kills the child and
+/// its descendants, and returns `None`.
 fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<ExitStatus>> {
     let pid = Pid::from_child(&child);
     let pidfd = pidfd_open(pid, PidfdFlags::empty());
@@ -322,11 +332,12 @@ fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<Exi
     }
 }
 
-/// Kills a tool and its descendants, and waits until the tool has exited. `processes` starts with
-/// the tool itself.
+/// Kills a child process and its descendants, and waits until the child has exited. `processes` has
+/// the PID of the child, followed by the PIDs of its descendants.
 ///
-/// The wait has no timeout, even if the tool is stuck in the kernel. The volume stays locked
-/// meanwhile, so tools do not pile up, and no mount can appear after the volume is unstaged.
+/// The wait has no timeout, even if the child is stuck in the kernel. The volume stays locked
+/// meanwhile, so stuck commands do not pile up, and no mount can appear after the volume is
+/// unstaged.
 fn kill_process_tree(mut child: Child, processes: &[Pid]) -> io::Result<()> {
     for &pid in processes {
         let _ = kill_process(pid, Signal::KILL);
@@ -377,7 +388,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Runs a shell script as a tool, and returns its standard output.
+    /// Runs a shell script with `run_tool`, and returns its standard output.
     fn sh(script: &str, timeout: ToolTimeout) -> Result<String, Status> {
         run_tool(Command::new("sh").args(["-c", script]), timeout)
     }

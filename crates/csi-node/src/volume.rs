@@ -136,7 +136,8 @@ impl TryFrom<NodeStageVolumeRequest> for NodeVolume {
     }
 }
 
-/// Shows only the ID, because the contexts and the mount options can contain secrets too.
+/// Prints only the volume ID in `Debug` output, because not only the secrets, but also the contexts
+/// and the mount options can contain passwords.
 impl fmt::Debug for NodeVolume {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NodeVolume").field("id", &self.id).finish_non_exhaustive()

@@ -215,7 +215,9 @@ async fn unpublishing_fails_and_keeps_files_that_were_hidden_under_the_mount() {
     node.assert_intact().await;
 }
 
-/// This test uses XFS, because resizing a mounted ext4 needs CAP_SYS_RESOURCE, which root may lack.
+/// Checks that NodeExpandVolume fails until the disk has its new size, and then grows the
+/// filesystem. The test uses XFS, because resizing a mounted ext4 needs CAP_SYS_RESOURCE, which
+/// root may lack.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
@@ -299,9 +301,10 @@ async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driv
 #[tokio::test]
 #[ignore = "needs root"]
 async fn release_device_gets_the_staged_disk_even_if_find_returns_none() {
-    /// A driver whose `find` always returns `None`, and whose first release fails.
+    /// A driver whose `find` always returns `None`, and whose first `release_device` call fails.
     struct StorageThatFindsNothing {
-        /// A file that makes the next release fail. That release removes the file.
+        /// The path of a file that makes `release_device` fail while it exists. The failing call
+        /// removes the file, so the next call succeeds.
         failure_marker: PathBuf,
         /// The device path that each call of `release_device` has received.
         released_devices: Arc<Mutex<Vec<Option<PathBuf>>>>,

@@ -1,4 +1,5 @@
-//! Tests that a disk is formatted only if both its record and its content say that it is blank.
+//! Tests that a disk is formatted only if it really is blank, and the driver's `Record`, which says
+//! whether the disk ever had data, allows formatting.
 
 use super::*;
 
@@ -133,7 +134,8 @@ async fn a_disk_without_the_expected_serial_number_is_not_formatted() {
     assert_eq!(node.sh("stat --format=%b image other"), "0\n0");
 }
 
-/// Creates a node with a blank disk, whose driver stores no format record.
+/// Creates a test node with a blank disk, whose driver cannot store whether the disk ever had data
+/// (`Record::Unknown`).
 fn node_with_unknown_record(fs_type: &str) -> Node {
     let node = Node::with_blank_disk(fs_type);
     *node.storage.records.lock() = vec![Record::Unknown];

@@ -7,8 +7,8 @@ use super::*;
 
 /// Creates a node with a 32 MiB ext4 filesystem that holds the test data, on a disk of `disk_size`.
 ///
-/// It also removes CAP_SYS_RESOURCE from the tools that this thread starts, so they cannot resize a
-/// mounted ext4.
+/// It also removes CAP_SYS_RESOURCE from the commands that this thread starts, so they cannot
+/// resize a mounted ext4.
 async fn small_ext4(disk_size: &str) -> Node {
     remove_capability_from_bounding_set(CapabilitySet::SYS_RESOURCE).unwrap();
     let mut node = Node::with_blank_disk("ext4");
@@ -24,8 +24,9 @@ fn resize_disk(node: &Node, size: &str) {
     node.sh(&format!("truncate --size={size} image; losetup --set-capacity $(readlink disk)"));
 }
 
-/// Starts a pod, and asserts that its filesystem has the test data but has not grown. The volume
-/// health must report the small filesystem, and the log must contain `reason`.
+/// Starts a pod, and asserts that its filesystem has the test data but has not grown.
+/// NodeGetVolumeHealth must report that the filesystem is smaller than its disk, and the log must
+/// contain `reason`.
 async fn assert_stays_small(node: &Node, reason: &str) {
     node.start_pod("pod").await;
     node.assert_data("pod");

@@ -1,4 +1,5 @@
-//! Tests that a disk is released only when nothing on the node can write to it.
+//! Tests that a disk is released (detached by `Storage::release`) only when nothing on the node can
+//! write to it.
 
 use super::*;
 

@@ -19,8 +19,8 @@ impl Inline for PodNameDriver {
     }
 }
 
-/// Creates a node for tests of inline volumes, which use only its directory and its volume
-/// capability.
+/// Creates a simulated node for tests of inline volumes. These tests use only the node's temporary
+/// directory and the volume capability that it builds for requests.
 fn inline_node() -> Node {
     Node::new(|dir| Source::directory(dir))
 }
@@ -117,8 +117,9 @@ async fn no_inline_mount_leaks_if_the_driver_keeps_a_file_open_and_the_target_is
     assert_eq!((node.mounts().len(), &*node.sh("ls -A")), (0, "other"));
 }
 
-/// Each call uses a new service, as after a restart of the driver. The inline volumes of other
-/// running tests also count towards the limit.
+/// Checks that `node_limit` caps the memory of all inline volumes together. Each publish call uses
+/// a new `InlineService`, as after a restart of the driver. The inline volumes of other running
+/// tests also count towards the limit.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_new_inline_volume_is_rejected_if_it_exceeds_the_memory_limit_of_the_node() {

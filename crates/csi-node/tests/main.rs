@@ -74,12 +74,13 @@ struct TestStorage {
     dir: PathBuf,
     /// The function that builds the source of the volume from the directory of the test.
     source: fn(&Path) -> Source,
-    /// The history of the format record, with the current record last. If the list is empty,
-    /// reading the record fails.
+    /// Each value that the fake driver has stored for whether its disk ever had data, with the
+    /// current value last. If the list is empty, reading the record fails.
     records: Arc<Mutex<Vec<Record>>>,
-    /// The record that `set_record` fails to store, to simulate an outage of the backend.
+    /// A value for which `set_record` returns an error, to simulate an outage of the backend. With
+    /// `None`, `set_record` always succeeds.
     refused_record: Option<Record>,
-    /// The number of times that the service has called `release`.
+    /// The number of times that the service has called `Storage::release` to detach the volume.
     release_count: Arc<Mutex<usize>>,
     mkfs_options: &'static str,
 }
@@ -113,8 +114,8 @@ impl Storage for TestStorage {
 }
 
 impl Node {
-    /// Creates a node whose volume is at the location that `source` returns. The volume is recorded
-    /// as blank.
+    /// Creates a node whose volume is at the location that `source` returns. The fake driver
+    /// reports the volume as blank, so it may be formatted.
     fn new(source: fn(&Path) -> Source) -> Self {
         let temp_dir = tempfile::tempdir().unwrap();
         let storage = TestStorage {

@@ -108,7 +108,8 @@ fn grow_if_mounted(device: &BlockDevice, timeout: Duration) -> Result<(), Status
 /// Returns a FAILED_PRECONDITION error for a failed expansion, so that pods can start with the old
 /// size.
 ///
-/// After any other code, the kubelet would start no pod with the volume until the volume has grown.
+/// After any other gRPC code, the kubelet would start no pod with the volume until the volume has
+/// grown.
 fn error_that_lets_pods_start(reason: &str) -> Status {
     Status::failed_precondition(format!("{reason}; the kubelet tries again for the next pod"))
 }

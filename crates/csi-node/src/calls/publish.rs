@@ -166,8 +166,8 @@ fn mount_for_pod(
     verify_published_mount(id, target, wanted, timeout)
 }
 
-/// Checks that the target now has the `wanted` file and mount flags, and that the kubelet sees
-/// the mount.
+/// Checks that the pod's target path now shows the device, inode and mount flags in `wanted`, and
+/// that the kubelet sees the mount.
 fn verify_published_mount(
     id: &str,
     target: &PublishTarget,

@@ -8,8 +8,9 @@
 //!
 //! Finally, a writable filesystem grows to the size of its disk. A raw block volume is not mounted.
 //!
-//! After a failure, the volume is released only if no pod can be using it. Otherwise the error gets
-//! a code that makes the kubelet call NodeUnstageVolume later.
+//! After a failure, the volume is released (detached from the node by `Storage::release`) only if
+//! no pod can be using it. Otherwise the error gets a code that makes the kubelet call
+//! NodeUnstageVolume later.
 
 use std::fs;
 use std::path::Path;
@@ -75,7 +76,7 @@ pub(crate) async fn stage(
 }
 
 /// Stages a volume that was staged before. Pods may be using the volume, so a failure does not
-/// release it.
+/// detach the volume from the node.
 pub(crate) async fn stage_again(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -107,8 +108,8 @@ pub(crate) fn combined_mount_options(
 
 /// Brings an attached volume into the staged state: formats, mounts and grows it as needed.
 ///
-/// `was_staged` says whether the volume was staged on this node before. Such a disk is not
-/// formatted if the driver stores no record for it.
+/// `was_staged` says whether the volume was staged on this node before. If so, its disk is
+/// formatted only if the driver has explicitly stored that the disk is blank (see `Record`).
 async fn set_up_staging_path(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -203,7 +204,8 @@ fn grow_offline(
     offline_resize::grow(device, timeout)
 }
 
-/// Fails if this kind of source does not support the volume's access mode or raw block access.
+/// Fails if the volume's storage (a disk, a directory or a network share) does not support the
+/// requested access mode or raw block access.
 fn check_access_is_supported(volume: &NodeVolume, source: &Source) -> Result<(), Status> {
     let is_multi_node_with_writer =
         matches!(volume.mode, Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter);

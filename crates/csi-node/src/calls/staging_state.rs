@@ -15,7 +15,7 @@ use crate::source::SourceKind;
 
 /// The `statfs` magic numbers of common network filesystems, by the name of their type.
 ///
-/// A match saves reading the mount table.
+/// If the magic number of a mount matches, its type is known without reading the mount table.
 const SHARE_MAGIC_NUMBERS: [(&str, u32); 6] = [
     ("nfs", 0x6969),
     ("nfs4", 0x6969),
@@ -102,7 +102,8 @@ fn read_superblock_with_retry(device: &BlockDevice) -> Result<Superblock, Status
     Superblock::read(device).or_else(|_| Superblock::read(device))
 }
 
-/// Returns whether a mount can be the result of `mount -t fs_type`.
+/// Returns whether an existing mount may have been created by `mount -t FS_TYPE` with the given
+/// `fs_type`.
 ///
 /// The comparison is loose, because mount helpers rewrite the address, turn `nfs` into `nfs4`, and
 /// have types that the kernel does not know.

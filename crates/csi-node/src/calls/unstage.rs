@@ -1,4 +1,5 @@
-//! NodeUnstageVolume: unmounts the staging path and releases the volume.
+//! NodeUnstageVolume: unmounts the staging path and releases the volume, which means that the
+//! driver's `Storage::release` detaches it from the node.
 //!
 //! After this call succeeds, Kubernetes may attach the disk to another node. The call therefore
 //! releases the volume only when no mount or filesystem on this node, in any container, still
@@ -23,8 +24,8 @@ use crate::source::{Source, SourceKind};
 use crate::storage::Storage;
 use crate::tool::{ToolTimeout, run_tool};
 
-/// Handles NodeUnstageVolume: unmounts a volume, waits until its disk is unused, and lets the
-/// driver release it.
+/// Handles NodeUnstageVolume: unmounts a volume, waits until its disk is unused, and calls the
+/// driver's `Storage::release_device` to detach the volume from the node.
 pub(crate) async fn unstage(
     storage: &dyn Storage,
     id: &str,
@@ -51,8 +52,8 @@ pub(crate) async fn unstage(
 
 /// Unmounts a staging path, and waits until the kernel no longer uses the volume's disk.
 ///
-/// `disk` is the disk that the driver finds. If another disk was mounted, the function waits for
-/// that disk too, and returns it.
+/// `disk` is the disk that `Storage::find` has returned for the volume. If a different disk was
+/// mounted at the staging path, the function waits for that mounted disk too, and returns it.
 pub(crate) fn unmount_and_wait_for_disk(
     staging_path: &Path,
     disk: Option<&BlockDevice>,

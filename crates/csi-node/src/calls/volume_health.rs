@@ -33,7 +33,7 @@ const FILESYSTEM_TOO_SMALL: &str = "the filesystem has not grown to the size of 
 
 /// Handles NodeGetVolumeHealth: returns the problems of a volume's storage, mounts and disk.
 ///
-/// Each reason appears at most once, because a duplicate can keep a pod from being deleted.
+/// No two entries have the same `reason`, because a duplicate can keep a pod from being deleted.
 pub(crate) async fn volume_health(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
@@ -63,7 +63,7 @@ pub(crate) async fn volume_health(
     entries
 }
 
-/// The mounts at the two paths of a NodeGetVolumeHealth request.
+/// The mounts at the publish path and the staging path of a NodeGetVolumeHealth request.
 #[derive(PartialEq)]
 struct VolumeMounts {
     published: Option<MountPoint>,

@@ -164,8 +164,8 @@ impl FileSystem {
     }
 }
 
-/// Returns whether `xfs_logprint` confirms that the XFS log has nothing to replay. The superblock
-/// does not have this information.
+/// Returns whether `xfs_logprint` confirms that the journal (log) of an XFS filesystem has nothing
+/// to replay. The superblock does not have this information.
 pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Result<bool, Status> {
     let mut logprint = Command::new("sh");
     // The state comes first. Without `head`, the tool would go on to print the whole log.

@@ -1,7 +1,8 @@
 //! Decides whether a disk may be formatted. No other module calls [`FileSystem::format`].
 //!
-//! A disk is formatted only if the driver's [`Record`] says that the disk may be blank, and the
-//! content of the disk agrees. The record moves in one direction:
+//! The driver stores a [`Record`] outside each disk, which says whether the disk ever had data. A
+//! disk is formatted only if that record says that the disk may be blank, and the content of the
+//! disk agrees. The record moves in one direction:
 //!
 //! - `Blank` becomes `Formatting` before `mkfs` starts, so an interrupted `mkfs` can be repeated.
 //! - The record becomes `Used` before the first mount or raw use, and is never changed again.
@@ -23,13 +24,16 @@ use crate::volume::NodeVolume;
 /// The number of bytes at the start and at the end of a disk that must be zeros on a blank disk.
 const EDGE_BYTES: u64 = 1 << 20;
 
-/// The size of each additional sample that must be zeros if a disk has no [`Record`].
+/// The number of bytes that are read at each of several offsets, to check that a disk contains only
+/// zeros. These extra reads are made if the driver cannot tell whether the disk ever had data.
 const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// Formats a disk if it is blank and the volume needs a filesystem, and records the disk as used.
+/// Formats a disk if it is blank and the volume needs a filesystem. Then lets the driver store that
+/// the disk may have data ([`Record::Used`]), so that it is never formatted again.
 ///
-/// A pod may get the disk only after this function has succeeded. The record, if the driver stores
-/// one, is then [`Record::Used`].
+/// A pod may get the disk only after this function has succeeded. `has_serial` says whether the
+/// driver has given a serial number for the disk, and `was_staged` whether the volume was staged on
+/// this node before.
 pub(crate) async fn format_if_blank(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -91,7 +95,8 @@ pub(crate) async fn format_if_blank(
 /// Searches a supposedly blank disk for content that forbids formatting, and describes that
 /// content.
 ///
-/// With [`Record::Formatting`], the remains of an interrupted `mkfs` for `fs` are allowed.
+/// Returns `None` if the disk may be formatted. If `record` is [`Record::Formatting`], an earlier
+/// `mkfs` for `fs` may have been interrupted, so what that `mkfs` has written is allowed.
 fn find_unexpected_content(
     device: &BlockDevice,
     record: Record,
@@ -129,7 +134,8 @@ fn find_unexpected_content(
     Ok(None)
 }
 
-/// Returns the offsets at which a disk without a record is sampled for data.
+/// Returns the offsets at which a disk is read to check that it is blank, when the driver cannot
+/// tell whether the disk ever had data.
 ///
 /// They include the offsets at which ext4 and XFS keep copies of their superblock by default.
 fn sample_offsets(disk_size: u64) -> impl Iterator<Item = u64> {

@@ -24,7 +24,8 @@ pub(crate) fn is_pending(device: &BlockDevice) -> Result<bool, Status> {
 
 /// Makes the kernel replay the ext4 journal of a disk, if the journal has pending changes.
 ///
-/// Call this before each tool that writes to the unmounted filesystem.
+/// Call this function before each command, such as `e2fsck`, that writes to the unmounted
+/// filesystem.
 pub(crate) fn replay(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     if !is_pending(device)? {
         return Ok(());

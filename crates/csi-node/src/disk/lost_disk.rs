@@ -1,8 +1,8 @@
 //! Remembers a disk that was mounted at a staging path, but that the driver no longer finds.
 //!
 //! After the unmount, nothing else connects that disk to its volume, but a process may still write
-//! to the disk. Until the disk is unused, the volume must not be released, or staged from another
-//! device.
+//! to the disk. Until the disk is unused, the volume must not be released (detached from the node),
+//! or staged from another device.
 //!
 //! The disk is recorded in the target of a symlink next to the staging path, because a symlink is
 //! written atomically. The symlink is created before the unmount. It is removed after the volume is
@@ -21,7 +21,8 @@ use crate::error::At;
 use crate::kernel::device::BlockDevice;
 use crate::kernel::holders::wait_until_free;
 
-/// Records the disk of `mount` in a symlink next to the staging path. Call this before the unmount.
+/// Saves the identity of the disk behind `mount` in a symlink next to the staging path, so that
+/// later calls can still find the disk after the unmount. Call this function before the unmount.
 pub(crate) fn remember(
     staging_path: &Path,
     mount: &Mount,
@@ -39,9 +40,11 @@ pub(crate) fn remember(
     }
 }
 
-/// Waits until the disk that is remembered for a staging path is unused, and then forgets the disk.
+/// Waits until the disk that was previously mounted at a staging path is unused, and then removes
+/// the symlink that names this disk.
 ///
-/// Fails if the disk stays in use. Does nothing if the remembered disk is `current_disk`.
+/// Fails if the disk stays in use. Does nothing if there is no symlink, or if the symlink names
+/// `current_disk`.
 pub(crate) fn wait_and_forget(
     staging_path: &Path,
     current_disk: Option<&BlockDevice>,
@@ -56,7 +59,9 @@ pub(crate) fn wait_and_forget(
     forget(staging_path)
 }
 
-/// Waits until the disk that is remembered for a staging path is unused, and returns the disk.
+/// Waits until the disk that was previously mounted at a staging path is unused, and returns the
+/// disk. A symlink next to the staging path names that disk. Returns `None` if there is no symlink,
+/// or if the disk is gone.
 ///
 /// Fails if the disk stays in use. The symlink stays, so that a retried call finds the disk again.
 pub(crate) fn wait_and_keep_link(
@@ -76,7 +81,8 @@ pub(crate) fn wait_and_keep_link(
     Ok(Some(device))
 }
 
-/// Removes the symlink that remembers a disk for this staging path, if the symlink exists.
+/// Removes the symlink that names the disk that was previously mounted at this staging path, if the
+/// symlink exists.
 pub(crate) fn forget(staging_path: &Path) -> Result<(), Status> {
     let link = link_path(staging_path);
     if !link.is_symlink() {
@@ -85,9 +91,11 @@ pub(crate) fn forget(staging_path: &Path) -> Result<(), Status> {
     fs::remove_file(&link).at(&link)
 }
 
-/// Opens the disk that is remembered for a staging path.
+/// Opens the disk that was previously mounted at a staging path. A symlink next to the staging path
+/// names that disk.
 ///
-/// Returns `None` if no disk is remembered, if the disk is gone, or if another disk has its name.
+/// Returns `None` if there is no symlink, if the disk is gone, or if another disk now has its
+/// device name.
 fn open_remembered_disk(staging_path: &Path) -> Result<Option<BlockDevice>, Status> {
     let link = link_path(staging_path);
     let stored_target = match fs::read_link(&link) {
@@ -99,7 +107,8 @@ fn open_remembered_disk(staging_path: &Path) -> Result<Option<BlockDevice>, Stat
     Ok(device.filter(|device| link_target(device) == stored_target))
 }
 
-/// Returns the path of the symlink that remembers a disk for this staging path.
+/// Returns the path of the symlink that names the disk that was previously mounted at this staging
+/// path.
 fn link_path(staging_path: &Path) -> PathBuf {
     staging_path.with_added_extension("csi-node-disk")
 }

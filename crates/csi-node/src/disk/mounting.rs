@@ -63,7 +63,8 @@ pub(crate) fn mount_disk(
     Ok(())
 }
 
-/// Recovers from an interrupted offline resize, replays the journal, and runs the filesystem check.
+/// Prepares a filesystem for a writable mount: repairs the damage of an interrupted offline
+/// `resize2fs`, replays the journal, and runs `e2fsck` on ext4.
 fn repair_before_writable_mount(
     device: &BlockDevice,
     superblock: &Superblock,

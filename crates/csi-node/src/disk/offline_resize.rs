@@ -6,10 +6,10 @@
 //! interruption then damages only what `e2fsck` can compute from the files: bitmaps, counters and
 //! the resize inode.
 //!
-//! `e2fsck -p` does not repair that damage by itself. A marker on the disk tells the next mount, on
-//! any node, that `e2fsck -y` is safe. A backup of the superblock follows the marker, because
-//! `resize2fs` changes the superblock with several writes, and a small filesystem has no other
-//! backup.
+//! `e2fsck -p` does not repair that damage by itself. A short text on the disk, the *resize
+//! marker*, tells the next mount, on any node, that `e2fsck -y` is safe. A backup of the superblock
+//! follows the marker, because `resize2fs` changes the superblock with several writes, and a small
+//! filesystem has no other backup.
 //!
 //! The marker and the backup are in the first KiB of the disk, which ext4 does not use. The marker
 //! is written first and removed last.
@@ -26,15 +26,19 @@ use super::{e2fsck, journal};
 use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 use crate::tool::{ToolTimeout, output, run_with_own_mount_table, tool_error};
 
-/// The bytes of the disk that hold the ext4 superblock. The marker and the backup come before them.
+/// The byte range of a disk that holds the ext4 superblock.
 const SUPERBLOCK: Range<usize> = 1024..2048;
-/// The length in bytes of the marker that shows that an offline resize has started.
+/// The length in bytes of the text that is written to the start of a disk to show that an offline
+/// resize is in progress.
 const MARKER_LENGTH: usize = 64;
-/// The unused bytes of a superblock. The backup leaves them out to make space for the marker.
+/// The byte range of unused padding within an ext4 superblock. The backup copy of the superblock
+/// that is made before an offline resize omits this range, so that the copy and the text that marks
+/// the resize fit into 1 KiB.
 const PADDING: Range<usize> = CHECKSUM_OFFSET - MARKER_LENGTH..CHECKSUM_OFFSET;
 /// The offset of the checksum within an ext4 superblock.
 const CHECKSUM_OFFSET: usize = 1020;
-/// The start of the resize marker on the disk. The time of the filesystem's last mount follows.
+/// The text that is written to the start of a disk to show that an offline resize is in progress.
+/// On the disk, the time of the filesystem's last mount follows this text.
 const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
 
 /// Returns whether an error of `resize2fs` says that the online resize was refused before it began.
@@ -93,7 +97,8 @@ pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status
     remove_marker(device)
 }
 
-/// Repairs the filesystem if the marker shows that [`grow`] has failed or was interrupted.
+/// Repairs an ext4 filesystem if its offline resize ([`grow`]) has failed or was interrupted. A
+/// text that `grow` writes to the start of the disk shows that the resize is unfinished.
 pub(crate) fn recover(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     let first_block = device.read(0, IO_BLOCK_SIZE)?;
     if !first_block.starts_with(MARKER_TEXT.as_bytes()) {
@@ -110,7 +115,8 @@ pub(crate) fn recover(device: &BlockDevice, timeout: Duration) -> Result<(), Sta
     remove_marker(device)
 }
 
-/// Writes the backup over the superblock, if only the backup has a valid checksum.
+/// Restores the ext4 superblock from the backup copy that was written to the disk before an offline
+/// resize. Does so only if the superblock has an invalid checksum and the copy has a valid one.
 fn restore_superblock_if_damaged(device: &BlockDevice, first_block: &[u8]) -> Result<(), Status> {
     let current = &first_block[SUPERBLOCK];
     let mut backup = first_block[MARKER_LENGTH..SUPERBLOCK.start].to_vec();
@@ -151,14 +157,16 @@ fn has_read_error(e2fsck_output: &Output) -> bool {
     String::from_utf8_lossy(&e2fsck_output.stdout).contains("Error reading block")
 }
 
-/// Returns the bytes of the resize marker, which include the time of the filesystem's last mount.
+/// Returns the bytes that are written to the start of a disk to show that an offline resize is in
+/// progress. They include the time of the filesystem's last mount.
 fn marker(device: &BlockDevice) -> Result<Vec<u8>, Status> {
     let mut marker = format!("{MARKER_TEXT}{}", Superblock::read(device)?.mount_time).into_bytes();
     marker.resize(MARKER_LENGTH, 0);
     Ok(marker)
 }
 
-/// Overwrites the superblock backup with zeros, and then the resize marker.
+/// Erases what an offline resize has written to the first KiB of the disk: first the backup copy of
+/// the superblock, and then the text that marks the resize as in progress.
 fn remove_marker(device: &BlockDevice) -> Result<(), Status> {
     device.write(MARKER_LENGTH as u64, &[0; SUPERBLOCK.start - MARKER_LENGTH])?;
     device.write(0, &[0; MARKER_LENGTH])

@@ -44,12 +44,12 @@ const XFS_OPTIONS: &str = "allocsize attr2 bsdgroups dax discard filestreams gqn
 /// The options that set SELinux labels.
 const SELINUX_OPTIONS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
-/// The mount options that the service rejects although `mount` accepts them. They would give a
-/// stopped filesystem, or only a subdirectory of the filesystem.
+/// The mount options that the service rejects although `mount` accepts them. `abort` would mount a
+/// filesystem that is already shut down, and `X-mount.subdir` would mount only a subdirectory.
 const UNSUPPORTED_OPTIONS: [&str; 2] = ["abort", "X-mount.subdir"];
 
-/// Checks mount options for `ext4` or `xfs`. If the process may mount, the kernel also checks each
-/// value.
+/// Checks mount options for `ext4` or `xfs`. If the process has permission to mount, the kernel
+/// also checks each value.
 ///
 /// Staging does this check itself. Call the function in CreateVolume to report a typo before
 /// Kubernetes copies the option to a PV.
@@ -61,8 +61,8 @@ pub fn check_mount_options(fs_type: &str, options: &[String]) -> Result<(), Stat
     check_names_and_values(FileSystem::parse(fs_type)?, &MountOptions::parse(options)?)
 }
 
-/// Checks mount options by mounting the ext4 or XFS in an image file. If the process may not mount,
-/// this is the same as [`check_mount_options`].
+/// Checks mount options by mounting the ext4 or XFS in an image file. If the process has no
+/// permission to mount, this function only does the checks of [`check_mount_options`].
 ///
 /// A mount finds more mistakes, such as two options that exclude each other. The mount writes to
 /// the image, so use an empty image that is formatted like your volumes. Other processes do not see
@@ -95,7 +95,7 @@ pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status>
 
 /// Returns the name of an SELinux option that is in `options`, but that `mount` has dropped.
 ///
-/// On a node with SELinux, a dropped option is an error instead.
+/// On a node with SELinux, returns INVALID_ARGUMENT for a dropped option instead of its name.
 pub(crate) fn find_ignored_selinux_option(
     mount: &Mount,
     options: &MountOptions,
@@ -181,7 +181,8 @@ pub(crate) fn check_by_mounting(
 
 /// Fails if a mount option is unknown or has an invalid value. Mounts nothing.
 ///
-/// The kernel decides if it can. Otherwise the lists of known options decide.
+/// The kernel validates each option if it supports that. Otherwise the name of the option is
+/// compared with built-in lists of known options.
 fn check_names_and_values(fs: FileSystem, options: &MountOptions) -> Result<(), Status> {
     let fs_name = fs.name();
     let fs_options = if fs == FileSystem::Ext4 { EXT4_OPTIONS } else { XFS_OPTIONS };

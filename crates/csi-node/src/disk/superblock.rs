@@ -14,7 +14,8 @@ use super::file_system::FileSystem;
 use crate::error::At;
 use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 
-/// Returns the largest sector size, up to 4096, with which the ext4 or XFS in an image file mounts.
+/// Returns the largest sector size, up to 4096, with which the ext4 or XFS filesystem in an image
+/// file can be mounted.
 ///
 /// A driver needs this size to create a loop device for the image.
 ///
@@ -25,8 +26,8 @@ pub fn sector_size(image: &Path) -> Result<u32, Status> {
     Ok(Superblock::read_from_image(image)?.sector_size)
 }
 
-/// The offset of the Btrfs superblock on a disk. The headers of RAID, bcache and ZFS come before
-/// this offset, and can also follow a first block of zeros.
+/// The offset of the Btrfs superblock on a disk. A disk whose first block has only zeros is read up
+/// to here, to find Btrfs or the headers of RAID, bcache and ZFS.
 const BTRFS_SUPERBLOCK_OFFSET: usize = 64 << 10;
 
 /// The properties of an ext4 or XFS filesystem that the service reads from its superblock.
@@ -35,14 +36,14 @@ pub(crate) struct Superblock {
     pub(crate) fs: FileSystem,
     /// The largest sector size of a disk, up to 4096 bytes, with which the filesystem mounts.
     sector_size: u32,
-    /// Whether the filesystem has been mounted since `mkfs`. XFS records this late, so `false`
-    /// proves nothing.
+    /// Whether the filesystem has been mounted since `mkfs`. XFS writes this information to the
+    /// disk with a delay, so `false` proves nothing.
     pub(crate) was_mounted: bool,
     /// The size of the filesystem in bytes. While the filesystem is mounted, this may still be the
     /// size before its last resize.
     pub(crate) size: u64,
-    /// The most bytes by which the disk can exceed the filesystem without a resize adding any
-    /// space. So few bytes are not enough for a new block group.
+    /// The largest amount of free space after the end of the filesystem, in bytes, that a resize
+    /// cannot use, because it is too small for a new block group.
     unusable_tail: u64,
     /// The size in bytes up to which ext4 can grow without moving a block that is in use, or 0 if
     /// that size is unknown.

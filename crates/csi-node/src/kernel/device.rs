@@ -102,7 +102,7 @@ impl BlockDevice {
     }
 
     /// Returns whether the device is in exclusive use: by a filesystem in any mount namespace, by
-    /// another device, or by a tool.
+    /// another device, or by a command such as `mkfs`.
     pub(crate) fn is_busy(&self) -> Result<bool, Status> {
         let link = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         match open(link, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {

@@ -78,7 +78,8 @@ fn describe_processes(
     })
 }
 
-/// Describes where a process has a device mounted, or returns `None` if it has no such mount.
+/// Returns a text for an error message that says where a process has a device mounted, or `None` if
+/// the process has not mounted the device.
 fn describe_mount(proc_dir: &Path, device_number: u64) -> Option<String> {
     let mounts = Mounts::parse(&fs::read(proc_dir.join("mountinfo")).ok()?);
     let mount = mounts.iter().find(|mount| mount.device == device_number)?;

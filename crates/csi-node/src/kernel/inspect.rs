@@ -24,8 +24,8 @@ use crate::error::At;
 const DEAD_MOUNT_ERRORS: [Errno; 6] =
     [Errno::IO, Errno::NOTCONN, Errno::CONNABORTED, Errno::STALE, Errno::HOSTDOWN, Errno::NODEV];
 
-/// The mounts and disks that a thread is inspecting now, each with the start time of the
-/// inspection.
+/// The table of held inspection locks: each mount or disk on which a thread is running a system
+/// call that may hang, with the time at which the thread took the lock.
 ///
 /// The thread keeps its mount or disk open, so the kernel does not reuse the ID in the key.
 static LOCKED_SINCE: Mutex<BTreeMap<InspectionTarget, Instant>> = Mutex::new(BTreeMap::new());
@@ -69,8 +69,9 @@ pub(crate) fn stat_mount(
 
 /// Returns whether an ext4 filesystem refuses writes although its mount flags allow them.
 ///
-/// Many kernels show that state nowhere, and no kernel shows it before ext4 has noticed that its
-/// journal was aborted. The check changes nothing, but blocks while the filesystem is frozen.
+/// That happens after an error, such as an aborted journal, and the mount table often does not show
+/// it. So this function tries to remove an extended attribute that does not exist. The check
+/// changes nothing, but blocks while the filesystem is frozen.
 pub(crate) fn refuses_writes(
     mount_point: &MountPoint,
     stat: &PathStat,
@@ -164,8 +165,8 @@ enum InspectionTarget {
 struct InspectionLock(InspectionTarget);
 
 impl InspectionLock {
-    /// Waits for the lock of a mount or disk. Returns `None` as soon as the current holder has had
-    /// the lock for longer than `timeout`.
+    /// Waits for the lock of a mount or disk. Returns `None` as soon as another thread has held the
+    /// lock for longer than `timeout`, which means that the mount or disk hangs.
     fn acquire(target: InspectionTarget, timeout: Duration) -> Option<Self> {
         let mut locked_since = LOCKED_SINCE.lock();
         while let Some(since) = locked_since.get(&target) {

@@ -34,8 +34,8 @@ impl Default for FlagChanges {
 }
 
 impl FlagChanges {
-    /// Returns these changes with one more mount option applied. An option that is not about a
-    /// flag changes nothing.
+    /// Adds the effect of one mount option, such as `noexec`, to the mount flags that `self` sets
+    /// and clears, and returns the result. An option that is not a mount flag has no effect.
     pub(crate) fn with(self, option: &str) -> Self {
         for (flag, set_option, clear_option) in FLAG_OPTIONS {
             if option == set_option && ATIME_FLAGS.contains(flag) {
@@ -65,7 +65,8 @@ impl FlagChanges {
 
     /// Returns whether `option` is an access time option that a later option has overridden.
     ///
-    /// The kernel does not see the order of these options, so `mount` must not get the loser.
+    /// The kernel does not see the order of these options, so the overridden option must not be
+    /// passed to `mount`.
     pub(crate) fn overrides(self, option: &str) -> bool {
         let unset_atime_flags = ATIME_FLAGS - self.set;
         FLAG_OPTIONS
@@ -73,8 +74,9 @@ impl FlagChanges {
             .any(|&(flag, set_option, _)| set_option == option && unset_atime_flags.contains(flag))
     }
 
-    /// Returns the flags for a bind mount: the flags of its source mount, with these changes. A
-    /// read-only source stays read-only.
+    /// Returns the flags for a bind mount: `source_flags`, which are the flags of its source mount,
+    /// plus the flags that `self` sets and minus the flags that `self` clears. A read-only source
+    /// stays read-only.
     pub(crate) fn apply(self, source_flags: MountFlags) -> MountFlags {
         let cleared = self.cleared - MountFlags::RDONLY;
         let flags = (source_flags - cleared) | self.set;

@@ -77,7 +77,8 @@ impl MountPoint {
     }
 }
 
-/// The identity of the file at a path, and the flags and filesystem type of its mount.
+/// The device and inode numbers of the file at a path, and the flags and filesystem type of its
+/// mount.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct PathStat {
     /// The device number of the filesystem that contains the file.
@@ -92,8 +93,8 @@ pub(crate) struct PathStat {
 }
 
 impl PathStat {
-    /// Reads the identity and mount flags of the file at `path`, without following a final symlink.
-    /// This accesses the filesystem, so it can hang.
+    /// Reads the device number, inode number and mount flags of the file at `path`, without
+    /// following a final symlink. This accesses the filesystem, so it can hang.
     pub(crate) fn at(path: &Path) -> Result<Self, Errno> {
         Self::from_file(open(path, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty())?)
     }
@@ -124,7 +125,7 @@ impl PathStat {
     }
 }
 
-/// Returns all mounts that the driver has, including those that other mounts hide.
+/// Returns all mounts that the driver has, including mounts that are covered by another mount.
 pub(crate) fn read_mount_table() -> Result<Mounts, Status> {
     Mounts::read().at(MOUNT_TABLE)
 }

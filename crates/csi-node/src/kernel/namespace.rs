@@ -11,8 +11,8 @@ use rustix::thread::UnshareFlags;
 
 /// Runs `function` on a new thread that has a private copy of the driver's mounts.
 ///
-/// Tools that the function starts share that copy. The kernel removes the copy afterwards, even if
-/// the driver is killed.
+/// Child processes that the function starts share that copy. The kernel removes the copy
+/// afterwards, even if the driver is killed.
 pub(crate) fn run_in_private_namespace<T: Send>(
     function: impl FnOnce() -> T + Send,
 ) -> io::Result<T> {

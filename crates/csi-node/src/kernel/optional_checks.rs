@@ -2,13 +2,17 @@
 
 use std::sync::Once;
 
-/// A check that needs a newer kernel than the rest of the crate.
+/// A safety or diagnostic check during mounting and unmounting that needs a recent Linux kernel,
+/// such as the validation of mount option values. On an older kernel, the Node service skips the
+/// check and logs one warning.
 pub(crate) struct OptionalCheck {
-    /// A description of what the check verifies, for the warning.
+    /// The text that says what cannot be checked on this node, in the warning that is logged if the
+    /// kernel is too old.
     subject: &'static str,
-    /// The kernel feature that the check needs, for the warning.
+    /// The name of the missing kernel feature, in the warning that is logged when a check is
+    /// skipped on an old kernel.
     needs: &'static str,
-    /// Ensures that the warning about the skipped check is logged only once.
+    /// Ensures that the warning about a check that this kernel cannot do is logged only once.
     logged: Once,
 }
 
@@ -32,7 +36,8 @@ impl OptionalCheck {
         Self { subject, needs, logged: Once::new() }
     }
 
-    /// Logs a warning that this node cannot do the check. Later calls log nothing.
+    /// Logs a warning that a check is skipped, because this node lacks a kernel feature or a
+    /// permission that the check needs. Later calls log nothing.
     pub(crate) fn log_skipped(&self) {
         let Self { subject, needs, logged } = self;
         logged.call_once(|| tracing::warn!(needs, "cannot check {subject} on this node"));

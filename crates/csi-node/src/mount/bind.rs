@@ -3,6 +3,10 @@
 //! A new mount propagates to other mount namespaces, but a later change of its flags does not. So a
 //! mount with other flags than its source is first prepared at a temporary path next to the target.
 //! A killed driver can leave that temporary mount behind, so the next call removes it.
+//!
+//! A *copy* of a mount is the same mount in another mount namespace or below another path, for
+//! example in a container with a hostPath volume. A copy can remain after the original is
+//! unmounted.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -86,11 +90,13 @@ pub(crate) fn unmount_and_remove(path: &Path, timeout: Duration) -> Result<(), S
     }
 }
 
-/// Removes the copies of a former mount from containers that copied the host's mounts when they
-/// started. It does so by replacing the directory at `path` with a new, empty directory.
+/// Makes a volume that was just unmounted from `path` disappear from other containers too. A
+/// container that mounts a host directory can keep its own copy of the volume's mount, which keeps
+/// the disk in use.
 ///
-/// The kernel removes the copies when their mount point is removed or replaced. The kubelet would
-/// remove the mount point too, but only after unstaging, which the copies prevent.
+/// The function replaces the directory at `path` with a new, empty directory, which makes the
+/// kernel remove those copies. The kubelet removes the directory too, but only after unstaging,
+/// which cannot finish while the disk is in use.
 pub(crate) fn remove_mount_copies(path: &Path) -> io::Result<()> {
     let old_metadata = fs::symlink_metadata(path)?;
     // A rename replaces the directory atomically. The directory must never be missing, even after
@@ -112,12 +118,13 @@ pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     path.with_added_extension("csi-node")
 }
 
-/// Runs `change` to remove or replace a former mount point, even if the driver's container still
-/// has a copy of the mount. `change` gets the parent directory and the file name of `path`.
+/// Runs `change`, which removes or replaces the unmounted mount point `path`, and retries in
+/// another mount namespace after EBUSY. `change` gets the parent directory and the file name of
+/// `path`.
 ///
-/// A hostPath volume above the kubelet's directory creates such a copy, and the kernel then returns
-/// EBUSY. The copy may be hidden and impossible to unmount, so the change is retried in a mount
-/// namespace without it.
+/// EBUSY occurs if the driver's container also mounts a parent of the kubelet's directory as a
+/// hostPath volume, because the volume can still be mounted there. That second mount may be
+/// impossible to unmount, so the retry runs in a namespace that has only the root mount.
 fn change_despite_mount_copies(
     path: &Path,
     change: impl Fn(&OwnedFd, &OsStr) -> Result<(), Errno> + Sync,

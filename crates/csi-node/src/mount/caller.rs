@@ -16,16 +16,19 @@ use crate::kernel::optional_checks;
 /// The process that sent a gRPC request, usually the kubelet.
 #[derive(Clone, Copy)]
 pub(crate) enum RpcCaller {
-    /// The request did not come with the credentials of a process, so nothing can be checked.
+    /// The process that sent the gRPC request is unknown, because the connection has no peer
+    /// credentials. The mounts of that process cannot be checked.
     Unknown,
-    /// The caller is outside the driver's PID namespace, because the driver's pod has no `hostPID`.
+    /// The process that sent the gRPC request is outside the driver's PID namespace, because the
+    /// driver's pod has no `hostPID`.
     Invisible,
-    /// The caller has this PID, so the driver can inspect its mounts through `/proc`.
+    /// The process that sent the gRPC request has this PID, so the driver can inspect its mounts
+    /// through `/proc`.
     Process(i32),
 }
 
 impl RpcCaller {
-    /// Identifies the caller by the peer credentials of the request's Unix socket.
+    /// Identifies the process that sent a gRPC request, by the peer credentials of the Unix socket.
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         let connection = request.extensions().get::<UdsConnectInfo>();
         match connection.and_then(|connection| connection.peer_cred?.pid()) {
@@ -35,9 +38,11 @@ impl RpcCaller {
         }
     }
 
-    /// Fails if the caller does not see the same mount at this mount point as the driver does.
+    /// Fails if the process that sent the gRPC request, usually the kubelet, does not see the same
+    /// mount at `mount_point` as the driver does.
     ///
-    /// For an invisible caller, only the mount propagation of the parent directory is checked.
+    /// If that process is outside the driver's PID namespace, this method only checks that the
+    /// parent directory has shared mount propagation.
     pub(crate) fn check_sees_mount(
         self,
         mount_point: &MountPoint,
@@ -66,10 +71,11 @@ impl RpcCaller {
     }
 }
 
-/// Returns whether a process sees another file or other mount flags at `path` than `expected`.
+/// Returns whether the file at `path`, as the process `pid` sees it, differs from `expected` in its
+/// device, inode or mount flags.
 ///
-/// Returns `None` if the driver may not inspect the process, or if the process lacks the parent
-/// directory, as a proxy does.
+/// Returns `None` if the driver has no permission to inspect the process, or if the parent
+/// directory of `path` does not exist for that process, for example in a gRPC proxy.
 fn process_sees_other_file(pid: i32, path: &Path, expected: PathStat) -> Option<bool> {
     let root = open(format!("/proc/{pid}/root"), PATH_ONLY, Mode::empty()).ok()?;
     // Symlinks in the path must be resolved inside the root directory of that process.

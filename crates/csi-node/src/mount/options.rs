@@ -25,8 +25,8 @@ pub(crate) struct MountOptions(Vec<MountOption>);
 #[derive(Clone)]
 pub(crate) struct MountOption {
     text: String,
-    /// Whether the whole text is treated as secret, because it follows a password option. It may be
-    /// the rest of a password that contains a comma.
+    /// Whether this whole mount option is treated as secret, because it comes after a password
+    /// option. It may really be the rest of a password that contains a comma.
     is_secret: bool,
 }
 
@@ -103,8 +103,8 @@ impl MountOptions {
         texts.filter(|text| !flags.overrides(text)).collect::<Vec<_>>().join(",")
     }
 
-    /// Replaces the values of these options, and the given `secrets`, with `***` in the message of
-    /// a tool.
+    /// Returns `message`, the error text of a `mount` command, with the values of all mount options
+    /// in `self` and the given `secrets` replaced by `***`.
     pub(crate) fn mask_secrets<'a>(
         &'a self,
         message: &str,
@@ -204,8 +204,8 @@ impl MountOption {
     }
 }
 
-/// Returns the password and the query values of a share's address, because they may be secrets. An
-/// example is `https://user:password@server/share?sig=abc`.
+/// Returns the password and the query values of a network share's address, because they may be
+/// secrets. An example is `https://user:password@server/share?sig=abc`.
 pub(crate) fn secrets_in(address: &str) -> impl Iterator<Item = &str> {
     let without_scheme = address.split_once("://").map_or(address, |(_, rest)| rest);
     let password = without_scheme

@@ -1,11 +1,12 @@
-//! Cleans up after the daemons that a tool leaves running, such as a FUSE server.
+//! Cleans up after the daemons, such as a FUSE server, that a tool leaves running. A *tool* is an
+//! external command that the driver runs, such as `mount`.
 //!
 //! A daemon inherits the tool's output files, which are in memory, and may keep writing to them.
 //! If the driver is PID 1, it also inherits the daemon as an orphan, and must reap it.
 //!
-//! One background thread empties those files and reaps the orphans. It starts when a tool leaves
-//! something behind, and exits when nothing is left. It must never reap a child that the driver
-//! has started itself, because the driver waits for that child's exit status.
+//! One background thread, the *cleanup thread*, empties those files and reaps the orphans. It
+//! starts when a tool leaves something behind, and exits when nothing is left. It must never reap a
+//! child that the driver has started itself, because the driver waits for that child's exit status.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -19,16 +20,19 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, WaitId, WaitIdOptions, WaitOptions, getpid, waitid, waitpid};
 
-/// The interval at which the background thread discards the output of daemons and reaps orphans.
+/// The interval at which a background thread cleans up after the daemons that `mount` or other
+/// commands have left running: it discards their output, and reaps those that have exited.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The output files that daemons still have open, or `None` while the cleanup thread is not
-/// running.
+/// The in-memory stdout and stderr files of finished commands, which a daemon that the command has
+/// started (such as a FUSE server) still has open. A background thread empties these files
+/// regularly. The value is `None` while that thread is not running.
 static DAEMON_OUTPUTS: Mutex<Option<Vec<OutputFile>>> = Mutex::new(None);
 
-/// A file in memory that receives the standard output or standard error of a tool.
+/// A file in memory that receives the standard output or standard error of an external command.
 ///
-/// A pipe would not work: a daemon that writes to a pipe dies when the driver exits.
+/// A pipe would not work: if the command starts a daemon, such as a FUSE server, that daemon would
+/// die at its next write after the driver has exited.
 pub(crate) struct OutputFile(File);
 
 impl OutputFile {
@@ -36,8 +40,9 @@ impl OutputFile {
         Ok(Self(memfd_create("output", MemfdFlags::CLOEXEC)?.into()))
     }
 
-    /// Opens the file for a tool to write to, and locks it. The lock lasts until every process has
-    /// closed this handle, so it shows whether a daemon can still write.
+    /// Returns a handle to this in-memory file that an external command can use as its stdout or
+    /// stderr. The handle holds a file lock until every process has closed it, so the lock shows
+    /// whether a daemon that the command has started can still write.
     pub(crate) fn writer(&self) -> io::Result<File> {
         let path = format!("/proc/self/fd/{}", self.0.as_raw_fd());
         let file = File::options().append(true).open(path)?;
@@ -60,21 +65,23 @@ impl OutputFile {
     }
 }
 
-/// Gives a tool its own process group if the driver is PID 1. The group tells the tool's orphans
-/// apart from the driver's own children.
+/// Gives an external command its own process group if the driver is PID 1. PID 1 inherits the
+/// processes that the command leaves behind, and the group tells them apart from the driver's own
+/// children.
 ///
-/// A driver with another PID inherits no orphans. Its tools stay in the driver's group, so that
-/// killing that group also kills the tools.
+/// A driver with another PID inherits no orphans. Its commands stay in the driver's group, so that
+/// killing that group also kills the commands.
 pub(crate) fn set_process_group(command: &mut Command) {
     if getpid().is_init() {
         command.process_group(0);
     }
 }
 
-/// Hands the output files of a finished tool to the cleanup thread, if a daemon still writes to
-/// them.
+/// Passes the stdout and stderr files of a finished command to a background thread that keeps
+/// emptying them, if a daemon that the command has started still has them open.
 ///
-/// Starts the cleanup thread if it is not running and there may be anything to clean up.
+/// Starts that thread if it is not running, and if there are files to empty or the driver may have
+/// to reap orphaned processes.
 pub(crate) fn watch_leftovers(outputs: [OutputFile; 2]) {
     let open_outputs: Vec<_> = outputs.into_iter().filter(OutputFile::has_writer).collect();
     let mut daemon_outputs = DAEMON_OUTPUTS.lock();
@@ -88,8 +95,9 @@ pub(crate) fn watch_leftovers(outputs: [OutputFile; 2]) {
     }
 }
 
-/// Runs the cleanup thread: reaps dead orphans and discards the output of daemons, until neither is
-/// left.
+/// Runs the background thread that cleans up after daemons that external commands have left
+/// running, such as FUSE servers. The thread discards their output, and reaps them when they exit.
+/// It returns when nothing is left to clean up.
 fn clean_up_after_daemons() {
     let mut found_last_round = Vec::new();
     loop {
@@ -112,7 +120,8 @@ fn clean_up_after_daemons() {
     }
 }
 
-/// Returns whether the driver is PID 1 and has child processes, some of which may be orphans.
+/// Returns whether the driver is PID 1 and has child processes. Some of them may be orphans, which
+/// PID 1 inherits when their parent exits.
 fn may_have_orphans() -> bool {
     has_dead_child().is_some()
 }
@@ -144,7 +153,8 @@ fn dead_orphans() -> Vec<Pid> {
         .collect()
 }
 
-/// The fields of `/proc/PID/stat` that are needed to recognize a dead orphan.
+/// The fields of `/proc/PID/stat` that are needed to recognize a zombie process that the driver has
+/// inherited as PID 1, and so must reap.
 #[derive(Debug, PartialEq)]
 struct ProcessStat {
     id: i32,
@@ -175,7 +185,8 @@ impl ProcessStat {
         Some(Self { id: id.parse().ok()?, is_zombie, parent, group, session })
     }
 
-    /// Returns whether `init` has inherited this process as an orphan, and has not started it.
+    /// Returns whether this process became a child of `init` (the driver as PID 1) because its
+    /// parent exited, and not because `init` has started it.
     ///
     /// A child that `init` has started is in the session of `init`. It is also in the process group
     /// of `init`, or leads its own group.

@@ -134,8 +134,9 @@ async fn unpublish_and_unstage_succeed_while_the_nfs_server_is_unreachable() {
     stop_pod_during_outage("", true).await;
 }
 
-/// The kernel's cache of NFS attributes usually expires after a minute. With `actimeo=0`, it
-/// expires at once.
+/// Checks that a pod can stop while the NFS server is unreachable, even if the client has no cached
+/// file attributes. That cache usually expires after a minute, and the option `actimeo=0` makes it
+/// expire at once.
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
 async fn unpublish_and_unstage_succeed_during_an_nfs_outage_without_cached_attributes() {

@@ -11,8 +11,9 @@ struct ScsiDisk {
 }
 
 impl ScsiDisk {
-    /// Creates a disk with these `scsi_debug` options, and a node on which the running pod `old`
-    /// has written the test data to the disk.
+    /// Creates a simulated SCSI disk with the given options of the kernel module `scsi_debug`. Also
+    /// returns a test node on which a running pod, named `old`, has written the test data to the
+    /// disk.
     async fn in_use(options: &str) -> (Self, Node) {
         sh(&format!("modprobe --first-time scsi_debug delay=0 {options}")).unwrap();
         let disk = Self { name: find_disk() };
