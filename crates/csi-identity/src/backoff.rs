@@ -84,7 +84,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn delays_double_up_to_the_maximum_and_reset_when_the_socket_changes() {
+    async fn retry_delay_doubles_up_to_its_maximum_and_resets_when_the_driver_creates_its_socket_file()
+     {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("csi.sock");
         let mut backoff = Backoff::new(Endpoint::from_path(&path).unwrap());

@@ -428,7 +428,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_result_is_published_only_after_the_failure_or_success_threshold() {
+    fn health_check_switches_between_passing_and_failing_only_after_enough_equal_results_in_a_row()
+    {
         let check = |failures, successes| {
             Check::path("/x").failure_threshold(failures).success_threshold(successes)
         };
@@ -452,7 +453,8 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_check_makes_the_driver_broken_only_with_on_failure_error_and_after_startup() {
+    fn failed_health_check_requests_a_restart_only_if_configured_to_and_the_driver_was_ready_before()
+     {
         let path = || Check::path("/x");
         let function = || Check::function(|| Ok(()));
         let error = |check: Check| check.on_failure(OnFailure::Error);

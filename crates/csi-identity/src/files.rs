@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_at_the_size_limit_is_read_and_a_larger_file_is_rejected() {
+    fn read_limited_reads_a_file_of_exactly_the_size_limit_and_rejects_a_larger_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
         assert_eq!(read_limited(&file, 1).unwrap().len(), 1 << 20);

@@ -39,7 +39,7 @@ mod tests {
     const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
-    fn work_runs_on_a_thread_with_the_given_name_and_its_result_is_returned() {
+    fn run_with_timeout_runs_the_closure_on_a_thread_with_the_given_name_and_returns_its_result() {
         let name = run_with_timeout("worker", LONG_TIMEOUT, || {
             thread::current().name().map(str::to_owned)
         });
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_work_returns_timed_out_while_its_thread_keeps_running() {
+    fn run_with_timeout_returns_timed_out_for_a_slow_closure_and_leaves_its_thread_running() {
         let (release, blocked) = mpsc::channel::<()>();
         let result = run_with_timeout("worker", Duration::from_millis(1), move || blocked.recv());
         assert_eq!(result.unwrap_err().kind(), ErrorKind::TimedOut);
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_in_the_work_returns_an_error_other_than_timed_out() {
+    fn run_with_timeout_returns_an_error_that_is_not_a_timeout_if_the_closure_panics() {
         let error =
             run_with_timeout::<()>("worker", LONG_TIMEOUT, || panic!("on purpose")).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Other);

@@ -45,7 +45,8 @@ fn start_web_server(status: &'static str) -> String {
 }
 
 #[tokio::test]
-async fn each_kind_of_check_passes_for_a_healthy_target_and_otherwise_reports_the_reason() {
+async fn each_kind_of_health_check_passes_for_a_healthy_target_and_reports_why_an_unhealthy_one_fails()
+ {
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("missing");
     let tcp_listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -101,7 +102,7 @@ async fn each_kind_of_check_passes_for_a_healthy_target_and_otherwise_reports_th
 }
 
 #[test]
-fn creating_a_check_with_an_invalid_address_or_url_fails() {
+fn creating_a_tcp_or_http_health_check_with_an_invalid_address_or_url_fails() {
     for invalid in ["array", "array:", "array:x", ":3260", ""] {
         let error = Check::tcp(invalid).unwrap_err().to_string();
         assert_eq!(error, format!("invalid address {invalid:?}: expected host:port"));
@@ -121,7 +122,7 @@ fn creating_a_check_with_an_invalid_address_or_url_fails() {
 }
 
 #[tokio::test]
-async fn probe_reports_ready_only_while_the_check_passes() {
+async fn probe_reports_ready_only_while_the_background_health_check_of_the_driver_passes() {
     let directory = tempfile::tempdir().unwrap();
     let pool = directory.path().join("pool");
     let with_short_interval =
@@ -146,7 +147,7 @@ async fn probe_reports_ready_only_while_the_check_passes() {
 }
 
 #[tokio::test]
-async fn an_exec_check_that_times_out_kills_the_command_and_its_child_processes() {
+async fn an_exec_health_check_that_times_out_kills_the_command_and_its_child_processes() {
     let directory = tempfile::tempdir().unwrap();
     let pid_file = directory.path().join("pids");
     let script = format!("sleep 1000 & echo $$ $! > {}; wait", pid_file.display());

@@ -27,7 +27,8 @@ impl Node for HangingNodeService {
 }
 
 #[tokio::test]
-async fn malformed_status_details_cause_an_error_instead_of_a_panic() {
+async fn client_returns_an_error_instead_of_panicking_if_the_driver_sends_malformed_grpc_status_details()
+ {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
@@ -43,7 +44,8 @@ async fn malformed_status_details_cause_an_error_instead_of_a_panic() {
 }
 
 #[tokio::test]
-async fn call_errors_distinguish_a_grpc_status_a_missing_socket_a_timeout_and_a_lost_connection() {
+async fn client_returns_different_errors_for_grpc_failure_missing_socket_timeout_and_lost_connection()
+ {
     let plugin_without_node = RunningPlugin::start(new_plugin());
     let error = plugin_without_node.client.node_info().await.unwrap_err();
     assert!(matches!(error, CallError::Status(_)), "{error:?}");

@@ -58,7 +58,7 @@ async fn start_agent(node: &TestNode, probe_timeout: Duration) -> (SocketAddr, J
 }
 
 #[tokio::test]
-async fn health_endpoints_report_whether_the_driver_is_ready_waiting_broken_or_down() {
+async fn healthz_livez_and_readyz_return_the_http_codes_that_match_each_state_of_the_driver() {
     let node = TestNode::new();
     let (address, _agent) = start_agent(&node, Duration::from_secs(5)).await;
     let codes_and_reason = async || {
@@ -118,7 +118,7 @@ async fn a_probe_error_of_a_third_party_driver_fails_healthz_and_readyz_but_not_
 }
 
 #[tokio::test]
-async fn concurrent_health_requests_share_one_probe_call() {
+async fn concurrent_healthz_requests_cause_only_one_probe_call_to_the_driver() {
     let node = TestNode::new();
     // This socket accepts connections but never responds, so every Probe times out.
     let _plugin = UnixListener::bind(node.driver_socket().path()).unwrap();
@@ -143,7 +143,7 @@ async fn concurrent_health_requests_share_one_probe_call() {
 }
 
 #[tokio::test]
-async fn the_metrics_endpoint_shows_each_call_to_the_driver_and_custom_metrics() {
+async fn metrics_endpoint_counts_each_grpc_call_to_the_driver_and_includes_custom_metrics() {
     let node = TestNode::new();
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().node_id("node-1").unwrap();

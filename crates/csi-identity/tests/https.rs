@@ -45,7 +45,8 @@ fn check_of_new_server(certificate: &str) -> Check {
 }
 
 #[tokio::test]
-async fn an_https_check_passes_only_for_a_trusted_certificate_or_without_verification() {
+async fn https_health_check_passes_only_if_the_certificate_is_trusted_or_verification_is_turned_off()
+ {
     let check_with_ca_file =
         |certificate, trusted| check_of_new_server(certificate).ca_file(certificate_path(trusted));
     let with_server_name = |check: Check| check.server_name("array.example.org");

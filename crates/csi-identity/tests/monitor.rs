@@ -76,7 +76,8 @@ impl Identity for PausedDriver {
 }
 
 #[tokio::test]
-async fn the_monitor_reports_readiness_changes_of_a_driver_without_http_or_registration() {
+async fn readiness_monitor_sees_changes_even_if_the_http_server_and_kubelet_registration_are_turned_off()
+ {
     let node = TestNode::new();
     let plugin = new_plugin();
     let monitor = plugin.monitor();
@@ -96,7 +97,7 @@ async fn the_monitor_reports_readiness_changes_of_a_driver_without_http_or_regis
 }
 
 #[tokio::test]
-async fn the_monitor_reports_a_missing_driver_as_broken_until_the_driver_starts() {
+async fn readiness_monitor_reports_a_failure_until_the_driver_starts_and_then_reports_ready() {
     let node = TestNode::new();
     let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
     tokio::spawn(keep_probing(monitor.clone()));
@@ -109,7 +110,8 @@ async fn the_monitor_reports_a_missing_driver_as_broken_until_the_driver_starts(
 }
 
 #[tokio::test]
-async fn monitor_clones_share_probe_calls_and_are_notified_only_of_changes() {
+async fn clones_of_a_readiness_monitor_share_probe_calls_and_notify_only_when_the_readiness_changes()
+ {
     let node = TestNode::new();
     let plugin = PausedDriver::start(&node);
     plugin.release();
@@ -126,7 +128,8 @@ async fn monitor_clones_share_probe_calls_and_are_notified_only_of_changes() {
 }
 
 #[tokio::test]
-async fn probing_continues_after_the_runtime_of_another_monitor_clone_is_dropped() {
+async fn readiness_monitor_keeps_calling_probe_after_the_tokio_runtime_of_one_of_its_clones_is_dropped()
+ {
     let node = TestNode::new();
     let plugin = PausedDriver::start(&node);
     let monitor = Monitor::new(node.driver_socket(), TEST_TIMEOUT, Metrics::default());
@@ -140,7 +143,7 @@ async fn probing_continues_after_the_runtime_of_another_monitor_clone_is_dropped
 }
 
 #[tokio::test]
-async fn healthz_passes_while_the_runtime_of_a_monitor_clone_is_stalled() {
+async fn healthz_returns_200_while_a_readiness_monitor_is_stuck_on_another_tokio_runtime() {
     let node = TestNode::new();
     let plugin = PausedDriver::start(&node);
     let options = AgentOptions { http_endpoint: Some("127.0.0.1:0".into()), ..Default::default() };
@@ -163,7 +166,8 @@ async fn healthz_passes_while_the_runtime_of_a_monitor_clone_is_stalled() {
 }
 
 #[tokio::test]
-async fn the_monitor_reports_the_registration_state_and_readiness_until_the_driver_stops() {
+async fn monitor_reports_a_running_driver_as_registered_and_clears_the_registration_when_it_stops()
+{
     let node = TestNode::new();
     let plugin = new_plugin().node_id("node-1").unwrap();
     let monitor = plugin.monitor();

@@ -25,7 +25,7 @@ impl Node for EmptyDriver {}
 impl SnapshotMetadata for EmptyDriver {}
 
 #[tokio::test]
-async fn get_plugin_info_and_probe_return_the_declared_info_and_readiness() {
+async fn get_plugin_info_and_probe_return_the_name_version_and_readiness_that_the_driver_has_set() {
     let plugin = new_plugin().manifest("url", "https://acme.io").unwrap();
     let readiness = plugin.readiness();
     let plugin = RunningPlugin::start(plugin);
@@ -43,7 +43,8 @@ async fn get_plugin_info_and_probe_return_the_declared_info_and_readiness() {
 }
 
 #[tokio::test]
-async fn get_plugin_capabilities_reports_the_added_services_and_declared_features() {
+async fn get_plugin_capabilities_lists_the_services_topology_and_expansion_that_the_driver_has_declared()
+ {
     use plugin_capability::{Type, service, volume_expansion};
     for (plugin, expected) in [
         (new_plugin(), &[][..]),
@@ -97,7 +98,8 @@ impl Node for NodeWithOwnId {
 }
 
 #[tokio::test]
-async fn node_get_info_uses_the_drivers_implementation_or_else_the_declared_node_id() {
+async fn node_get_info_returns_the_configured_node_id_unless_the_driver_implements_the_rpc_itself()
+{
     let declared = || {
         let plugin = new_plugin().node_id("node-1").unwrap().max_volumes(16);
         plugin.topology("topology.acme.io/zone", "z1").unwrap()
@@ -128,7 +130,8 @@ async fn node_get_info_uses_the_drivers_implementation_or_else_the_declared_node
 }
 
 #[tokio::test]
-async fn local_volumes_add_a_node_topology_segment_unless_a_segment_already_names_the_node() {
+async fn driver_with_node_local_volumes_gets_its_node_id_as_a_topology_segment_unless_it_already_has_one()
+ {
     let zone = || new_plugin().topology("acme.io/zone", "z1").unwrap();
     for (plugin, expected) in [
         (new_plugin(), vec!["topology.disk.acme.io/node"]),
@@ -144,7 +147,7 @@ async fn local_volumes_add_a_node_topology_segment_unless_a_segment_already_name
 }
 
 #[tokio::test]
-async fn a_non_csi_service_on_the_drivers_socket_responds_while_the_driver_is_not_ready() {
+async fn an_additional_non_csi_grpc_service_responds_even_while_the_driver_is_not_ready() {
     let (_, service) = tonic_health::server::health_reporter();
     let starting = new_plugin().check("never", csi_identity::Check::path("/nonexistent"));
     let plugin = RunningPlugin::start(starting.gate_on_readiness().service(service));
@@ -155,7 +158,7 @@ async fn a_non_csi_service_on_the_drivers_socket_responds_while_the_driver_is_no
 }
 
 #[tokio::test]
-async fn an_invalid_node_id_is_rejected_before_the_socket_is_created() {
+async fn running_a_driver_with_an_invalid_node_id_fails_before_its_socket_is_created() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     for (plugin, node_id, expected) in [
@@ -174,7 +177,7 @@ async fn an_invalid_node_id_is_rejected_before_the_socket_is_created() {
 }
 
 #[tokio::test]
-async fn a_driver_with_a_missing_topology_or_a_reserved_topology_key_still_starts() {
+async fn driver_starts_even_if_its_topology_is_missing_or_uses_a_key_that_kubernetes_reserves() {
     let reserved = new_plugin().topology("topology.kubernetes.io/protocol.iscsi", "csi.huawei.com");
     for plugin in [new_plugin().accessibility_constraints(), reserved.unwrap()] {
         let plugin = RunningPlugin::start(plugin.node_id("node-1").unwrap());
@@ -184,7 +187,8 @@ async fn a_driver_with_a_missing_topology_or_a_reserved_topology_key_still_start
 }
 
 #[tokio::test]
-async fn the_readiness_gate_rejects_create_and_publish_but_allows_unpublish_unstage_and_health() {
+async fn unready_driver_with_gate_on_readiness_set_rejects_create_and_publish_but_allows_cleanup_rpcs()
+ {
     let plugin = new_plugin().controller(EmptyDriver).node(EmptyDriver).gate_on_readiness();
     let readiness = plugin.readiness();
     let plugin = RunningPlugin::start(plugin);
@@ -261,7 +265,8 @@ impl Drop for ExampleProcess {
 
 /// Runs `examples/driver.rs`, which is on the front page of the documentation.
 #[tokio::test]
-async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm() {
+async fn example_program_of_a_full_driver_serves_grpc_calls_and_removes_its_sockets_after_sigterm()
+{
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let driver = ExampleProcess::start("driver", |command| {
@@ -288,7 +293,7 @@ async fn the_driver_example_serves_calls_and_removes_its_sockets_after_sigterm()
 }
 
 #[tokio::test]
-async fn the_identity_example_returns_the_responses_that_the_readme_shows() {
+async fn example_program_of_the_identity_service_returns_the_responses_that_the_readme_shows() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = ExampleProcess::start("identity", |command| {

@@ -114,7 +114,8 @@ impl RunningAgent {
 }
 
 #[tokio::test]
-async fn the_agent_registers_a_driver_and_removes_the_registration_socket_when_it_stops() {
+async fn registrar_registers_a_driver_with_the_kubelet_and_removes_the_registration_socket_on_exit()
+{
     let node = TestNode::new();
     let mut agent = node.start_agent(node.agent_options()).await;
     let _plugin = node.serve_plugin_with_node_id("node-1");
@@ -133,7 +134,8 @@ async fn the_agent_registers_a_driver_and_removes_the_registration_socket_when_i
 }
 
 #[tokio::test]
-async fn with_exit_on_refusal_the_agent_stops_when_the_kubelet_refuses_the_driver() {
+async fn registrar_stops_with_an_error_if_the_kubelet_refuses_the_driver_and_exit_on_refusal_is_set()
+ {
     let node = TestNode::new();
     let _plugin = node.serve_plugin_with_node_id("node-1");
     let options = AgentOptions { exit_on_refusal: true, ..node.agent_options() };
@@ -158,7 +160,8 @@ async fn a_deleted_registration_socket_is_recreated_and_the_driver_is_registered
 }
 
 #[tokio::test]
-async fn deleting_plugins_registry_stops_an_agent_or_a_self_registering_driver_with_an_error() {
+async fn registrar_stops_with_an_error_if_the_plugins_registry_directory_of_the_kubelet_is_deleted()
+{
     for is_in_driver_process in [false, true] {
         let node = TestNode::new();
         // This path imitates a mount: it still leads to the directory after the directory is
@@ -182,7 +185,8 @@ async fn deleting_plugins_registry_stops_an_agent_or_a_self_registering_driver_w
 }
 
 #[tokio::test]
-async fn reading_the_state_file_succeeds_only_while_its_agent_runs() {
+async fn reading_the_registration_status_file_fails_after_the_registrar_that_wrote_it_has_stopped()
+{
     let node = TestNode::new();
     let file = node.path("state.json");
     let options = AgentOptions { state_file: Some(file.clone()), ..node.agent_options() };

@@ -118,7 +118,7 @@ async fn bind_agent(node: &TestNode, register: bool) -> Agent {
 }
 
 #[tokio::test]
-async fn a_driver_whose_calls_fail_or_hang_is_offered_to_the_kubelet_after_the_readiness_wait() {
+async fn registration_socket_is_created_after_a_timeout_even_if_calls_to_the_driver_fail_or_hang() {
     for (method, behaviour) in
         [("Probe", Behaviour::Fails), ("Probe", HANGS), ("NodeGetInfo", HANGS)]
     {
@@ -135,7 +135,7 @@ async fn a_driver_whose_calls_fail_or_hang_is_offered_to_the_kubelet_after_the_r
 }
 
 #[tokio::test]
-async fn registration_retries_a_failing_probe_or_node_get_info_with_a_growing_backoff() {
+async fn kubelet_registration_retries_a_failing_probe_or_node_get_info_call_with_growing_delays() {
     for method in ["Probe", "NodeGetInfo"] {
         let node = TestNode::new();
         let driver = SlowDriver::start(&node, method, Behaviour::Fails);
@@ -154,7 +154,7 @@ async fn periodic_probe_calls_back_off_while_probe_returns_errors() {
 }
 
 #[tokio::test]
-async fn an_allowed_slow_probe_makes_the_monitor_ready_although_healthz_times_out() {
+async fn slow_probe_fails_healthz_but_counts_as_ready_for_a_monitor_that_has_a_longer_timeout() {
     let node = TestNode::new();
     SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::from_secs(2)));
     let agent = bind_agent(&node, false).await;

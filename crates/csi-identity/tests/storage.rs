@@ -71,7 +71,8 @@ fn block_capability() -> VolumeCapability {
 }
 
 #[tokio::test]
-async fn requests_with_missing_fields_or_an_undeclared_capability_are_rejected() {
+async fn controller_rpc_is_rejected_if_a_required_field_is_missing_or_the_driver_lacks_the_capability()
+ {
     let capabilities = [ControllerCapability::CreateDeleteVolume];
     let plugin =
         RunningPlugin::start(new_plugin().controller_with(capabilities, SucceedingController));
@@ -121,7 +122,7 @@ impl Controller for PanickingController {
 }
 
 #[tokio::test]
-async fn a_panic_in_the_driver_returns_unavailable_and_unlocks_the_volume() {
+async fn delete_volume_returns_unavailable_and_unlocks_the_volume_if_the_driver_panics() {
     let capabilities = [ControllerCapability::CreateDeleteVolume];
     let plugin =
         RunningPlugin::start(new_plugin().controller_with(capabilities, PanickingController));
@@ -185,7 +186,8 @@ impl Controller for BlockingController {
 }
 
 #[tokio::test]
-async fn concurrent_clones_share_their_source_but_exclude_calls_that_change_the_source() {
+async fn several_clones_of_one_volume_can_run_at_once_but_not_together_with_a_change_to_that_volume()
+ {
     use volume_content_source::{SnapshotSource, Type, VolumeSource};
     let (release_clones, clone_blocker) = channel();
     let (release_mount, mount_blocker) = channel();
@@ -334,7 +336,8 @@ async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volu
 }
 
 #[tokio::test]
-async fn node_get_storage_health_reports_failed_checks_and_faults() {
+async fn node_get_storage_health_lists_failed_health_checks_and_problems_that_the_driver_has_reported()
+ {
     use StorageHealthErrorType::{StorageDegraded, StorageUnreachable};
     use csi_identity::{Check, Fault};
 

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_with_units_parse_and_months_or_bare_numbers_are_rejected() {
+    fn parse_duration_accepts_numbers_with_units_and_rejects_months_and_bare_numbers() {
         for (text, seconds) in [("5s", 5), ("5m", 300), ("5min", 300), ("1m 30s", 90), ("0s", 0)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
         }

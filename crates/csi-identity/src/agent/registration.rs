@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn before_registration_the_socket_exists_only_while_the_driver_is_ready() {
+    fn until_the_kubelet_accepts_a_driver_its_registration_socket_exists_only_while_it_is_ready() {
         assert_eq!(state_after([]), (RegistrationState::WaitingForPlugin, None));
         assert_eq!(state_after([driver_up()]), (RegistrationState::WaitingForKubelet, Some(1)));
         assert_eq!(
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registered_driver_keeps_its_socket_while_it_restarts() {
+    fn registration_socket_is_kept_while_an_already_registered_driver_restarts() {
         let mut simulation = Simulation::new([driver_up(), accepted(1), driver_down()]);
         assert_eq!(simulation.state(), (RegistrationState::Registered, Some(1)));
         assert_eq!(simulation.reason(), "connection refused");
@@ -624,14 +624,14 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_with_a_new_node_id_is_registered_again_on_a_new_socket() {
+    fn a_changed_node_id_recreates_the_registration_socket_so_that_the_kubelet_registers_again() {
         let expected = (RegistrationState::WaitingForKubelet, Some(2));
         assert_eq!(state_after([driver_up(), accepted(1), driver_up_on_node("node-2")]), expected);
         assert_eq!(state_after([driver_up(), refused(1), driver_up_on_node("node-2")]), expected);
     }
 
     #[test]
-    fn a_late_node_get_info_response_does_not_cause_a_new_registration() {
+    fn node_get_info_response_that_arrives_after_registration_does_not_restart_the_registration() {
         let details = DriverDetails { name: "disk.acme.io".parse().unwrap(), node: None };
         let up_without_node_info = || RegistrationEvent::Driver(Ok(details.clone()));
         let mut simulation = Simulation::new([
@@ -647,7 +647,8 @@ mod tests {
     }
 
     #[test]
-    fn an_acceptance_by_the_kubelet_on_a_removed_socket_is_ignored() {
+    fn success_notification_from_the_kubelet_on_an_already_removed_registration_socket_is_ignored()
+    {
         let replaced = [driver_up(), driver_up_on_node("node-2"), accepted(1)];
         assert_eq!(state_after(replaced), (RegistrationState::WaitingForKubelet, Some(2)));
         let removed = [driver_up(), get_info(1), driver_down(), accepted(1)];
@@ -655,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn get_info_from_a_restarted_kubelet_removes_the_socket_only_if_the_driver_is_down() {
+    fn after_a_kubelet_restart_the_registration_socket_is_removed_only_if_the_driver_is_down() {
         assert_eq!(
             state_after([driver_up(), accepted(1), get_info(1)]),
             (RegistrationState::Registered, Some(1))
@@ -674,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_registration_socket_is_replaced() {
+    fn registration_state_machine_requests_a_new_socket_when_the_registration_socket_is_deleted() {
         let expected = (RegistrationState::WaitingForKubelet, Some(2));
         assert_eq!(
             state_after([driver_up(), accepted(1), RegistrationEvent::SocketDeleted]),
@@ -683,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_driver_is_offered_on_new_sockets_with_exponential_backoff() {
+    fn registration_is_retried_with_exponential_backoff_after_the_kubelet_refuses_the_driver() {
         let mut simulation = Simulation::new([driver_up()]);
         for (socket, backoff_millis) in [(1, 500), (2, 1000), (3, 2000)] {
             simulation.handle(refused(socket));
@@ -697,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn creating_a_blocked_registration_socket_is_retried_every_second() {
+    fn failed_creation_of_the_registration_socket_is_retried_every_second() {
         let mut simulation = Simulation::new([driver_up(), blocked()]);
         for socket in 2..5 {
             assert_eq!(simulation.state(), (RegistrationState::Blocked, None));
@@ -711,7 +712,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_reports_a_problem_if_no_kubelet_calls_within_the_timeout() {
+    fn registration_status_reports_a_problem_if_no_kubelet_connects_within_the_timeout() {
         let mut simulation = Simulation::new([driver_up()]);
         assert_eq!(simulation.advance_to_timer(), Duration::from_secs(30));
         assert!(simulation.registration.status().problem);

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hanging_call_keeps_the_lock_after_its_caller_times_out() {
+    async fn run_blocking_call_holds_its_lock_after_a_timeout_until_the_hanging_closure_returns() {
         let lock = BlockingCallLock::default();
         let (release, wait_for_release) = mpsc::channel::<()>();
         let guard = Arc::clone(&lock).lock_owned().await;

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_driver_names_parse_and_invalid_names_report_the_broken_rule() {
+    fn parsing_a_driver_name_accepts_valid_names_and_says_which_rule_an_invalid_name_violates() {
         for valid in ["disk.acme.io", "Disk-2", "a", &"x".repeat(63)] {
             assert!(valid.parse::<PluginName>().is_ok(), "{valid}");
         }
@@ -162,7 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_domain_or_with_upper_case_or_a_non_semver_version_causes_a_warning() {
+    fn plugin_info_warns_if_the_driver_name_has_no_domain_or_has_capitals_or_the_version_is_not_semver()
+     {
         for (name, version, expected) in [
             ("disk.acme.io", "1.2.3-rc.1+build.5", None),
             ("disk", "1.2.3", Some("has no domain")),
@@ -178,7 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_or_too_long_version_and_a_too_large_manifest_are_rejected() {
+    fn plugin_info_rejects_an_empty_version_a_version_over_128_bytes_and_a_manifest_over_4096_bytes()
+     {
         let name: PluginName = "disk.acme.io".parse().unwrap();
         for invalid in ["", &"1".repeat(129)] {
             let error = PluginInfo::new(name.clone(), invalid).unwrap_err();

@@ -398,7 +398,8 @@ mod tests {
     }
 
     #[test]
-    fn the_driver_has_the_readiness_and_the_reasons_of_its_worst_parts() {
+    fn readiness_of_the_driver_is_that_of_its_least_healthy_components_and_lists_their_error_messages()
+     {
         let readiness = ReadinessHandle::default();
         assert_eq!(readiness.get(), Readiness::Ready);
         readiness.set("driver", waiting("reading\nvolumes"));
@@ -410,7 +411,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_startup_timeout_makes_a_waiting_driver_broken_unless_it_was_ready_before() {
+    async fn a_driver_that_has_never_been_ready_is_reported_as_needing_a_restart_after_the_startup_timeout()
+     {
         let readiness = ReadinessHandle::default();
         readiness.set_startup_timeout(Duration::from_secs(120));
         readiness.set("driver", waiting("reading volumes"));

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_metrics_have_plausible_values_and_an_existing_metric_is_not_repeated() {
+    fn process_metrics_have_plausible_values_and_omit_a_metric_that_the_driver_already_exports() {
         let mut text = String::from("\nprocess_open_fds 7\n");
         append_process_metrics(&mut text);
         let value = |name| number_after(&text, name).expect(name);
@@ -99,7 +99,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn stat_fields_are_found_although_the_process_name_has_spaces_or_parentheses(name in "[() a1]{0,15}", ticks: u32) {
+        fn proc_pid_stat_is_parsed_correctly_if_the_process_name_has_spaces_or_parentheses(name in "[() a1]{0,15}", ticks: u32) {
             prop_assert_eq!(stat_field(&format!("1 ({name}) S {ticks} 0"), 4), Some(ticks.into()));
         }
     }

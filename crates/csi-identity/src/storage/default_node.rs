@@ -141,7 +141,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn health_entries_have_unique_camel_case_reasons_and_stay_within_the_api_limits() {
+    fn node_get_storage_health_entries_have_unique_camel_case_reasons_and_fit_kubernetes_size_limits()
+     {
         let parts = ["pool fast-1", "pool fast 1", "10.0.0.1", "阵列"];
         let parts = parts.map(|name| (name.to_owned(), Fault::Degraded("full".into())));
         let reasons =

@@ -351,7 +351,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_hanging_method_returns_deadline_exceeded_and_keeps_its_volume_locked() {
+    async fn storage_rpc_that_hangs_in_the_driver_returns_deadline_exceeded_and_keeps_its_volume_locked()
+     {
         let locks = Locks::default();
         let lock = async || locks.lock("volume-1", Duration::ZERO).await;
         let (release, wait_for_release) = mpsc::channel::<()>();
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn publish_calls_wait_for_the_volume_lock_and_return_aborted_after_the_timeout() {
+    async fn node_publish_waits_for_a_locked_volume_and_returns_aborted_if_the_wait_times_out() {
         let locks = Locks::default();
         let hold_lock_for = async |seconds| {
             let _lock = locks

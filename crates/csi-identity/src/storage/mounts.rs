@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_of_several_mounts_at_one_path_is_returned() {
+    fn mount_table_lookup_returns_the_newest_of_several_mounts_at_the_same_path() {
         let mounts = Mounts::parse(
             b"1 0 8:1 / / rw - ext4 a rw
 2 1 8:2 / /data rw - xfs b rw
@@ -248,7 +248,7 @@ odd line
     }
 
     #[test]
-    fn a_mount_that_another_mount_hides_is_not_returned() {
+    fn mount_table_lookup_ignores_a_mount_that_is_covered_by_another_mount() {
         let mounts = Mounts::parse(
             b"1 1 8:1 / / rw - ext4 a rw
 2 1 8:2 / /disk rw - xfs b rw
@@ -276,7 +276,7 @@ odd line
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn any_escaped_mount_point_is_parsed_back_to_the_original_path(path in prop::collection::vec(1u8.., 0..40)) {
+        fn mountinfo_parser_decodes_any_octal_escaped_mount_point_to_the_original_path(path in prop::collection::vec(1u8.., 0..40)) {
             let escaped = path.iter().flat_map(|byte| match byte {
                 b' ' | b'\t' | b'\n' | b'\\' | b'#' => format!("\\{byte:03o}").into_bytes(),
                 _ => vec![*byte],
@@ -288,7 +288,7 @@ odd line
         }
 
         #[test]
-        fn parsing_arbitrary_bytes_does_not_panic(
+        fn mountinfo_parser_does_not_panic_on_arbitrary_bytes(
             prefix in "(1 2 3:4 / / )?",
             line in prop::collection::vec(any::<u8>(), 0..80),
         ) {

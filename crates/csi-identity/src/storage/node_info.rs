@@ -185,7 +185,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_node_topology_key_is_lower_case_and_omits_topology_for_a_long_driver_name() {
+    fn node_topology_key_is_lower_case_and_drops_the_word_topology_if_the_driver_name_is_too_long()
+    {
         assert_eq!(node_topology_key("Disk.acme.io"), "topology.disk.acme.io/node");
         let fits = "a".repeat(54);
         let long = "a".repeat(63);
@@ -202,7 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_topology_prefix_or_an_empty_value_is_accepted_with_a_warning() {
+    fn topology_with_a_key_prefix_over_63_characters_or_an_empty_value_is_accepted_with_a_warning()
+    {
         let long = format!("{}.io/zone", "x".repeat(61));
         for (key, value, expected) in [
             ("acme.io/zone", "z1", None),

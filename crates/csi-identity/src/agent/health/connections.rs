@@ -155,7 +155,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn eviction_closes_the_oldest_idle_connection_of_the_client_with_most_connections() {
+    async fn a_full_http_server_closes_the_oldest_idle_connection_of_the_client_with_most_connections()
+     {
         // Each word is one connection, and the oldest connection comes first. The digit is the
         // client. The letter says whether the connection is busy, idle or new.
         for (states, expected) in
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn binding_accepts_an_ipv4_address_in_brackets() {
+    async fn http_server_can_listen_on_an_ipv4_address_that_is_written_in_brackets() {
         let listener = bind("[127.0.0.1]:0").await.unwrap();
         assert_eq!(listener.local_addr().unwrap().ip().to_string(), "127.0.0.1");
         assert_eq!(without_brackets_around_ipv4("[::1]:9808"), "[::1]:9808");

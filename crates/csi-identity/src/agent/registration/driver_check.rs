@@ -391,7 +391,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_too_long_host_path_or_a_driver_socket_in_plugins_registry_causes_a_warning() {
+    fn registration_warns_if_its_socket_path_is_too_long_or_the_csi_socket_is_in_plugins_registry()
+    {
         let name = "x".repeat(63).parse().unwrap();
         for (host_path, expected) in [
             ("/var/lib/kubelet/plugins/a/csi.sock", ""),

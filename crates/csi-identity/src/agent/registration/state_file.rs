@@ -94,7 +94,7 @@ mod tests {
     use crate::RegistrationState;
 
     #[test]
-    fn the_state_file_can_be_read_while_the_agent_replaces_it() {
+    fn reading_the_registration_status_file_succeeds_while_another_thread_keeps_rewriting_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state.json");
         let status = AgentStatus {

@@ -82,7 +82,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_der_splits_a_complete_value_and_rejects_a_truncated_value(length in 0..600_u16, rest: Vec<u8>) {
+        fn split_der_returns_the_content_of_a_complete_der_value_and_none_for_a_truncated_value(length in 0..600_u16, rest: Vec<u8>) {
             let header = match length.to_be_bytes() {
                 [0, low @ ..0x80] => vec![3, low],
                 [0, low] => vec![3, 0x81, low],
