@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_spellings_of_a_socket_path_and_the_longest_path_are_accepted() {
+    fn endpoint_parser_accepts_a_socket_path_with_or_without_the_unix_scheme_and_up_to_107_bytes() {
         for value in
             ["unix:///run/a.sock", "unix:/run/a.sock", "/run/a.sock", "unix:////run//a.sock"]
         {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_endpoint_is_rejected_with_the_expected_form() {
+    fn parsing_an_invalid_endpoint_fails_with_a_message_that_describes_the_correct_syntax() {
         let too_long = format!("/{}", "x".repeat(107));
         for (value, expected) in [
             ("", "an absolute path, such as unix:///run/csi/csi.sock"),

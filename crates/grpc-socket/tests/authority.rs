@@ -224,7 +224,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_time: 30_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn h2_accepts_every_edited_request_and_only_invalid_authorities_change(
+    fn listener_rewrites_only_invalid_authority_headers_so_that_an_http2_server_accepts_every_request(
         mut requests in vec(any_request("/csi.v1.Identity/Probe"), 0..12),
         last in any_request("/last"),
         sizes in vec(1..1000_usize, 1..5),
@@ -251,14 +251,14 @@ proptest! {
     }
 
     #[test]
-    fn malformed_http2_data_passes_through_with_its_length_unchanged(bytes in vec(any::<u8>(), 0..1000), sizes in vec(1..100_usize, 1)) {
+    fn listener_passes_malformed_http2_data_to_the_server_without_adding_or_dropping_bytes(bytes in vec(any::<u8>(), 0..1000), sizes in vec(1..100_usize, 1)) {
         let bytes = [PREFACE, &frame(HEADERS, 0, 1, &bytes), &bytes].concat();
         prop_assert_eq!(block_on(send_through_listener(&bytes, &sizes)).len(), bytes.len());
     }
 }
 
 #[tokio::test]
-async fn a_channel_sends_the_configured_authority() {
+async fn client_channel_sends_the_http2_authority_header_that_its_options_select() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let listener = UnixListener::bind(endpoint.path()).unwrap();

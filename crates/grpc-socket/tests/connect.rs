@@ -22,7 +22,8 @@ async fn connect_error(path: &Path) -> String {
 }
 
 #[tokio::test]
-async fn connect_errors_name_the_missing_path_element_or_the_stale_socket() {
+async fn connect_error_says_which_path_component_is_missing_or_that_no_process_listens_on_the_socket()
+ {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().display();
     fs::write(directory.path().join("file"), "").unwrap();
@@ -39,7 +40,8 @@ async fn connect_errors_name_the_missing_path_element_or_the_stale_socket() {
 }
 
 #[test]
-fn a_permission_error_names_the_directory_or_socket_that_denies_access() {
+fn connecting_without_permission_returns_an_error_that_names_the_inaccessible_directory_or_socket()
+{
     let directory = tempfile::tempdir().unwrap();
     let inner_directory = directory.path().join("inner");
     let path = inner_directory.join("a.sock");
@@ -64,7 +66,7 @@ fn a_permission_error_names_the_directory_or_socket_that_denies_access() {
 }
 
 #[tokio::test]
-async fn connecting_to_a_non_grpc_server_reports_what_the_server_did() {
+async fn connecting_to_a_non_grpc_server_fails_with_an_error_that_describes_its_response() {
     for (response, expected) in [
         (Some("HTTP/1.1 400 Bad Request\r\n\r\n"), "it answered \"HTTP/1.1 400 Bad Request\""),
         (Some(""), "it closed the connection"),
@@ -88,7 +90,7 @@ async fn connecting_to_a_non_grpc_server_reports_what_the_server_did() {
 }
 
 #[tokio::test]
-async fn a_channel_reconnects_after_the_server_restarts() {
+async fn client_channel_reconnects_after_the_server_restarts() {
     let mut server = TestServer::start(ServeOptions::default());
     let channel = Channel::new(server.endpoint.clone(), &ConnectOptions::default());
     let mut client = RegistrationClient::new(channel.clone());
@@ -102,7 +104,7 @@ async fn a_channel_reconnects_after_the_server_restarts() {
 }
 
 #[tokio::test]
-async fn a_path_watch_wakes_up_immediately_when_the_file_is_created_or_deleted() {
+async fn file_watcher_wakes_up_immediately_when_the_watched_file_is_created_or_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let inner_directory = directory.path().join("a/b");
     let path = inner_directory.join("file");

@@ -18,7 +18,7 @@ fn file_names(directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn bind_creates_the_socket_with_its_mode_and_group_and_drop_removes_it() {
+async fn bind_applies_the_configured_mode_and_group_and_dropping_the_listener_removes_the_socket() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let group = rustix::process::getegid().as_raw();
@@ -35,7 +35,7 @@ async fn bind_creates_the_socket_with_its_mode_and_group_and_drop_removes_it() {
 }
 
 #[tokio::test]
-async fn bind_replaces_a_stale_socket() {
+async fn bind_replaces_an_old_socket_file_on_which_no_process_listens() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     drop(UnixListener::bind(endpoint.path()).unwrap());
@@ -47,7 +47,8 @@ async fn bind_replaces_a_stale_socket() {
 }
 
 #[tokio::test]
-async fn bind_watched_keeps_the_temporary_socket_name_until_the_first_client_connects() {
+async fn binding_in_a_kubelet_watched_directory_keeps_the_temporary_file_until_the_first_client_connects()
+ {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     for (is_stale, has_client) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -70,7 +71,7 @@ async fn bind_watched_keeps_the_temporary_socket_name_until_the_first_client_con
 }
 
 #[tokio::test]
-async fn bind_fails_without_changes_for_a_socket_in_use_a_file_a_symlink_or_a_missing_directory() {
+async fn bind_fails_and_changes_nothing_if_the_path_is_occupied_or_its_directory_is_missing() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let path = endpoint.path();
@@ -100,7 +101,7 @@ async fn bind_fails_without_changes_for_a_socket_in_use_a_file_a_symlink_or_a_mi
 }
 
 #[test]
-fn bind_without_permission_names_the_directory_or_the_group_in_its_error() {
+fn bind_error_names_the_directory_or_the_group_for_which_the_process_lacks_permission() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let error = |directory_mode, group| {
@@ -126,7 +127,7 @@ fn bind_without_permission_names_the_directory_or_the_group_in_its_error() {
 }
 
 #[tokio::test]
-async fn dropping_a_listener_keeps_a_newer_socket_at_the_same_path() {
+async fn dropping_a_listener_does_not_delete_the_socket_of_a_newer_listener_at_the_same_path() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     let listener = bind(&endpoint);
@@ -137,7 +138,7 @@ async fn dropping_a_listener_keeps_a_newer_socket_at_the_same_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exactly_one_of_several_concurrent_binds_succeeds() {
+async fn exactly_one_of_several_concurrent_binds_to_the_same_socket_path_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);
     for _ in 0..20 {

@@ -20,14 +20,14 @@ async fn read_until_closed(mut stream: UnixStream) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_service_can_read_the_process_id_of_its_client() {
+async fn grpc_service_can_read_the_process_id_of_its_client() {
     let server = TestServer::start(ServeOptions::default());
     let info = server.client().get_info(InfoRequest {}).await.unwrap().into_inner();
     assert_eq!(info.name, std::process::id().to_string());
 }
 
 #[tokio::test]
-async fn shutdown_removes_the_socket_and_lets_running_calls_finish() {
+async fn server_shutdown_removes_the_socket_and_lets_running_calls_finish() {
     let server = TestServer::start(ServeOptions::default());
     let idle_client = server.client();
     idle_client.clone().get_info(InfoRequest {}).await.unwrap();
@@ -46,7 +46,7 @@ async fn shutdown_removes_the_socket_and_lets_running_calls_finish() {
 }
 
 #[tokio::test]
-async fn running_calls_are_aborted_after_the_grace_period_or_when_the_server_is_dropped() {
+async fn running_calls_are_aborted_when_the_shutdown_grace_period_ends_or_the_server_is_dropped() {
     for is_dropped in [false, true] {
         let grace = Duration::from_millis(50);
         let server = TestServer::start(ServeOptions { grace, ..ServeOptions::default() });
@@ -74,7 +74,8 @@ async fn the_server_cancels_a_call_when_its_client_disconnects() {
 }
 
 #[tokio::test]
-async fn a_client_that_exceeds_a_limit_is_disconnected_and_other_clients_keep_working() {
+async fn server_disconnects_a_client_that_violates_a_connection_limit_and_keeps_serving_the_others()
+{
     let limits = Limits {
         max_connections: 2,
         preface_timeout: Duration::from_millis(100),
@@ -102,7 +103,7 @@ async fn a_client_that_exceeds_a_limit_is_disconnected_and_other_clients_keep_wo
 }
 
 #[test]
-fn only_users_in_allow_uids_can_connect() {
+fn server_accepts_connections_only_from_users_in_its_list_of_allowed_uids() {
     run_unprivileged(async || {
         let own_uid = rustix::process::geteuid().as_raw();
         for (uid, is_allowed) in [(own_uid, true), (own_uid + 1, false)] {
@@ -115,7 +116,8 @@ fn only_users_in_allow_uids_can_connect() {
 }
 
 #[tokio::test]
-async fn a_deleted_socket_is_recreated_or_stops_the_server_if_restoring_is_off() {
+async fn server_recreates_its_deleted_socket_by_default_and_stops_with_an_error_if_that_is_turned_off()
+ {
     let server = TestServer::start(ServeOptions::default());
     fs::remove_file(server.endpoint.path()).unwrap();
     let mut client = server.client();
