@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tool_that_hangs_is_killed_with_its_children() {
+    fn external_command_that_hangs_is_killed_together_with_its_child_processes() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let script = format!("sleep 60 & echo $! >{}; wait", file.path().display());
         let error = sh(&script, ToolTimeout::Idle(SECOND)).unwrap_err();
@@ -408,7 +408,8 @@ mod tests {
     }
 
     #[test]
-    fn an_active_tool_outlasts_the_idle_timeout_but_not_the_total_timeout() {
+    fn external_command_that_makes_progress_is_killed_by_the_total_timeout_but_not_by_the_idle_timeout()
+     {
         let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
         assert_eq!(sh(script, ToolTimeout::Idle(SECOND)).unwrap(), "done");
         assert_eq!(
@@ -418,7 +419,8 @@ mod tests {
     }
 
     #[test]
-    fn a_tool_with_its_own_mount_table_is_not_killed_while_it_is_active() {
+    fn idle_timeout_does_not_kill_a_command_that_makes_progress_while_it_runs_with_a_fake_proc_mounts()
+     {
         let mut command = Command::new("sh");
         command.args(["-c", "for n in $(seq 15); do sleep 0.1; done; echo done"]);
         assert_eq!(
@@ -428,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn tool_output_passes_stdin_returns_the_exit_code_and_applies_the_time_limit() {
+    fn command_runner_passes_stdin_returns_the_exit_code_and_enforces_the_time_limit() {
         let input = vec![b'k'; 1 << 20];
         let mut command = Command::new("sh");
         let output =
@@ -439,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_a_failed_tool_has_its_stderr_but_not_its_arguments() {
+    fn error_of_a_failed_external_command_contains_its_stderr_but_not_its_arguments() {
         let error =
             sh("seq 100000; echo no >&2; exit 3", ToolTimeout::Idle(DEFAULT_TIMEOUT)).unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Internal, "sh: exit status: 3: no"));

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use super::*;
 
 #[test]
-fn output_of_a_daemon_is_discarded_after_its_tool_has_exited() {
+fn output_of_a_daemon_is_discarded_after_the_command_that_started_the_daemon_has_exited() {
     let node = Node::new(|_| Source::directory("/"));
     let daemon =
         "until test -e go; do sleep 0.01; done; head -c 9M /dev/zero; touch done; exec sleep 60";
@@ -19,7 +19,7 @@ fn output_of_a_daemon_is_discarded_after_its_tool_has_exited() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_driver_with_pid_1_reaps_orphaned_daemons_but_not_its_own_children() {
+fn driver_running_as_pid_1_reaps_orphaned_daemons_but_not_the_children_that_it_started_itself() {
     // The test runs itself again as PID 1 of a new PID namespace.
     if std::process::id() != 1 {
         let name = thread::current().name().unwrap().to_owned();
@@ -37,7 +37,7 @@ fn a_driver_with_pid_1_reaps_orphaned_daemons_but_not_its_own_children() {
 }
 
 #[test]
-fn killing_the_driver_kills_its_tool_but_not_the_daemon_of_the_tool() {
+fn killing_the_driver_kills_its_running_command_but_not_a_daemon_that_the_command_has_started() {
     const DRIVER_DIR_VARIABLE: &str = "CSI_NODE_TEST_DRIVER_DIR";
     // The test runs itself again with this variable set. That process plays the driver.
     if let Some(dir) = env::var_os(DRIVER_DIR_VARIABLE) {

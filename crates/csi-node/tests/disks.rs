@@ -26,7 +26,8 @@ async fn stage_publish_unpublish_and_unstage_are_idempotent() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publishing_stages_again_if_the_staged_mount_is_missing_or_replaced() {
+async fn node_publish_stages_the_volume_again_if_the_mount_at_the_staging_path_is_missing_or_replaced()
+ {
     let node = Node::with_filled_disk("ext4").await;
     let mount_tmpfs = "mount -t tmpfs tmpfs staging";
     for failure_command in
@@ -43,7 +44,8 @@ async fn publishing_stages_again_if_the_staged_mount_is_missing_or_replaced() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_failed_filesystem_is_mounted_again_after_its_old_pods_are_unpublished() {
+async fn node_publish_remounts_a_crashed_filesystem_only_after_the_old_pods_have_stopped_using_it()
+{
     for (fs_type, options, failure_command) in FILESYSTEM_FAILURES {
         let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
@@ -62,7 +64,7 @@ async fn a_failed_filesystem_is_mounted_again_after_its_old_pods_are_unpublished
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_file_with_a_luks_signature_does_not_stop_its_volume_from_mounting() {
+async fn volume_still_mounts_after_a_pod_has_written_a_file_that_looks_like_a_luks_header() {
     let node = Node::with_filled_disk("xfs").await;
     // The file repeats the secondary LUKS header. Each copy says that it is at offset 4 MiB, and
     // one copy really lands at that offset of the disk.
@@ -78,7 +80,8 @@ async fn a_file_with_a_luks_signature_does_not_stop_its_volume_from_mounting() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_clone_of_a_mounted_disk_mounts_on_the_same_node_and_warns_of_a_skipped_journal() {
+async fn read_only_clone_of_a_mounted_disk_mounts_with_a_warning_that_its_journal_is_not_replayed()
+{
     for fs_type in FS_TYPES {
         let original = Node::with_filled_disk(fs_type).await;
         original.start_pod("pod").await;
@@ -111,7 +114,7 @@ async fn a_clone_of_a_mounted_disk_mounts_on_the_same_node_and_warns_of_a_skippe
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_flags_access_modes_and_disks_prevent_writes() {
+async fn pod_cannot_write_if_the_publish_request_mount_option_access_mode_or_disk_is_read_only() {
     let mut node = Node::with_filled_disk("ext4").await;
     let write =
         |node: &Node, pod| fs::write(node.path(pod).join("new"), "").map_err(|error| error.kind());
@@ -148,7 +151,8 @@ async fn read_only_flags_access_modes_and_disks_prevent_writes() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publish_and_unpublish_remove_the_temporary_mount_of_a_killed_driver() {
+async fn node_publish_and_unpublish_remove_a_temporary_mount_that_a_killed_driver_has_left_behind()
+{
     let node = Node::with_filled_disk("ext4").await;
     let leave_temporary_mount = "mkdir pod.csi-node; mount --bind staging pod.csi-node";
     node.stage().await.unwrap();
@@ -162,7 +166,7 @@ async fn publish_and_unpublish_remove_the_temporary_mount_of_a_killed_driver() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publishing_succeeds_while_the_filesystem_is_frozen() {
+async fn node_publish_succeeds_while_the_filesystem_is_frozen_by_fsfreeze() {
     for fs_type in FS_TYPES {
         let node = Node::with_filled_disk(fs_type).await;
         node.start_pod("old").await;
@@ -175,7 +179,8 @@ async fn publishing_succeeds_while_the_filesystem_is_frozen() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_filesystem_that_a_user_mounted_from_a_raw_volume_is_not_grown_or_unmounted() {
+async fn filesystem_that_a_user_mounted_from_a_raw_block_volume_is_not_resized_or_unmounted_by_the_driver()
+ {
     let mut node = Node::with_filled_disk("xfs").await;
     node.mount = None;
     node.start_pod("pod").await;
@@ -190,7 +195,7 @@ async fn a_filesystem_that_a_user_mounted_from_a_raw_volume_is_not_grown_or_unmo
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn expanding_a_partition_that_cannot_grow_returns_failed_precondition() {
+async fn node_expand_returns_failed_precondition_if_the_volume_is_a_partition_that_has_not_grown() {
     let mut node = Node::with_blank_disk("ext4");
     node.timeout = Duration::from_secs(3);
     node.attach_loop_device("--partscan image");
@@ -202,7 +207,8 @@ async fn expanding_a_partition_that_cannot_grow_returns_failed_precondition() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unpublishing_fails_and_keeps_files_that_were_hidden_under_the_mount() {
+async fn node_unpublish_fails_and_deletes_nothing_if_the_target_path_contains_data_after_the_unmount()
+ {
     let mut node = Node::with_filled_disk("ext4").await;
     for (mount, pod, file) in [(None, "device", "device"), (node.mount.clone(), "pod", "pod/lost")]
     {
@@ -220,7 +226,7 @@ async fn unpublishing_fails_and_keeps_files_that_were_hidden_under_the_mount() {
 /// root may lack.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
+async fn node_expand_succeeds_only_after_the_disk_has_reached_the_requested_size() {
     let node = Node::with_filled_disk("xfs").await;
     node.stage().await.unwrap();
     node.publish("reader", true).await.unwrap();
@@ -235,7 +241,7 @@ async fn an_expansion_succeeds_only_when_the_disk_has_grown() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unstaging_succeeds_after_the_device_symlink_was_removed() {
+async fn node_unstage_succeeds_after_the_symlink_to_the_device_was_removed() {
     let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     node.sh("mv disk gone");
@@ -247,7 +253,7 @@ async fn unstaging_succeeds_after_the_device_symlink_was_removed() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unstaging_unmounts_but_does_not_release_a_disk_that_cannot_be_opened() {
+async fn node_unstage_unmounts_but_does_not_detach_a_disk_whose_device_cannot_be_opened() {
     let node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();
     node.sh("mv disk gone; ln -s disk disk");
@@ -257,7 +263,7 @@ async fn unstaging_unmounts_but_does_not_release_a_disk_that_cannot_be_opened() 
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_local_disk_can_be_mounted_as_read_write_many() {
+async fn disk_that_only_one_node_can_reach_can_be_mounted_with_access_mode_read_write_many() {
     let mut node = Node::with_filled_disk("ext4").await;
     node.storage.source = |dir| Disk::at(dir.join("disk")).local().into();
     node.mode = Mode::MultiNodeMultiWriter;
@@ -266,7 +272,8 @@ async fn a_local_disk_can_be_mounted_as_read_write_many() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publishing_read_only_succeeds_on_a_target_that_an_older_version_left_writable() {
+async fn read_only_node_publish_succeeds_on_a_target_that_an_older_driver_version_mounted_writable()
+{
     let mut node = Node::with_filled_disk("ext4").await;
     node.mode = Mode::SingleNodeSingleWriter;
     for (mount, create_command) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
@@ -284,7 +291,8 @@ async fn publishing_read_only_succeeds_on_a_target_that_an_older_version_left_wr
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driver() {
+async fn device_symlink_that_another_driver_left_at_the_target_is_removed_by_node_publish_and_unpublish()
+ {
     let mut node = Node::with_blank_disk("ext4");
     node.mount = None;
     node.mode = Mode::SingleNodeSingleWriter;
@@ -300,7 +308,8 @@ async fn publish_replaces_and_unpublish_removes_a_device_symlink_of_another_driv
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn release_device_gets_the_staged_disk_even_if_find_returns_none() {
+async fn node_unstage_passes_the_mounted_device_to_the_detach_hook_even_if_the_driver_cannot_find_it()
+ {
     /// A driver whose `find` always returns `None`, and whose first `release_device` call fails.
     struct StorageThatFindsNothing {
         /// The path of a file that makes `release_device` fail while it exists. The failing call

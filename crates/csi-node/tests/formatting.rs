@@ -5,7 +5,7 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_blank_disk_is_formatted_once() {
+async fn node_stage_formats_a_blank_disk_only_the_first_time() {
     for fs_type in FS_TYPES {
         let node = Node::with_filled_disk(fs_type).await;
         node.assert_intact().await;
@@ -16,7 +16,7 @@ async fn a_blank_disk_is_formatted_once() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_is_not_formatted_if_its_format_record_is_missing_or_unreadable() {
+async fn node_stage_does_not_format_a_disk_if_the_driver_does_not_say_whether_it_ever_had_data() {
     struct StorageWithoutRecords(PathBuf);
     #[tonic::async_trait]
     impl Storage for StorageWithoutRecords {
@@ -40,7 +40,7 @@ async fn a_disk_is_not_formatted_if_its_format_record_is_missing_or_unreadable()
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn staging_mounts_nothing_if_the_format_record_cannot_be_stored() {
+async fn node_stage_mounts_nothing_if_the_driver_cannot_save_that_the_disk_is_no_longer_blank() {
     for fs_type in FS_TYPES {
         let mut node = Node::with_blank_disk(fs_type);
         for (refused_record, is_untouched) in [(Record::Formatting, true), (Record::Used, false)] {
@@ -57,7 +57,8 @@ async fn staging_mounts_nothing_if_the_format_record_cannot_be_stored() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_used_filesystem_is_not_formatted_even_if_its_record_says_blank() {
+async fn node_stage_does_not_format_a_previously_mounted_filesystem_even_if_the_driver_reports_it_blank()
+ {
     for fs_type in FS_TYPES {
         let node = Node::with_filled_disk(fs_type).await;
         for stale in [Record::Blank, Record::Formatting] {
@@ -75,7 +76,7 @@ async fn a_used_filesystem_is_not_formatted_even_if_its_record_says_blank() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_raw_disk_with_data_is_not_formatted_when_staged_as_a_filesystem() {
+async fn node_stage_does_not_format_a_disk_that_has_data_from_earlier_use_as_a_raw_block_volume() {
     let partition_table =
         [&[0, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8][..], &[0; 50], b"\x55\xaa"].concat();
     for (offset, bytes, expected_message, signature) in [
@@ -106,7 +107,7 @@ async fn a_raw_disk_with_data_is_not_formatted_when_staged_as_a_filesystem() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_unsupported_fs_type_or_access_mode_fails_and_leaves_the_disk_blank() {
+async fn node_stage_with_an_unsupported_fs_type_or_access_mode_fails_and_leaves_the_disk_blank() {
     for (fs_type, mode, code, text) in [
         ("btrfs", Mode::SingleNodeWriter, Code::InvalidArgument, "expected ext4 or xfs"),
         ("ext4", Mode::MultiNodeReaderOnly, Code::FailedPrecondition, "blank and read-only"),
@@ -122,7 +123,7 @@ async fn an_unsupported_fs_type_or_access_mode_fails_and_leaves_the_disk_blank()
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_without_the_expected_serial_number_is_not_formatted() {
+async fn node_stage_does_not_format_a_disk_unless_it_has_the_serial_number_that_the_driver_gives() {
     let mut node = Node::with_blank_disk("ext4");
     node.sh("truncate --size=300M other");
     node.attach_loop_device("other");
@@ -144,7 +145,8 @@ fn node_with_unknown_record(fs_type: &str) -> Node {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_blank_disk_with_an_unknown_record_is_formatted_once_with_the_mkfs_options() {
+async fn if_the_driver_does_not_track_blank_disks_an_all_zero_disk_is_formatted_with_its_mkfs_options()
+ {
     for fs_type in FS_TYPES {
         let mut node = node_with_unknown_record(fs_type);
         node.storage.mkfs_options = "--wrong";
@@ -159,7 +161,8 @@ async fn a_blank_disk_with_an_unknown_record_is_formatted_once_with_the_mkfs_opt
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_with_an_unknown_record_is_not_formatted_if_only_its_ends_are_zeroed() {
+async fn if_the_driver_does_not_track_blank_disks_a_disk_with_data_only_in_the_middle_is_not_formatted()
+ {
     for fs_type in FS_TYPES {
         let node = node_with_unknown_record(fs_type);
         node.fill().await;
@@ -174,7 +177,8 @@ async fn a_disk_with_an_unknown_record_is_not_formatted_if_only_its_ends_are_zer
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_with_an_unknown_record_is_not_formatted_without_a_matching_serial_number() {
+async fn if_the_driver_does_not_track_blank_disks_formatting_still_requires_a_matching_serial_number()
+ {
     let mut node = node_with_unknown_record("ext4");
     node.storage.source = |dir| Disk::at(dir.join("disk")).into();
     assert_fails(node.stage().await, Code::FailedPrecondition, "no serial number");
@@ -185,7 +189,7 @@ async fn a_disk_with_an_unknown_record_is_not_formatted_without_a_matching_seria
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publishing_does_not_format_a_previously_staged_disk_that_reads_as_zeros() {
+async fn node_publish_does_not_format_a_previously_staged_disk_that_now_reads_as_zeros() {
     let mut node = node_with_unknown_record("ext4");
     node.stage().await.unwrap();
     // This simulates a reboot, after which a partly available backend returns zeros. The zeros are
@@ -201,7 +205,8 @@ async fn publishing_does_not_format_a_previously_staged_disk_that_reads_as_zeros
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_without_fs_type_is_formatted_with_the_default_of_the_controller() {
+async fn volume_without_fs_type_is_formatted_with_the_default_filesystem_of_the_controller_service()
+{
     use csi_identity::{Declared, Endpoint, Listener, Plugin, StorageService};
 
     struct XfsController;

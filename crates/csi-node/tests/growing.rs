@@ -39,7 +39,8 @@ async fn assert_stays_small(node: &Node, reason: &str) {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn staging_without_cap_sys_resource_grows_ext4_offline_and_only_once() {
+async fn node_stage_without_cap_sys_resource_grows_ext4_while_unmounted_and_does_not_repeat_the_resize()
+ {
     // The last MiB is too small for a block group.
     let node = small_ext4("257M").await;
     for is_first in [true, false] {
@@ -95,7 +96,7 @@ async fn ext4_is_not_resized_offline_if_an_interruption_could_lose_data() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn staging_read_only_does_not_grow_or_change_a_small_ext4() {
+async fn read_only_node_stage_does_not_resize_or_modify_an_ext4_that_is_smaller_than_its_disk() {
     let mut node = small_ext4("256M").await;
     let before = node.sh("cksum image");
     node.set_options("ro");
@@ -107,7 +108,7 @@ async fn staging_read_only_does_not_grow_or_change_a_small_ext4() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn health_reports_xfs_as_too_small_until_it_is_expanded() {
+async fn volume_health_reports_xfs_as_smaller_than_its_disk_until_node_expand_grows_it() {
     let node = Node::with_filled_disk("xfs").await;
     node.start_pod("pod").await;
     resize_disk(&node, "500M");

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn health_reports_a_failed_filesystem_and_leaves_it_mounted() {
+async fn volume_health_reports_a_crashed_filesystem_and_does_not_unmount_it() {
     for (fs_type, options, failure_command) in FILESYSTEM_FAILURES {
         let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
@@ -19,7 +19,8 @@ async fn health_reports_a_failed_filesystem_and_leaves_it_mounted() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_unmounted_frozen_or_intentionally_read_only_volume_is_healthy() {
+async fn volume_health_reports_no_problem_if_a_volume_is_unmounted_or_frozen_or_mounted_read_only()
+{
     for fs_type in FS_TYPES {
         let mut node = Node::with_filled_disk(fs_type).await;
         assert_eq!(node.health("pod").await, [""; 0]);
@@ -37,7 +38,7 @@ async fn an_unmounted_frozen_or_intentionally_read_only_volume_is_healthy() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn health_reports_a_published_raw_volume_whose_disk_is_missing() {
+async fn volume_health_reports_a_problem_if_the_disk_of_a_published_raw_block_volume_is_missing() {
     let mut node = Node::with_blank_disk("");
     node.mount = None;
     node.start_pod("pod").await;

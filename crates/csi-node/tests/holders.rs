@@ -27,7 +27,8 @@ impl Drop for Container {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unstaging_removes_the_copy_of_the_mount_from_an_unrelated_container() {
+async fn node_unstage_also_unmounts_the_volume_in_an_unrelated_container_that_inherited_the_mount()
+{
     let node = Node::with_filled_disk("xfs").await;
     node.start_pod("pod").await;
     let container = Container::start(&node, "true");
@@ -44,7 +45,7 @@ async fn unstaging_removes_the_copy_of_the_mount_from_an_unrelated_container() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unstaging_fails_and_names_the_process_that_still_uses_the_disk() {
+async fn node_unstage_fails_and_names_the_process_that_still_uses_the_disk() {
     for (fs_type, script, expected_use) in [
         ("ext4", "mkdir kept; mount --bind staging kept", "it mounted at"),
         ("xfs", "exec 3<staging/file", "/file open"),
@@ -70,7 +71,8 @@ async fn unstaging_fails_and_names_the_process_that_still_uses_the_disk() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_in_use_is_not_released_after_its_device_symlink_was_removed() {
+async fn node_unstage_does_not_detach_a_disk_that_a_process_has_open_even_if_its_device_symlink_is_gone()
+ {
     let mut node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();
     let container = Container::start(&node, "exec 3<staging/file");
@@ -97,7 +99,8 @@ async fn a_disk_in_use_is_not_released_after_its_device_symlink_was_removed() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_disk_remembered_before_a_reboot_is_not_confused_with_a_new_disk_of_the_same_name() {
+async fn node_stage_ignores_a_device_name_that_was_saved_before_a_reboot_and_now_belongs_to_another_disk()
+ {
     let node = Node::with_filled_disk("ext4").await;
     let other = Node::with_blank_disk("ext4");
     other.stage().await.unwrap();
@@ -108,7 +111,7 @@ async fn a_disk_remembered_before_a_reboot_is_not_confused_with_a_new_disk_of_th
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unpublishing_a_busy_mount_fails_and_names_the_process() {
+async fn node_unpublish_of_a_busy_mount_fails_and_names_the_process_that_uses_it() {
     let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     let shell = Command::new("sleep").arg("60").current_dir(node.path("pod")).spawn();
@@ -122,7 +125,7 @@ async fn unpublishing_a_busy_mount_fails_and_names_the_process() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unstaging_a_frozen_filesystem_succeeds_and_keeps_its_data() {
+async fn node_unstage_of_a_filesystem_frozen_by_fsfreeze_succeeds_and_keeps_its_data() {
     let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     node.sh("fsfreeze --freeze pod");
@@ -132,7 +135,7 @@ async fn unstaging_a_frozen_filesystem_succeeds_and_keeps_its_data() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_nested_mount_fails_unpublish_and_unstage_and_stays_mounted() {
+async fn node_unpublish_and_unstage_fail_if_another_filesystem_is_mounted_inside_the_volume() {
     let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
     node.sh("mkdir pod/inner; mount -t tmpfs tmpfs pod/inner; touch pod/inner/kept");

@@ -61,7 +61,8 @@ async fn unpublish(node: &Node, pod: &str) {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_inline_volume_is_filled_once_and_unpublishing_removes_it() {
+async fn inline_volume_gets_its_files_only_at_the_first_node_publish_and_is_removed_at_node_unpublish()
+ {
     let node = inline_node();
     publish(&node, "writer", 0, false).await.unwrap();
     publish(&node, "reader", 0, true).await.unwrap();
@@ -78,7 +79,8 @@ async fn an_inline_volume_is_filled_once_and_unpublishing_removes_it() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_partly_filled_inline_volume_is_discarded_and_never_published() {
+async fn inline_volume_whose_files_were_only_partly_written_is_discarded_and_never_given_to_the_pod()
+ {
     let node = inline_node();
     assert_fails(publish(&node, "pod", 2 << 20, false).await, Code::ResourceExhausted, "data");
     assert_eq!((node.mounts().len(), node.sh("ls -A")), (0, String::new()));
@@ -95,7 +97,8 @@ async fn a_partly_filled_inline_volume_is_discarded_and_never_published() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn no_inline_mount_leaks_if_the_driver_keeps_a_file_open_and_the_target_is_a_symlink() {
+async fn inline_volume_is_fully_unmounted_even_if_the_driver_keeps_it_open_and_the_target_was_a_symlink()
+ {
     struct DriverWithOpenFile(Mutex<Option<File>>);
     #[tonic::async_trait]
     impl Inline for DriverWithOpenFile {
@@ -122,7 +125,8 @@ async fn no_inline_mount_leaks_if_the_driver_keeps_a_file_open_and_the_target_is
 /// tests also count towards the limit.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_new_inline_volume_is_rejected_if_it_exceeds_the_memory_limit_of_the_node() {
+async fn new_inline_volume_is_rejected_if_all_inline_volumes_together_would_exceed_their_memory_limit()
+ {
     let node = inline_node();
     let publish = async |pod, size| {
         publish_with(
@@ -152,7 +156,8 @@ async fn a_new_inline_volume_is_rejected_if_it_exceeds_the_memory_limit_of_the_n
 }
 
 #[tokio::test]
-async fn an_inline_volume_rejects_filesystem_options_and_raw_block_access() {
+async fn publishing_an_inline_volume_fails_with_filesystem_specific_mount_options_or_raw_block_access()
+ {
     let mut node = inline_node();
     node.set_options("size=1T");
     assert_fails(publish(&node, "pod", 0, false).await, Code::InvalidArgument, "\"size\"");

@@ -5,7 +5,7 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn staging_with_an_invalid_mount_option_fails_and_names_the_option() {
+async fn node_stage_with_an_invalid_mount_option_fails_and_names_the_option() {
     for (fs_type, cases) in [
         (
             "ext4",
@@ -30,7 +30,8 @@ async fn staging_with_an_invalid_mount_option_fails_and_names_the_option() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_many_accepts_journal_and_quota_options_and_never_writes_to_the_disk() {
+async fn staging_a_read_only_many_volume_accepts_journal_and_quota_mount_options_and_writes_nothing()
+ {
     for (fs_type, options) in
         [("ext4", "commit=30,data=journal,journal_checksum,discard"), ("xfs", "usrquota,discard")]
     {
@@ -50,7 +51,7 @@ async fn read_only_many_accepts_journal_and_quota_options_and_never_writes_to_th
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_published_mount_has_the_last_of_two_conflicting_options() {
+async fn node_publish_applies_the_later_of_two_conflicting_mount_options() {
     let directory = Node::new(|dir| Source::directory(dir.join("volume")).options(["ro,noatime"]));
     directory.sh("mkdir volume");
     for mut node in [directory, Node::with_blank_disk("ext4")] {
@@ -68,7 +69,7 @@ async fn a_published_mount_has_the_last_of_two_conflicting_options() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn option_values_are_masked_in_the_error_of_a_mount_helper() {
+async fn mount_option_values_are_masked_when_a_mount_helper_prints_them_in_its_error() {
     let mut node = sources::node_with_fuse_share("echo \"unknown: $*\" >&2; exit 1");
     node.set_options("password=made-up,tail");
     let error = node.stage().await.unwrap_err();
@@ -77,7 +78,7 @@ async fn option_values_are_masked_in_the_error_of_a_mount_helper() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_ignored_selinux_context_option_logs_a_warning() {
+async fn node_stage_logs_a_warning_if_the_selinux_context_mount_option_has_no_effect() {
     let mut node = Node::with_filled_disk("ext4").await;
     node.set_options("context=\"system_u:object_r:container_file_t:s0:c1,c2\"");
     take_log();

@@ -24,7 +24,7 @@ async fn node_with_filled_share() -> Node {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_directory_volume_is_bind_mounted_with_its_mount_flags() {
+async fn volume_backed_by_a_directory_is_bind_mounted_with_the_requested_mount_flags() {
     let mut node = Node::new(|dir| Source::directory(dir.join("volume")).options(["nodev"]));
     assert_fails(node.stage().await, Code::Internal, "volume: No such file");
     node.sh("mkdir volume other staging; mount --bind other staging");
@@ -47,7 +47,7 @@ async fn a_directory_volume_is_bind_mounted_with_its_mount_flags() {
 }
 
 #[tokio::test]
-async fn stats_of_an_unknown_volume_return_not_found() {
+async fn node_get_volume_stats_returns_not_found_for_an_unknown_volume_id() {
     let node = Node::new(|_| Source::directory("/proc"));
     node.total_bytes("/proc").await.unwrap();
     let volume_id = "unknown".into();
@@ -58,7 +58,7 @@ async fn stats_of_an_unknown_volume_return_not_found() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn repeated_calls_on_a_hung_mount_time_out_without_leaking_threads() {
+async fn repeated_volume_stats_calls_on_a_hung_mount_time_out_without_leaking_threads() {
     let node = node_with_filled_share().await;
     node.start_pod("pod").await;
     node.sh("kill -STOP $(cat pid)");
@@ -82,7 +82,7 @@ async fn repeated_calls_on_a_hung_mount_time_out_without_leaking_threads() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn publishing_mounts_the_volume_again_after_its_fuse_server_died() {
+async fn node_publish_mounts_the_volume_again_after_its_fuse_server_has_died() {
     let node = node_with_filled_share().await;
     node.start_pod("old").await;
     node.sh("kill -KILL $(cat pid)");
@@ -96,7 +96,7 @@ async fn publishing_mounts_the_volume_again_after_its_fuse_server_died() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn staging_fails_if_the_mount_helper_hangs_or_mounts_nothing() {
+async fn node_stage_fails_if_the_mount_helper_hangs_or_exits_without_mounting_anything() {
     for (script, code, text) in [
         ("while true; do sleep 0.1; done", Code::DeadlineExceeded, "mount hung for 3s"),
         ("true", Code::Unavailable, "nothing is mounted"),
@@ -128,7 +128,7 @@ async fn xfs_is_staged_and_expanded_while_the_mount_of_another_volume_hangs() {
 }
 
 #[tokio::test]
-async fn node_service_rejects_an_inline_volume_and_recommends_a_pvc() {
+async fn node_service_for_persistent_volumes_rejects_an_inline_volume_and_recommends_a_pvc() {
     let node = Node::new(|_| Source::directory("/proc"));
     let request = NodePublishVolumeRequest {
         volume_capability: node.capability(),
@@ -141,7 +141,8 @@ async fn node_service_rejects_an_inline_volume_and_recommends_a_pvc() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_hung_disk_does_not_block_another_volume_that_reuses_its_mount_id() {
+async fn node_stage_succeeds_even_if_the_kernel_reuses_the_mount_id_of_another_volume_whose_disk_hangs()
+ {
     let server = node_with_filled_share().await;
     server.start_pod("pod").await;
     server.sh("mkfs.ext4 -q export/image 16M");
@@ -165,7 +166,7 @@ async fn a_hung_disk_does_not_block_another_volume_that_reuses_its_mount_id() {
 }
 
 #[test]
-fn getters_of_volume_and_source_return_the_values_they_were_built_from() {
+fn getters_of_the_volume_and_source_structs_return_the_values_that_the_structs_were_built_from() {
     let mut node = Node::new(|dir| Disk::at(dir).serial("1").into());
     node.mount = Some(MountVolume { fs_type: "xfs".into(), ..Default::default() });
     node.set_options("noatime, discard");
@@ -186,7 +187,7 @@ fn getters_of_volume_and_source_return_the_values_they_were_built_from() {
 }
 
 #[test]
-fn as_directory_returns_a_path_only_for_a_directory_source() {
+fn source_as_directory_returns_a_path_for_a_directory_and_none_for_a_disk_or_network_share() {
     assert_eq!(Source::directory("/share/a").as_directory(), Some(Path::new("/share/a")));
     assert_eq!(Source::mount("nfs", "/share/a").as_directory(), None);
     assert_eq!(Source::from(Disk::at("/dev/sda")).as_directory(), None);

@@ -214,7 +214,7 @@ pub(crate) fn damaged_filesystem_error(reason: &str) -> Status {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn nodiscard_is_added_to_each_extended_mkfs_option_of_the_driver() {
+    fn mkfs_ext4_arguments_from_the_driver_get_nodiscard_inserted_into_each_dash_e_option_list() {
         let arguments = ["-E", "stride=2", "-i", "4096", "-Ediscard"].map(str::to_owned);
         let expected = "-E nodiscard,stride=2 -i 4096 -Enodiscard,discard";
         assert_eq!(super::without_discard(&arguments).join(" "), expected);

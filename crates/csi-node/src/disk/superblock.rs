@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs mkfs.ext4 and mkfs.xfs"]
-    fn superblock_of_a_new_filesystem_gives_its_type_size_and_sector_size() {
+    fn reading_the_superblock_of_a_new_filesystem_returns_its_type_size_and_sector_size() {
         for (mkfs, option, fs, sector_size) in [
             ("mkfs.ext4", "-b1024", FileSystem::Ext4, 1024),
             ("mkfs.ext4", "-b4096", FileSystem::Ext4, 4096),
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs mkfs.ext4 and resize2fs"]
-    fn ext4_counts_as_too_small_exactly_when_resize2fs_can_grow_it() {
+    fn ext4_is_reported_as_smaller_than_its_disk_exactly_when_resize2fs_can_grow_it() {
         for option in ["-b1024", "-b4096"] {
             let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(120 << 20).unwrap();
@@ -295,7 +295,8 @@ mod tests {
     }
 
     #[test]
-    fn error_does_not_report_zeros_if_data_follows_the_first_block() {
+    fn filesystem_detection_does_not_call_a_disk_empty_if_it_has_data_after_a_first_block_of_zeros()
+    {
         for (offset, bytes, expected) in [
             (0, &b""[..], "got zeros;"),
             (BTRFS_SUPERBLOCK_OFFSET + 64, b"_BHRfS_M", "got Btrfs;"),
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn leftover_signatures_do_not_change_the_detected_disk_content() {
+    fn filesystem_detection_is_not_misled_by_magic_bytes_that_remain_from_an_earlier_format() {
         let ext4_magic: (usize, &[u8]) = (1080, b"\x53\xef");
         for (parts, expected) in [
             (vec![], Err("zeros")),
@@ -334,7 +335,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn parsing_a_random_superblock_gives_a_valid_sector_size(seed: u64, is_xfs: bool) {
+        fn parsing_a_superblock_with_random_fields_returns_a_sector_size_from_512_to_4096(seed: u64, is_xfs: bool) {
             let mut head = [0; IO_BLOCK_SIZE];
             fastrand::Rng::with_seed(seed).fill(&mut head);
             let (offset, magic) = if is_xfs { (0, &b"XFSB"[..]) } else { (1080, &b"\x53\xef"[..]) };

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_of_two_conflicting_options_decides_the_mount_flag() {
+    fn the_later_of_two_conflicting_mount_options_decides_the_mount_flag() {
         for (source_flags, options, expected) in [
             (MountFlags::RELATIME, "noexec suid errors=remount-ro exec nosuid", "nosuid,relatime"),
             (MountFlags::RELATIME, "noatime strictatime", "strictatime"),

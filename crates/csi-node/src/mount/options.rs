@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_options_with_spaces_quotes_and_conflicts_are_parsed_and_joined() {
+    fn parsing_mount_options_trims_spaces_keeps_quoted_commas_and_lets_the_later_option_win() {
         for (entries, joined, is_read_only) in [
             (&["noatime, nodev ", " ro"][..], "noatime,nodev,ro", true),
             (&["ro", "rw"], "ro,rw", false),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unclosed_quote_is_rejected_and_the_error_hides_the_option_value() {
+    fn mount_option_with_an_unclosed_quote_is_rejected_without_showing_its_value_in_the_error() {
         for (entries, label) in [
             (&["context=\"a:b", "ro"][..], "\"context\""),
             (&["password=a\"b", "key=c\"d"], "\"password\""),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn option_values_and_secrets_are_masked_in_error_messages() {
+    fn mount_option_values_and_secrets_are_masked_in_error_messages() {
         let options = parse(&["vers=4,pass=x1,y z", "sas=\"long-one\",hardd"]).unwrap();
         let message = "status 4: vers=4 hardd; 'x1', 'y z', long-one, piece";
         assert_eq!(
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_masked_in_any_option_syntax_and_in_addresses() {
+    fn passwords_in_mount_options_and_in_network_share_urls_are_masked_in_error_messages() {
         for (option, printed) in [
             (r"password=Top\Secret", "TopSecret"),
             (r"password=Top\101", "password=TopA"),
@@ -344,7 +344,7 @@ mod tests {
         }
 
         #[test]
-        fn an_appended_ro_stays_a_separate_option_after_any_accepted_options(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
+        fn mount_options_from_the_user_cannot_swallow_the_read_only_option_that_is_appended_to_them(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
             if let Ok(options) = MountOptions::parse(&entries) {
                 let joined = options.with("ro").joined();
                 prop_assert_eq!(split_options(&joined).last(), Some("ro"));
@@ -352,7 +352,7 @@ mod tests {
         }
 
         #[test]
-        fn no_part_of_a_password_appears_in_labels_or_error_messages(password in r#"[A-Z]{1,3}([,="/ ]{1,2}[A-Z]{1,3}){0,3}"#) {
+        fn no_part_of_a_password_in_a_mount_option_appears_in_error_messages(password in r#"[A-Z]{1,3}([,="/ ]{1,2}[A-Z]{1,3}){0,3}"#) {
             let shown = match MountOptions::parse(&[format!("password={password}")]) {
                 Ok(options) => {
                     let labels: String = options.iter().map(MountOption::label).collect();

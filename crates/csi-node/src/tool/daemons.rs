@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processes_that_the_driver_started_itself_do_not_count_as_orphans() {
+    fn zombie_reaper_does_not_treat_processes_that_the_driver_started_itself_as_orphans() {
         let init = ProcessStat::parse("1 (driver) S 0 1 1 0").unwrap();
         for (stat, is_orphan) in [
             ("7 (own) Z 1 1 1 0", false),

@@ -79,7 +79,7 @@ fn node_with_nfs_share(directory: &str) -> Node {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn two_directories_of_one_nfs_export_are_independent_volumes() {
+async fn two_directories_of_one_nfs_export_can_be_mounted_as_a_read_only_and_a_writable_volume() {
     let server = NfsServer::start("no_root_squash");
     let writable = node_with_nfs_share("a");
     let mut read_only = node_with_nfs_share("b");
@@ -116,7 +116,8 @@ async fn an_nfs_directory_that_denies_access_to_root_can_be_published() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_new_pod_gets_the_new_nfs_directory_after_it_was_replaced_on_the_server() {
+async fn new_pod_sees_the_new_content_after_the_nfs_directory_of_its_volume_was_recreated_on_the_server()
+ {
     let server = NfsServer::start("no_root_squash");
     let node = node_with_nfs_share("a");
     node.start_pod("old").await;
@@ -139,7 +140,8 @@ async fn unpublish_and_unstage_succeed_while_the_nfs_server_is_unreachable() {
 /// expire at once.
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn unpublish_and_unstage_succeed_during_an_nfs_outage_without_cached_attributes() {
+async fn node_unpublish_and_unstage_succeed_while_the_nfs_server_is_down_and_attribute_caching_is_off()
+ {
     stop_pod_during_outage("actimeo=0", false).await;
 }
 

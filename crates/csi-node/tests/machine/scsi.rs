@@ -55,7 +55,7 @@ fn find_disk() -> String {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn expansion_rescans_a_scsi_disk_to_detect_its_new_size() {
+async fn node_expand_rescans_a_scsi_disk_to_detect_its_new_size() {
     let (_disk, node) = ScsiDisk::in_use("dev_size_mb=1100 virtual_gb=1").await;
     assert!(node.total_bytes("old").await.unwrap() < 1024 << 20);
     fs::write(format!("{SCSI_DEBUG_DIR}/virtual_gb"), "0").unwrap();
@@ -84,7 +84,7 @@ async fn unpublish_and_unstage_succeed_while_the_disk_is_offline() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn publishing_fails_while_the_disk_is_offline() {
+async fn node_publish_fails_while_the_scsi_disk_is_offline() {
     let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
     disk.set_state("offline");
     node.publish("new", false).await.unwrap_err();
@@ -93,7 +93,8 @@ async fn publishing_fails_while_the_disk_is_offline() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn publishing_ext4_with_an_aborted_journal_fails_until_the_old_pod_is_unpublished() {
+async fn node_publish_of_ext4_with_an_aborted_journal_fails_until_the_old_pod_stops_using_the_volume()
+ {
     // ext4 itself learns of the abort only at the next write.
     for has_noticed in [true, false] {
         let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
@@ -119,7 +120,8 @@ async fn publishing_ext4_with_an_aborted_journal_fails_until_the_old_pod_is_unpu
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_disk_that_reappears_under_another_name_is_published_without_an_unstage() {
+async fn node_publish_works_without_an_unstage_after_the_disk_reappears_under_another_device_name()
+{
     let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
     fs::write(disk.sysfs("delete"), "1").unwrap();
     node.sh(&format!("echo '- - -' | tee {SCSI_DEBUG_DIR}/adapter*/host*/scsi_host/*/scan"));
